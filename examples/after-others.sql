@@ -30,10 +30,11 @@ BEGIN
         RAISE EXCEPTION 'unreadable file';
     END IF;
 END $$;
-CREATE FUNCTION write_report(task jsonb) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION write_report(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
     INSERT INTO report SELECT (task ->> 'import')::int, count(*) FROM part
-    WHERE processed_at IS NOT NULL AND outcome = 'dead' AND payload -> 'import' = task -> 'import'
-$$;
+    WHERE processed_at IS NOT NULL AND outcome = 'dead' AND payload -> 'import' = task -> 'import';
+END $$;
 SELECT ruststream.subscribe('load', 'part', 'load_part', workers => 3, max_attempts => 1);
 SELECT ruststream.subscribe('report', 'ended_import', 'write_report');
 

@@ -19,10 +19,11 @@ CREATE TRIGGER publish_post AFTER INSERT OR DELETE OR UPDATE OF post_id ON comme
     FOR EACH ROW EXECUTE FUNCTION publish_post();
 
 -- The handler gets only the key, and reads the current rows.  So one call can replace all waiting tasks of that key.
-CREATE FUNCTION count_comments(post jsonb) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION count_comments(post jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
     DELETE FROM comment_count WHERE post_id = post::int;
     INSERT INTO comment_count SELECT post_id, count(*) FROM comment WHERE post_id = post::int GROUP BY post_id;
-$$;
+END $$;
 
 SELECT ruststream.subscribe('count_comments', 'changed_posts', 'count_comments', coalescing => true);
 

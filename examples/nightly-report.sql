@@ -7,12 +7,13 @@
 CREATE TABLE sale (sold_at timestamptz, amount numeric);
 CREATE TABLE daily_total (day date PRIMARY KEY, amount numeric);
 
-CREATE FUNCTION report_yesterday(scheduled timestamptz) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION report_yesterday(scheduled timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
     INSERT INTO daily_total
         SELECT scheduled::date - 1, coalesce(sum(amount), 0)
         FROM sale WHERE sold_at >= scheduled::date - 1 AND sold_at < scheduled::date
-    ON CONFLICT (day) DO UPDATE SET amount = excluded.amount
-$$;
+    ON CONFLICT (day) DO UPDATE SET amount = excluded.amount;
+END $$;
 SELECT ruststream.schedule('daily-total', '30 0 * * *', 'report_yesterday', time_zone => 'Asia/Tokyo', catch_up => true);
 
 -- Try it now.  The function's dates are those of the schedule's zone.
@@ -21,7 +22,7 @@ INSERT INTO sale VALUES (current_date - interval '2 hours', 10), (current_date -
 SELECT ruststream.run_now('daily-total');
 
 -- Wait for the run.
-DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM daily_total) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+CALL ruststream.wait_for('daily-total');
 
 SELECT amount FROM daily_total;
 --  amount

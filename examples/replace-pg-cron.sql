@@ -10,16 +10,15 @@ CREATE TABLE session (session_id bigint PRIMARY KEY, expires_at timestamptz);
 INSERT INTO session VALUES (1, now() - interval '1 hour'), (2, now() + interval '1 hour');
 
 -- After: the statement becomes a function.
-CREATE FUNCTION expire_sessions() RETURNS void LANGUAGE sql AS $$
-    DELETE FROM session WHERE expires_at < now()
-$$;
+CREATE FUNCTION expire_sessions() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    DELETE FROM session WHERE expires_at < now();
+END $$;
 SELECT ruststream.schedule('expire-sessions', '30 seconds', 'expire_sessions');
 
 -- Try it now.
 SELECT ruststream.run_now('expire-sessions');
-
--- Wait for the run.
-DO $$ BEGIN WHILE EXISTS (SELECT FROM session WHERE expires_at < now()) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+CALL ruststream.wait_for('expire-sessions');
 
 SELECT session_id FROM session;
 --  session_id

@@ -18,10 +18,11 @@ CREATE TRIGGER refresh_shelf AFTER INSERT OR UPDATE ON product FOR EACH ROW EXEC
 INSERT INTO product VALUES (1, 'A', 10), (2, 'A', 5);
 
 -- After: a function takes the shelf and runs the same statement.  It replaces the trigger in one transaction.
-CREATE FUNCTION refresh_shelf(changed_shelf text) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION refresh_shelf(changed_shelf text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
     INSERT INTO shelf_report SELECT changed_shelf, coalesce(sum(stock), 0) FROM product WHERE shelf = changed_shelf
-        ON CONFLICT (shelf) DO UPDATE SET stock = excluded.stock
-$$;
+        ON CONFLICT (shelf) DO UPDATE SET stock = excluded.stock;
+END $$;
 BEGIN;
 DROP TRIGGER refresh_shelf ON product;
 SELECT ruststream.on_change('product', 'refresh_shelf', key => '{shelf}', columns => '{stock}');

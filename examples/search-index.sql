@@ -8,11 +8,12 @@ CREATE TABLE article (article_id bigint PRIMARY KEY, title text, body text, docu
 CREATE INDEX ON article USING gin (document);
 INSERT INTO article VALUES (1, 'Trees', 'An oak grows slowly.');
 
-CREATE FUNCTION index_article(changed_id bigint) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION index_article(changed_id bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
     UPDATE article
         SET document = setweight(to_tsvector('english', title), 'A') || to_tsvector('english', body)
-        WHERE article_id = changed_id
-$$;
+        WHERE article_id = changed_id;
+END $$;
 SELECT ruststream.on_change('article', 'index_article', columns => '{title, body}');
 
 INSERT INTO article VALUES (2, 'Growth', 'How a city grows.'), (3, 'Rivers', 'A river finds its way.');

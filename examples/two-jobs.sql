@@ -9,14 +9,20 @@ CREATE INDEX ON orders (order_id) WHERE invoiced_at IS NULL;
 CREATE TABLE done (job text, order_id int);
 
 -- The first job uses the table itself.
-CREATE FUNCTION invoice(o orders) RETURNS void LANGUAGE sql AS $$ INSERT INTO done VALUES ('invoice', o.order_id) $$;
+CREATE FUNCTION invoice(o orders) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO done VALUES ('invoice', o.order_id);
+END $$;
 SELECT ruststream.attach_queue('orders', 'order_id', processed_at_column => 'invoiced_at');
 SELECT ruststream.subscribe('invoicing', 'orders', 'invoice');
 INSERT INTO orders SELECT generate_series(1, 100);
 
 -- The second job gets the id of each order.
 SELECT ruststream.create_queue('order_mail', payload_type => 'int');
-CREATE FUNCTION mail(order_id int) RETURNS void LANGUAGE sql AS $$ INSERT INTO done VALUES ('mail', order_id) $$;
+CREATE FUNCTION mail(order_id int) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO done VALUES ('mail', order_id);
+END $$;
 SELECT ruststream.subscribe('mailing', 'order_mail', 'mail');
 
 -- With SECURITY DEFINER, the writers of orders need no privilege on the queue.

@@ -9,7 +9,10 @@
 SELECT ruststream.create_queue('welcome', unique_key => true, retention => NULL);
 
 CREATE TABLE greeted (customer int);
-CREATE FUNCTION greet(task jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO greeted VALUES ((task ->> 'customer')::int) $$;
+CREATE FUNCTION greet(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO greeted VALUES ((task ->> 'customer')::int);
+END $$;
 SELECT ruststream.subscribe('greet', 'welcome', 'greet');
 
 -- publish returns NULL for a duplicate.

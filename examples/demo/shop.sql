@@ -8,10 +8,11 @@ CREATE INDEX ON invoice (at);
 INSERT INTO product SELECT i, 'model ' || i, 5 + i % 20 FROM generate_series(1, 1000) AS i;
 
 -- A queue: each order is a task.  Its invoice and its invoiced_at are one commit.
-CREATE FUNCTION make_invoice(task orders) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION make_invoice(task orders) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
     INSERT INTO invoice SELECT task.id, id, price * task.quantity FROM product WHERE id = task.product_id;
-    SELECT pg_sleep(0.001);  -- so that a crash is likely to interrupt a task
-$$;
+    PERFORM pg_sleep(0.001);  -- so that a crash is likely to interrupt a task
+END $$;
 SELECT ruststream.attach_queue('orders', id_column => 'id', processed_at_column => 'invoiced_at');
 SELECT ruststream.subscribe('invoicing', 'orders', 'make_invoice', workers => 2);
 
