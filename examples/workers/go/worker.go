@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/signal"
 	"strconv"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -26,7 +27,7 @@ type Task struct {
 	// Begin returns the transaction that commits with the ack. Only the handler's goroutine may call it.
 	Begin func() (pgx.Tx, error)
 
-	lease              string
+	lease              atomic.Pointer[string]
 	seconds            int    // the length of the lease
 	exhausted, suspect bool   // it has had max_attempts; this is its last attempt, and follows a crash
 	tx                 pgx.Tx // nil until Begin
@@ -176,7 +177,8 @@ func (w *Worker) claim(limit int) (tasks []*Task, err error) {
 		rows, _ := tx.Query(own, claimSQL, w.Subscription, limit) // CollectRows returns the error
 		tasks, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*Task, error) {
 			t := &Task{acked: make(chan bool)}
-			return t, row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), &t.lease, &t.seconds, &t.exhausted, &t.suspect)
+			t.lease.Store(new(string))
+			return t, row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), t.lease.Load(), &t.seconds, &t.exhausted, &t.suspect)
 		})
 		for _, task := range tasks {
 			if task.suspect && len(tasks) > 1 {
@@ -214,36 +216,53 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 	}
 }
 
-// attempt runs the handler. It acks the task in the handler's transaction, or else in the next set.
+// attempt runs the handler, and extends the lease meanwhile. It acks in the handler's transaction, or in the next set.
 func (w *Worker) attempt(ctx context.Context, task *Task) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var lost error
+	extended := make(chan bool) // closed when the lease changes no more
+	go func() { lost = w.extend(ctx, task); cancel(); close(extended) }()
 	task.tx = nil
-	err := w.call(ctx, task)
+	err := w.call(ctx, cancel, task)
+	cancel()
 	if task.tx != nil {
-		defer task.tx.Rollback(own)
+		if err == nil {
+			if err = w.commit(task, extended); err == nil {
+				return nil
+			}
+		}
+		task.tx.Rollback(own) // first, because an extension may wait for this connection in a pooler
 	}
-	if err != nil {
+	if <-extended; lost != nil {
+		return lost
+	} else if err != nil {
 		return err
 	}
-	if task.tx == nil {
-		if w.acks <- task; <-task.acked {
-			return nil
-		}
-		return w.settle(task, "ruststream.ack()")
+	if w.acks <- task; <-task.acked {
+		return nil
+	}
+	return w.settle(task, "ruststream.ack()")
+}
+
+// commit acks a task in its transaction. That needs the last lease, so it briefly waits for a running extension.
+func (w *Worker) commit(task *Task, extended chan bool) error {
+	select {
+	case <-extended:
+	case <-time.After(time.Duration(task.seconds) * time.Second / 10):
+		// In a full pooler, the extension waits for our connection, so the old lease is valid. If not, the ack fails.
 	}
 	var batch pgx.Batch
 	batch.Queue("CLOSE guard")
-	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", w.Subscription, task.ID, task.lease)
+	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", w.Subscription, task.ID, *task.lease.Load())
 	if err := task.tx.SendBatch(own, &batch).Close(); err != nil {
 		return err
 	}
 	return task.tx.Commit(own)
 }
 
-// call runs the handler, and extends the lease meanwhile.
-func (w *Worker) call(ctx context.Context, task *Task) (err error) {
-	ctx, cancel := context.WithCancel(ctx)
-	timer, lost := time.AfterFunc(w.Timeout, cancel), make(chan error, 1)
-	go func() { lost <- w.extend(ctx, task); cancel() }()
+// call runs the handler, and cancels it after the timeout.
+func (w *Worker) call(ctx context.Context, cancel func(), task *Task) (err error) {
+	timer := time.AfterFunc(w.Timeout, cancel)
 	task.Begin = func() (_ pgx.Tx, err error) {
 		if task.tx == nil {
 			if timer.Stop() { // a busy pool must not fail the task
@@ -264,10 +283,6 @@ func (w *Worker) call(ctx context.Context, task *Task) (err error) {
 		} else if task.tx != nil && task.tx.Conn().PgConn().TxStatus() == 'I' {
 			err = errors.New("a handler must not end its transaction: use tx.Begin for a savepoint")
 		}
-		cancel()
-		if reason := <-lost; reason != nil { // this also waits for the last lease, which the settlement needs
-			err = reason
-		}
 	}()
 	return w.Handle(ctx, task)
 }
@@ -280,12 +295,15 @@ func (w *Worker) extend(ctx context.Context, task *Task) error {
 			return nil
 		case <-time.After(time.Duration(task.seconds) * time.Second / 3):
 		}
+		var lease string
 		limit, cancel := context.WithTimeout(own, 10*time.Second)
-		err := w.control.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)"+noWait, w.Subscription, task.ID, task.lease).Scan(&task.lease)
+		err := w.control.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)"+noWait, w.Subscription, task.ID, *task.lease.Load()).Scan(&lease)
 		cancel()
-		if sqlstate(err) == "55R01" {
+		if err == nil {
+			task.lease.Store(&lease)
+		} else if sqlstate(err) == "55R01" {
 			return err
-		} else if err != nil {
+		} else {
 			log.Printf("cannot extend the lease of task %s: %v", task.ID, err)
 		}
 	}
@@ -294,10 +312,10 @@ func (w *Worker) extend(ctx context.Context, task *Task) error {
 // ackSets acks together all tasks that have finished during the previous ack.
 func (w *Worker) ackSets() {
 	for first := range w.acks {
-		tasks, ids, leases := []*Task{first}, []string{first.ID}, []string{first.lease}
+		tasks, ids, leases := []*Task{first}, []string{first.ID}, []string{*first.lease.Load()}
 		for len(w.acks) > 0 {
 			task := <-w.acks
-			tasks, ids, leases = append(tasks, task), append(ids, task.ID), append(leases, task.lease)
+			tasks, ids, leases = append(tasks, task), append(ids, task.ID), append(leases, *task.lease.Load())
 		}
 		var acked []string // in the order of ids. The other tasks are settled singly, which reports their errors.
 		err := w.control.QueryRow(own, "SELECT ruststream.ack_many($1, $2, $3)", w.Subscription, ids, leases).Scan(&acked)
@@ -313,7 +331,7 @@ func (w *Worker) ackSets() {
 // settle applies an outcome to a task that has no transaction. The first value is the outcome's reason.
 func (w *Worker) settle(task *Task, outcome string, values ...any) error {
 	for escaped := false; ; {
-		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{w.Subscription, task.ID, task.lease}, values...)...)
+		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{w.Subscription, task.ID, *task.lease.Load()}, values...)...)
 		if code := sqlstate(err); code == "55P03" {
 			time.Sleep(time.Second) // the row is locked
 		} else if (code == "22021" || code == "22P05") && len(values) > 0 && !escaped {

@@ -47,6 +47,13 @@ async function pauseAfter(error: unknown) {
   await sleep(1000);
 }
 
+/** Wait for a promise, but only for so many milliseconds. */
+async function atMost(ms: number, promise: Promise<void>) {
+  let timer: NodeJS.Timeout | undefined;
+  await Promise.race([promise, new Promise((resolve) => (timer = setTimeout(resolve, ms)))]);
+  clearTimeout(timer);
+}
+
 function newPool(max: number, timeout?: number) {
   const limits = { max, query_timeout: timeout, connectionTimeoutMillis: timeout };
   const pool = new Pool({ connectionString: process.env.DATABASE_URL, ...limits });
@@ -187,7 +194,9 @@ export class Worker {
       const task = { ...delivery, signal, begin: () => (begun ??= open()) };
       await Promise.race([once(signal, "abort"), this.handle(task).then(() => begun)]);
       ended.abort();
-      await extending; // a settlement needs the last lease
+      // The ack needs the last lease. But in a full pooler, an extension waits for our connection,
+      // so the old lease is valid. If it is not, the ack fails.
+      await (client ? atMost((delivery.seconds * 1000) / 10, extending) : extending);
       signal.throwIfAborted();
       if (!client) return await this.ackInSet(delivery);
       await client.query(ACK, [this.name, delivery.id, delivery.lease]);

@@ -43,8 +43,8 @@ my $script = plain_script();
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
-# A pooler in transaction mode, with room for the pools and waits of two workers, and one more connection.
-my $pooler = start_pooler($node, 11);
+# A pooler in transaction mode, with three connections to each database.
+my $pooler = start_pooler($node, 3);
 
 # Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
@@ -164,8 +164,26 @@ sub test_worker
 		'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports WHERE outcome IS NULL)',
 		"$language, $edition: again, only the duplicate month has failed",
 		'{"month": 7}', $database);
+
+	# Three handlers fill the pooler, so the extensions of their leases wait for it.  Repeated months fail.
+	foreach my $outcome (qw(completed dead))
+	{
+		$sql->(q{DELETE FROM reports; BEGIN; LOCK report; PREPARE TRANSACTION 'gate'});
+		$publish->(101, 103);
+		poll_until($node, "SELECT count(*) = 3 AND (SELECT max(locked_until) FROM reports) < now() $waits",
+			't', $database)
+		  or die 'the pooler is not full';
+		$open->();
+		wait_for(
+			$node,
+			"SELECT count(*) FROM reports WHERE outcome = '$outcome'",
+			"$language, $edition: tasks that fill the pooler end as $outcome",
+			'3', $database);
+	}
 	$pooled[1]->signal('TERM');
 	$pooled[1]->finish;
+	unlike($output, qr/deadline exceeded|read timeout/,
+		"$language, $edition: no extension has timed out in the pooler");
 	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
 	return;
 }
@@ -356,6 +374,19 @@ SQL
 	}
 	$worker = $start->();
 	$becomes->($outcomes, "completed|6\ndead|1", 'the neighbours of a crashing task survive');
+
+	$sql->(<<'SQL');
+SELECT ruststream.alter_subscription('cases', rate_limit => 150, rate_period => '1 min');
+CREATE TABLE claims (transaction xid8);
+CREATE FUNCTION note_claim() RETURNS trigger LANGUAGE plpgsql
+	AS $$ BEGIN INSERT INTO public.claims VALUES (pg_current_xact_id()); RETURN NULL; END $$;
+CREATE TRIGGER note_claim AFTER UPDATE ON cases FOR EACH ROW EXECUTE FUNCTION note_claim();
+SQL
+	$publish->('hang', 5);
+	$becomes->(
+		'SELECT count(*) FROM claims GROUP BY transaction ORDER BY transaction',
+		"3\n2",
+		'a claim takes one second of a rate limit, rounded up');
 	$worker->kill_kill;
 	return;
 }
