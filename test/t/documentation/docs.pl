@@ -28,7 +28,7 @@ sub anchors
 	return \%anchors;
 }
 
-my @broken;
+my (@broken, @wide);
 foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
 	'docs/{,*/}*.md', 'src/*.md', 'examples/*.md', 'examples/workers/*/*.md')
 {
@@ -39,8 +39,14 @@ foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
 
 		push @broken, basename($page) . ": $link" if !-e $target || $anchor ne '' && !anchors($target)->{$anchor};
 	}
+
+	# A row of a table, a single link and a single span of code cannot be wrapped.
+	utf8::decode(my $text = slurp_file($page));
+	push @wide, map { basename($page) . ": $_" }
+	  grep { length > 120 && !/^ *(?:\|.*|!?\[[^]]*\]\(\S*\)|`[^`]*`)[.,:]?$/ } split /\n/, $text;
 }
 is_deeply(\@broken, [], 'all links between the pages are valid');
+is_deeply(\@wide, [], 'the pages are wrapped at 120 columns');
 
 my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/{,*/}*.md', 'examples/workers/*/*.md';
 is_deeply(
