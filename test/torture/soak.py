@@ -1,13 +1,16 @@
 #!/usr/bin/python3
 """Run a small application for a long time, while it is deployed, rotated and dumped.
 
-The first sixth of the time has ordinary materialized views, and the rest has derived ones.  The exit status is 1 if a
-statement fails, a task is lost or repeated, a view differs at the end, or a resource keeps growing.
+The first sixth of the time has ordinary materialized views, and the rest has derived ones.  Each queue keeps its history,
+and has a backlog that never empties.  The exit status is 1 if a statement fails, a task is lost, repeated or starved, the
+history or a view is wrong at the end, or a resource keeps growing.
 
-The environment names a fresh server and its superuser, as for psql.  "script/torture soak" starts one.
+The environment names a fresh server and its superuser, as for psql.  "script/torture soak" starts one.  The Python
+workers need the package pg_ruststream, and write their logs to the current directory.
 """
 
 import argparse
+import contextlib
 import itertools
 import math
 import random
@@ -21,10 +24,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
+from process import Service
 
 CLIENTS = 2  # per database
 REQUESTS_PER_SECOND = 10  # per client
-QUEUES = ['row_lock', 'lease', 'advisory_lock']
+QUEUES = ['row_lock', 'lease', 'advisory_lock', 'python']
+BACKLOG = 25  # tasks per queue, which take a few seconds
+STARVATION = 60  # the seconds from publishing within which each task must end
 INTERVALS = 24  # the rows of the report
 BASELINE_INTERVALS = 4
 PERIODS = 3  # the partitions that are kept
@@ -53,8 +59,10 @@ VIEWS = {
 	],
 }
 
+Result = namedtuple('Result', 'database tasks lost repeated starved wrong longest_wait')
+
 # The resources that must not keep growing, each with a growth that is only noise.
-NOISE = {'memory, MB': 20, 'our tables, MB': 2, 'process starts per minute': 10}
+NOISE = {'memory, MB': 20, "Python's memory, MB": 10, 'our tables, MB': 2, 'process starts per minute': 10}
 
 
 def connect(database, role=None):
@@ -67,6 +75,14 @@ def ask(database, role, *statements):
 		for statement in statements:
 			cursor = session.execute(statement)
 		return cursor.fetchone()[0] if cursor.description else None
+
+
+def remaining(count, seconds):
+	"""Wait until the function "count" returns 0, or the seconds have passed.  Return its last result."""
+	deadline = time.monotonic() + seconds
+	while (left := count()) and time.monotonic() < deadline:
+		time.sleep(0.2)
+	return left
 
 
 def keeps_growing(values, noise):
@@ -85,8 +101,9 @@ def milliseconds(times):
 class Database:
 	"""One database of the application, and what its operators do to it."""
 
-	def __init__(self, name):
+	def __init__(self, name, retention):
 		self.name = name
+		self.retention = retention  # of ended tasks, in seconds
 		self.views = VIEWS[name]
 		self.versions = {view: itertools.cycle(VERSIONS) for view in self.views}
 		self.queries = {}
@@ -95,11 +112,24 @@ class Database:
 		self.operator = threading.Lock()  # even without us, pg_dump fails if a table is dropped under it
 		ask('postgres', None, f'CREATE DATABASE {name} OWNER migration')
 		ask(name, None, 'CREATE EXTENSION ruststream_derive CASCADE')
-		ask(name, 'migration', Path(__file__).with_suffix('.sql').read_text())
+		ask(name, 'migration', f"SET soak.retention = '{retention} s'", Path(__file__).with_suffix('.sql').read_text())
 		for _ in range(PERIODS):
 			self.rotate()
 		for view in self.views:
 			self.deploy(view)
+
+	def fill_backlog(self):
+		ask(self.name, 'application', *[f"""CALL add_task('{queue}', '{{"backlog": true}}')""" for queue in QUEUES] * BACKLOG)
+
+	@contextlib.contextmanager
+	def python_worker(self):
+		"""Run the worker, and yield its process id.  Nothing restarts it, so its tasks are lost if it exits."""
+		program = Path(__file__).with_name('programs') / 'soak_worker.py'
+		worker = Service([sys.executable, program, f'postgresql://migration@/{self.name}'], f'{self.name}-worker.log')
+		try:
+			yield worker.pid
+		finally:
+			worker.end()
 
 	def deploy(self, view):
 		"""Give a view its next query, by the guide's recipe."""
@@ -134,46 +164,72 @@ class Database:
 
 	def size(self):
 		"""Return the bytes of our tables and of the queues."""
-		return int(ask(self.name, None, """SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relkind IN ('r', 'm')
-			AND (relnamespace = 'ruststream_internal'::regnamespace OR relname = ANY (enum_range(NULL::ruststream.form)::name[]))"""))
+		return int(ask(self.name, None, f"""SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relkind IN ('r', 'm')
+			AND (relnamespace = 'ruststream_internal'::regnamespace OR relname IN {tuple(QUEUES)})"""))
 
 	def differing(self, left, right):
 		return ask(self.name, None, f'SELECT count(*) FROM (({left}) EXCEPT ALL ({right})) AS d')
 
-	def final_counts(self):
-		"""Let the workers finish.  Return the numbers of tasks, of lost and of repeated ones, and of wrong rows."""
-		deadline = time.monotonic() + 120
+	def smallest_backlog(self):
+		"""Return the number of due tasks in the queue that has the fewest."""
+		due = "SELECT count(*) FROM task WHERE queue = '{}' AND outcome IS NULL AND retry_after <= now()"
+		return min(ask(self.name, None, due.format(queue)) for queue in QUEUES)
+
+	def missing_history(self):
+		"""Return the number of recently ended tasks that their queue does not show with the right outcome."""
+		return self.differing(f"SELECT queue, id, outcome FROM handled WHERE handled_at > now() - interval '{self.retention} s' / 2",
+			'SELECT queue, id::text, outcome FROM task')
+
+	def finish_tasks(self):
+		"""Let the workers finish.  Return the numbers of tasks, of lost, repeated and starved ones, and the longest wait."""
+		published, handled = 'SELECT queue, id FROM published', 'SELECT queue, id FROM handled'
+		# Keep the backlog until the present tasks have ended, or a short run would release a starving task in time.
+		now = ask(self.name, None, 'SELECT now()')
+		remaining(lambda: self.differing(f"{published} WHERE published_at < '{now}'", handled), STARVATION)
+		ask(self.name, None, 'UPDATE backlog SET is_kept = false')
+		lost = remaining(lambda: self.differing(published, handled), 120)
+		waits = "(SELECT date_part('epoch', handled_at - published_at) FROM published JOIN handled USING (queue, id)) AS t (seconds)"
+		return (ask(self.name, None, 'SELECT count(*) FROM published'), lost, self.differing(handled, published),
+			ask(self.name, None, f'SELECT count(*) FROM {waits} WHERE seconds > {STARVATION}'),
+			ask(self.name, None, f'SELECT max(seconds) FROM {waits}'))
+
+	def finish_views(self):
+		"""Let the views catch up, and return the number of their wrong rows."""
 		for view in self.views:
 			ask(self.name, view.owner, f"SELECT ruststream.resume('{view.name}')", f"CALL ruststream.wait_for('{view.name}', '5 min')")
-		while (lost := self.differing('TABLE published', 'TABLE handled')) and time.monotonic() < deadline:
-			time.sleep(0.2)
-		# The rows of the queues are wrong, too, if they are not pruned.
-		while (kept := sum(ask(self.name, None, f'SELECT count(*) FROM {queue}') for queue in QUEUES)) and time.monotonic() < deadline:
-			time.sleep(0.2)
-		wrong = kept + sum(self.differing(f'TABLE {view.name}', query) + self.differing(query, f'TABLE {view.name}')
+		return sum(self.differing(f'TABLE {view.name}', query) + self.differing(query, f'TABLE {view.name}')
 			for view, query in self.queries.items())
-		return ask(self.name, None, 'SELECT count(*) FROM published'), lost, self.differing('TABLE handled', 'TABLE published'), wrong
+
+	def finish(self):
+		"""Return the Result.  Rows of the queues are wrong if they are pruned too early, or never."""
+		wrong = self.missing_history() + self.finish_views()
+		tasks, lost, repeated, starved, longest_wait = self.finish_tasks()
+		wrong += remaining(lambda: ask(self.name, None, 'SELECT count(*) FROM task'), self.retention + 120)
+		return Result(self.name, tasks, lost, repeated, starved, wrong, longest_wait)
 
 
 class Soak:
-	def __init__(self, seconds):
+	def __init__(self, seconds, cleanup):
+		"""Create the application.  The ExitStack "cleanup" ends its Python workers."""
 		ask('postgres', None, *(f'CREATE ROLE {role} LOGIN' for role in ('migration', 'application', 'reports')))
-		self.databases = [Database(name) for name in VIEWS]
+		self.databases = [Database(name, retention=max(seconds // 60, 5)) for name in VIEWS]
+		self.python_workers = [cleanup.enter_context(database.python_worker()) for database in self.databases]
 		self.interval = seconds / INTERVALS
 		self.end = threading.Event()
 		self.latencies = [[]]  # the seconds of each request, by interval
 		self.resources = []  # the values of NOISE, by interval
+		self.backlogs = []  # the smallest one of each database, after each interval
 		self.processes = set()
 
 	def serve_requests(self, database):
 		with connect(database.name, 'application') as session:
 			while not self.end.wait(random.expovariate(REQUESTS_PER_SECOND)):
 				began = time.monotonic()
-				session.execute('CALL sell(%s)', [random.randrange(2000)])
+				session.execute('CALL sell(%s, %s)', [random.randrange(2000), random.choice(QUEUES)])
 				session.execute(f'SELECT FROM {random.choice(database.views).name} LIMIT 10')
 				self.latencies[-1].append(time.monotonic() - began)
 				if random.random() < 0.1:
-					session.execute('CALL cancel_newest(%s)', [random.choice(QUEUES)])
+					session.execute('CALL cancel_next(%s)', [random.choice(QUEUES)])
 
 	def operate(self, database):
 		def deploy():
@@ -204,11 +260,15 @@ class Soak:
 			self.processes.update(processes)
 			peak = max(peak, sum(private_kilobytes(pid) for pid, _ in processes))
 		starts = (len(self.processes) - known) * 60 / self.interval
-		self.resources.append([peak / 1024, sum(database.size() for database in self.databases) / 2**20, starts])
+		python = sum(map(private_kilobytes, self.python_workers))
+		self.backlogs += [database.smallest_backlog() for database in self.databases]
+		self.resources.append([peak / 1024, python / 1024, sum(database.size() for database in self.databases) / 2**20, starts])
 		self.latencies.append([])
 
 	def run(self):
 		"""Run the load.  The first error of any statement ends it, and is raised."""
+		for database in self.databases:
+			database.fill_backlog()
 		activities = [self.serve_requests] * CLIENTS + [self.operate, self.hold_snapshots]
 		with ThreadPoolExecutor(len(activities) * len(self.databases)) as pool, connect('postgres') as session:
 			futures = [pool.submit(activity, database) for database in self.databases for activity in activities]
@@ -234,9 +294,11 @@ class Soak:
 		print_table(['a request', *latency], [
 			['without derived views', *milliseconds(itertools.chain(*self.latencies[:BASELINE_INTERVALS]))],
 			['with ten derived views', *milliseconds(itertools.chain(*self.latencies[BASELINE_INTERVALS:]))]])
-		counts = [[database.name, *database.final_counts()] for database in self.databases]
-		print_table(['database', 'tasks', 'lost', 'repeated', 'wrong rows'], counts)
-		is_right = not any(lost or repeated or wrong for _, _, lost, repeated, wrong in counts)
+		with ThreadPoolExecutor() as pool:
+			results = list(pool.map(Database.finish, self.databases))
+		print_table(['database', 'tasks', 'lost', 'repeated', 'starved', 'wrong rows', 'longest wait, s'], results)
+		print(f'\nThe smallest backlog had {min(self.backlogs)} due tasks.')
+		is_right = all(self.backlogs) and not any(result.lost or result.repeated or result.starved or result.wrong for result in results)
 
 		# Tables reach their steady size only after several rounds of autovacuum, which come once per minute.
 		if self.interval < 30:
@@ -266,9 +328,10 @@ def print_table(head, rows):
 def main():
 	parser = argparse.ArgumentParser(description=__doc__)
 	parser.add_argument('seconds', type=int)
-	soak = Soak(parser.parse_args().seconds)
-	soak.run()
-	return 0 if soak.report() else 1
+	with contextlib.ExitStack() as cleanup:
+		soak = Soak(parser.parse_args().seconds, cleanup)
+		soak.run()
+		return 0 if soak.report() else 1
 
 
 if __name__ == '__main__':

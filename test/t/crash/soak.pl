@@ -5,6 +5,7 @@ use warnings;
 use FindBin;
 use IPC::Run ();
 use lib "$FindBin::RealBin/../lib";
+use PythonTest;
 use RuststreamTest;
 use Test::More;
 
@@ -12,10 +13,11 @@ my $node = new_node('soak', extension => 0, conf => "max_worker_processes = 8\nl
 my $report;
 
 local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
-ok(IPC::Run::run([ '/usr/bin/python3', source_dir() . '/test/torture/soak.py', 24 ], '>&', \$report),
-	'no statement fails')
+ok(IPC::Run::run([ python_with(), source_dir() . '/test/torture/soak.py', 24 ], '>&', \$report), 'no statement fails')
   or diag $report;
-like($report, qr/^\| $_ \| [1-9]\d* \| 0 \| 0 \| 0 \|$/m, "$_: no task is lost or repeated, and no row is wrong")
-  for qw(shop outlet);
+like(
+	$report,
+	qr/^\| $_ \| [1-9]\d* \| 0 \| 0 \| 0 \| 0 \|/m,
+	"$_: no task is lost, repeated or starved, and no row is wrong") for qw(shop outlet);
 
 done_testing();
