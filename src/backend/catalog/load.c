@@ -372,6 +372,40 @@ bind_policy(const RsRow *row, RsSubscription *subscription)
 	policy->max_retry_delay = rs_option_interval(row, "max_retry_delay");
 }
 
+static bool
+contains_json(Datum jsonb, const char *part)
+{
+	return DatumGetBool(DirectFunctionCall2(jsonb_contains, jsonb,
+											DirectFunctionCall1(jsonb_in, CStringGetDatum(part))));
+}
+
+/*
+ * Refuse a column that has taken the name of the attached one.  See column_numbers in
+ * sql/shared/queue.sql.  SQL cannot check this, because its snapshot may be older than the
+ * migration for which we have waited.
+ */
+static void
+refuse_replaced_column(const RsQueue *queue, rs_role role)
+{
+	const RsRow *row = rs_queue_row_of(queue->relid);
+	char *origin = psprintf("{\"origin\": [" INT64_FORMAT ", %u]}", (int64) GetSystemIdentifier(),
+							queue->relid);
+	char *number = psprintf("{\"%s_column\": %d}", rs_role_word(role), queue->attnum[role]);
+	Datum stored;
+
+	if (queue->table.column[role] == NULL || rs_row_isnull(row, RS_QUEUE_COLUMN_NUMBERS))
+		return;
+	stored = rs_row_get(row, RS_QUEUE_COLUMN_NUMBERS);
+	if (contains_json(stored, origin) && !contains_json(stored, number))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("column %s of queue %s was replaced",
+					   quote_identifier(queue->table.column[role]),
+					   rs_relation_label(queue->relid)),
+				errdetail("Without the old values, tasks would be repeated or missed."),
+				errhint("Copy the values, drop the old column, and attach the queue again. "
+						"Or attach it with the old column's new name."));
+}
+
 static void
 check_claim_index(const RsSubscription *subscription)
 {
@@ -504,7 +538,12 @@ fill(const RsRow *row, RsSubscription *subscription)
 	subscription->timeout = rs_option_interval(row, "timeout");
 	subscription->poll_interval = rs_option_interval(row, "poll_interval");
 	if (!subscription->has_runs)
+	{
+		/* These come first, because a new column lacks the index too. */
+		refuse_replaced_column(&subscription->queue, RS_ROLE_PROCESSED_AT);
+		refuse_replaced_column(&subscription->queue, RS_ROLE_GROUP);
 		check_claim_index(subscription);
+	}
 	rs_nodes_check_queue(subscription, handler);
 	bind_handler(row, subscription, handler);
 }

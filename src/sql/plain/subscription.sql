@@ -332,6 +332,11 @@ AS $$
 DECLARE
 	owner pg_catalog.name := ruststream_internal.owner();
 	rival pg_catalog.regprocedure := ruststream_internal.rival(s.handler_oid);
+	numbers pg_catalog.jsonb := ruststream_internal.column_numbers(queue);
+	replaced pg_catalog.name := CASE
+		WHEN numbers -> 'processed_at_column' <> queue.column_numbers -> 'processed_at_column'
+			THEN queue.processed_at_column
+		WHEN numbers -> 'group_column' <> queue.column_numbers -> 'group_column' THEN queue.group_column END;
 	missing pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_queue(queue);
@@ -339,6 +344,14 @@ BEGIN
 	PERFORM ruststream_internal.check_subscription(s, queue);
 	IF s.handler = '' THEN
 		PERFORM ruststream_internal.check_claimable(s, queue);
+	END IF;
+	-- This comes first, because a new column lacks the index too.
+	IF replaced IS NOT NULL AND numbers -> 'origin' = queue.column_numbers -> 'origin' THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('column %I of queue %s was replaced', replaced, s.queue),
+			DETAIL = 'Without the old values, tasks would be repeated or missed.',
+			HINT = 'Copy the values, drop the old column, and attach the queue again. '
+				'Or attach it with the old column''s new name.';
 	END IF;
 	FOR missing IN SELECT * FROM ruststream_internal.missing_indexes(queue) LOOP
 		RAISE object_not_in_prerequisite_state USING
@@ -447,6 +460,7 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.sweep();
 	PERFORM ruststream_internal.follow_queue_name(name, queue);
+	PERFORM ruststream_internal.renew_column_numbers(queue);
 	-- Wait for other transactions that create this subscription.
 	IF (ruststream_internal.subscription_of(name)).id IS NULL THEN
 		PERFORM pg_advisory_xact_lock(hashtext('ruststream.subscribe'), hashtext(name));
@@ -564,6 +578,7 @@ DECLARE
 BEGIN
 	PERFORM ruststream_internal.note_pause(s, false);
 	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
+		PERFORM ruststream_internal.renew_column_numbers(s.queue);
 		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No
 		-- function has the OID 1.
 		IF s.handler <> '' THEN

@@ -125,7 +125,7 @@ END $$;
 
 /*
  * Refuse to prune if a migration has given the name of the outcome column to another column.  If that one is empty,
- * the dead tasks look completed.  A restored copy has no valid numbers, so it passes.
+ * the dead tasks look completed.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_prunable(relation regclass)
 RETURNS void

@@ -16,7 +16,7 @@ EXCEPTION
 END $$;
 
 /*
- * Return the numbers by which check_protection recognizes columns after a rename.  A restore can renumber columns,
+ * Return the numbers by which we tell a renamed column from a replaced one.  A restore can renumber columns,
  * so the numbers are valid only for their origin.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.column_numbers(queue ruststream_internal.queue)
@@ -31,6 +31,26 @@ BEGIN
 			'outcome_column', min(a.attnum) FILTER (WHERE a.attname = queue.outcome_column),
 			'group_column', min(a.attnum) FILTER (WHERE a.attname = queue.group_column))
 		FROM pg_attribute AS a WHERE a.attrelid = queue.relation);
+END $$;
+
+/*
+ * Store valid numbers after a restore or pg_upgrade, so that the replacement of a column is noticed there too.  Call
+ * this when a subscription starts.  Skip a locked row, because its holder is storing them or deleting the queue.
+ * Skip a distributed queue, whose numbers are not valid on the nodes that deliver it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.renew_column_numbers(queue regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM FROM ruststream_internal.queue AS q
+		WHERE q.relation = $1 AND q.column_numbers -> 'origin' <> ruststream_internal.column_numbers(q) -> 'origin'
+		FOR NO KEY UPDATE SKIP LOCKED;
+	IF FOUND AND ruststream_internal.citus_kind($1) IS DISTINCT FROM 'distributed table' THEN
+		UPDATE ruststream_internal.queue AS q SET column_numbers = ruststream_internal.column_numbers(q)
+			WHERE q.relation = $1;
+	END IF;
 END $$;
 
 /*

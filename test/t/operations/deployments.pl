@@ -209,6 +209,43 @@ sub test_replacement
 	return;
 }
 
+sub test_replaced_columns
+{
+	my $create = "SELECT ruststream.create_queue('moved', groups => true)";
+	my $subscribe = "SELECT ruststream.subscribe('moved', 'moved', NULL)";
+	my $claim = "SELECT id, ruststream.settle('moved', id) FROM ruststream.claim('moved', 9)";
+
+	rows("$create; $subscribe; INSERT INTO moved (group_name, processed_at) VALUES ('moved', now())");
+	for my $case (
+		[ processed_at => 'timestamptz' ],
+		[ group_name => 'text' ],
+		[ processed_at => 'timestamptz', "SELECT ruststream.resume('moved')" ],
+		[ processed_at => 'timestamptz', $subscribe ])
+	{
+		my ($column, $type, $start_copy) = @$case;
+		my $id = rows("SELECT ruststream.publish('moved', '1', 'moved')");
+
+		if ($start_copy)
+		{
+			$node->safe_psql($database, <<'SQL');
+UPDATE ruststream_internal.queue SET column_numbers = column_numbers || '{"origin": [1, 1]}' WHERE relation = 'moved'::regclass;
+UPDATE ruststream_internal.subscription SET database = 0 WHERE name = 'moved';
+SQL
+			rows($start_copy);
+		}
+		rows("ALTER TABLE moved RENAME $column TO former; ALTER TABLE moved ADD $column $type");
+		rows('CREATE INDEX ON moved (group_name, priority, retry_after, id) WHERE processed_at IS NULL');
+		is( rows("SELECT state, explanation FROM ruststream.status WHERE subscription = 'moved'"),
+			"broken|column $column of queue public.moved was replaced",
+			"status shows a replaced $column" . ($start_copy ? " in a copy, after $start_copy" : ''));
+		like(messages($_), qr/^55000.*was replaced.*Copy the values/s, ".. and $_ fails") for $claim, $subscribe;
+		rows("UPDATE moved SET $column = former; ALTER TABLE moved DROP former; $create");
+		is(rows($claim), "$id|t", '.. and after the remedy, only the waiting task runs');
+	}
+	rows("SELECT ruststream.unsubscribe('moved'); DROP TABLE moved");
+	return;
+}
+
 sub test_schedules
 {
 	my $note = "INSERT INTO seen VALUES (current_setting('TimeZone'))";
@@ -259,6 +296,7 @@ SQL
 	test_second_job();
 	test_partitions();
 	test_replacement();
+	test_replaced_columns();
 	test_schedules();
 }
 

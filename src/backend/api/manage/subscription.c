@@ -500,6 +500,14 @@ reserve_name(const char *name)
 	return lock_subscription(name);
 }
 
+static void
+renew_column_numbers(Oid queue)
+{
+	NullableDatum argument = {ObjectIdGetDatum(queue)};
+
+	(void) rs_call_as_extension("renew_column_numbers", 1, &argument);
+}
+
 void
 rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum options)
 {
@@ -510,6 +518,7 @@ rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum opt
 
 	rs_views->refuse_reentry();
 	(void) rs_call_as_extension("follow_queue_name", lengthof(arguments), arguments);
+	renew_column_numbers(queue);
 	existing = reserve_name(name);
 	if (existing != NULL)
 		check_same_use(existing, kind, queue);
@@ -666,6 +675,8 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	if (rs_subscription_is_copied(row))
 	{
 		(void) rs_call_as_extension("advance_sequences", 0, NULL);
+		if (!rs_subscription_has_runs(row))
+			renew_column_numbers(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
 		reset_copied_handler(row);
 	}
 	set_origin(row);
