@@ -26,15 +26,18 @@
 	"[!row_lock:[attempt:, {attempt} = {attempt} - 1]][locked_until:, " END_LEASE "]"
 
 #define FIND_TASK                                                                                  \
-	"SELECT {id}, [group:{group}][!group:NULL], [attempt:{attempt}][!attempt:1]"                   \
+	"SELECT {id}, [group:{group}][!group:NULL], [attempt:{attempt}][!attempt:1],"                  \
+	" [locked_until:{locked_until} IS NOT NULL][!locked_until:0]"                                  \
 	" FROM {table} WHERE {id} = :id"
 #define CANCELLABLE "[processed_at: AND ({processed_at} IS NULL[outcome: OR {outcome} = 'dead'])]"
 #define IS_CANCELLED                                                                               \
 	"[outcome:({processed_at} IS NOT NULL AND {outcome} = 'cancelled')][!outcome:0]"
 
+/* The lower attempt takes the row from its delivery, even if the application reopens it. */
 /* clang-format off */
 #define CANCEL                                                                                     \
 	"[keeps_ended:UPDATE {table}" SET_ENDED("'cancelled'") SET_REASON                              \
+	"[advisory_lock:[attempt:, {attempt} = {attempt} - ({attempt} > 1)]]"                          \
 	"[unique_key:, {unique_key} = NULL]][!keeps_ended:DELETE FROM {table}] WHERE {id} = :id"
 /* clang-format on */
 

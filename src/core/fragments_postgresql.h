@@ -64,10 +64,18 @@
 	" (SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_KEY UNPROCESSED WHERE     \
 	" ruststream_row.{locked_until} IS NOT NULL ORDER BY ruststream_row.{locked_until}"            \
 	" OFFSET {other_workers} LIMIT 1) IS NOT NULL"
-/* Lease form: the row still has this delivery's lease. */
-#define OWNS_LEASE                                                                                 \
+/*
+ * Advisory lock form: the row is still the task that this delivery has taken, and not a later one
+ * with the same id.  A new row has a lower attempt, and cancel lowers that of a row which stays.
+ * Only the holder of a row's key counts attempts, so the key and the attempt act as a token.
+ */
+#define STILL_TAKEN                                                                                \
+	"[advisory_lock:[attempt:[!schedule: AND " ATTEMPT " OPERATOR(pg_catalog.>=) :attempt"         \
+	" AND {key} OPERATOR(pg_catalog.=) :key]]]"
+/* The row still belongs to this delivery.  In the lease form, it has the delivery's token. */
+#define OWNS_ROW                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :token OR"      \
-	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]"
+	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]" STILL_TAKEN
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*

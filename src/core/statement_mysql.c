@@ -82,11 +82,12 @@
 		" ruststream_skipped.{id}" SKIPPED ")) IS NOT TRUE]"
 #define ROWS " FROM {table} AS ruststream_row{index}"
 
-/* The row of this delivery.  In the lease form, it must still have this delivery's token. */
+/* The row of this delivery, which must still have its token.  See fragments_postgresql.h. */
 #define THIS_ROW WHERE " {id} = :id"
-#define OWNS_LEASE                                                                                 \
+#define OWNS_ROW                                                                                   \
 	"[locked_until:" WHERE                                                                         \
-	" ({locked_until} = {locked_until:token} OR {locked_until} = {locked_until:announced})]"
+	" ({locked_until} = {locked_until:token} OR {locked_until} = {locked_until:announced})]"       \
+	"[advisory_lock:[attempt: AND {attempt} >= :attempt AND " KEY " COLLATE utf8mb4_bin = :key]]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
@@ -181,8 +182,7 @@
 														  "[partition_key:" WHERE                  \
 														  " " IS_FREE(PARTITION) "]"
 
-#define UNSETTLED                                                                                  \
-	"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED OWNS_LEASE
+#define UNSETTLED "SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED OWNS_ROW
 
 /*
  * CLAIM locks and returns one row, or several for a batch.  HEAD returns the head of a FIFO group,
@@ -449,7 +449,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * the attempt ensures that one failure is never settled twice.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
+										  UNPROCESSED OWNS_ROW "[!locked_until:[attempt:" WHERE
 									  " " ATTEMPT " = :attempt]]"
 									  " FOR UPDATE[row_lock: SKIP LOCKED]"}},
 
@@ -479,15 +479,14 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 		.statements = {
 			"[keeps_ended:UPDATE {table}" SET_ENDED("'completed'") "]"
 			"[!keeps_ended:DELETE FROM {table}]" THIS_ROW
-			"[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_LEASE}},
+			"[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_ROW}},
 	[RS_OP_END] = {
 		.statements = {
 			"UPDATE {table}" SET_ENDED(":outcome") SET_REASON THIS_ROW
-			"[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_LEASE},
+			"[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_ROW},
 		.needs = RS_ROLE_OUTCOME},
 	/* clang-format on */
-	[RS_OP_SNOOZE] = {.statements = {"UPDATE {table}" SET_SNOOZED THIS_ROW OWNS_LEASE
-										 NOT_CANCELLED},
+	[RS_OP_SNOOZE] = {.statements = {"UPDATE {table}" SET_SNOOZED THIS_ROW OWNS_ROW NOT_CANCELLED},
 					  .needs = RS_ROLE_RETRY_AFTER},
 
 	/* UPDATE `db`.`table` SET `attempt` = GREATEST(IFNULL(`attempt`, 1), 1) + 1 WHERE .. */
@@ -496,7 +495,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 					 .forms = RS_IN_FORM(RS_FORM_ROW_LOCK)},
 
 	/* UPDATE `db`.`table` SET `locked_until` = NULL WHERE `id` = :id AND (.. the token ..) */
-	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW OWNS_LEASE},
+	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW OWNS_ROW},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -512,7 +511,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RETRY_AFTER] = {.statements = {"UPDATE {table} SET {retry_after} = {retry_after:until}"
 										  "[row_lock:[attempt:, " COUNT_ATTEMPT
 										  "]][locked_until:, " END_LEASE
-										  "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
+										  "]" THIS_ROW OWNS_ROW NOT_CANCELLED},
 						   .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -527,7 +526,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN ",]"
 										 " {group} = :dead_group"
 										 "[locked_until:, " END_LEASE
-										 "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
+										 "]" THIS_ROW OWNS_ROW NOT_CANCELLED},
 						  .needs = RS_ROLE_GROUP},
 
 	/*
@@ -557,7 +556,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_EXTEND] =
 		{.statements =
-			 {"UPDATE {table} SET {locked_until} = {locked_until:until}" THIS_ROW OWNS_LEASE},
+			 {"UPDATE {table} SET {locked_until} = {locked_until:until}" THIS_ROW OWNS_ROW},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*

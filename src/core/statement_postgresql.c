@@ -426,7 +426,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * This condition also guards every settlement of that form.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
+										  UNPROCESSED OWNS_ROW "[!locked_until:[attempt:" WHERE
 									  " " ATTEMPT " OPERATOR(pg_catalog.=) :attempt]]" LOCK_ROWS}},
 
 	/*
@@ -436,14 +436,14 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *     AND ruststream_row."processed_at" IS NULL
 	 */
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
-											READ_GROUP UNPROCESSED OWNS_LEASE}},
+											READ_GROUP UNPROCESSED OWNS_ROW}},
 
 	/*
 	 * SELECT 1 WHERE EXISTS (.. the row, with the outcome 'cancelled' ..)
 	 *     OR NOT EXISTS (.. the row ..) AND :token OPERATOR(pg_catalog.>) :now
 	 *
 	 * After the end of its lease, a missing row may have been delivered by another worker.  With an
-	 * advisory lock, no other worker can have had the row, so any end counts.
+	 * advisory lock, no other worker can have had the row, so any end counts, and a new task too.
 	 */
 	/* clang-format off */
 	[RS_OP_WITHDRAWN] = {
@@ -452,7 +452,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 			THIS_ROW " AND ruststream_row.{processed_at} IS NOT NULL"
 			" AND ruststream_row.{outcome} OPERATOR(pg_catalog.=) 'cancelled'::pg_catalog.text) OR ]]"
 			"NOT EXISTS (SELECT FROM {table} AS ruststream_row{}" THIS_ROW
-			"[advisory_lock:" UNPROCESSED "])[locked_until: AND :token OPERATOR(pg_catalog.>) :now]"},
+			"[advisory_lock:" UNPROCESSED "]" STILL_TAKEN
+			")[locked_until: AND :token OPERATOR(pg_catalog.>) :now]"},
 		.forms = RS_IN_FORM(RS_FORM_LEASE) | KEYED},
 	/* clang-format on */
 
@@ -482,7 +483,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * DELETE FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 */
-	[RS_OP_ACK] = {.statements = {END_OR_DELETE("'completed'") THIS_ROW UNPROCESSED OWNS_LEASE}},
+	[RS_OP_ACK] = {.statements = {END_OR_DELETE("'completed'") THIS_ROW UNPROCESSED OWNS_ROW}},
 
 	/* The same UPDATE, WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:ids) */
 	[RS_OP_ACK_MANY] = {.statements = {SET_ENDED("'completed'") OF_THESE},
@@ -512,7 +513,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_END] = {.statements = {SET_ENDED(
 					   ":outcome") "[headers:, {headers} = " HEADERS_WITH_REASON
-								   "]" THIS_ROW UNPROCESSED OWNS_LEASE},
+								   "]" THIS_ROW UNPROCESSED OWNS_ROW},
 				   .needs = RS_ROLE_OUTCOME},
 
 	/*
@@ -525,7 +526,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
 						"[!row_lock:[attempt:, {attempt} = GREATEST(ruststream_row.{attempt}, 2)"
 						" OPERATOR(pg_catalog.-) 1]][locked_until:, " END_LEASE
-						"]" THIS_ROW UNPROCESSED OWNS_LEASE},
+						"]" THIS_ROW UNPROCESSED OWNS_ROW},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -554,7 +555,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id AND .. the token ..
 	 */
 	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW
-										  OWNS_LEASE},
+										  OWNS_ROW},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -568,7 +569,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RETRY_AFTER] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
 						"[row_lock:[attempt:, " COUNT_ATTEMPT "]][locked_until:, " END_LEASE
-						"]" THIS_ROW UNPROCESSED OWNS_LEASE},
+						"]" THIS_ROW UNPROCESSED OWNS_ROW},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -579,7 +580,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {group} = :dead_group"
 						"[headers:, {headers} = " HEADERS_WITH_ORIGIN "]"
-						"[locked_until:, " END_LEASE "]" THIS_ROW UNPROCESSED OWNS_LEASE},
+						"[locked_until:, " END_LEASE "]" THIS_ROW UNPROCESSED OWNS_ROW},
 		 .needs = RS_ROLE_GROUP},
 
 	/*

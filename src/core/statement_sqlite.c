@@ -42,13 +42,15 @@
 #define THIS_ROW WHERE " ruststream_row.{id} = :id"
 
 /*
- * Lease form: UNLEASED tests that no lease is live, and OWNS_LEASE tests that the row has our
- * token.
+ * UNLEASED tests that no lease is live, and OWNS_ROW that the row has our token.  For the token of
+ * the advisory lock form, see fragments_postgresql.h.
  */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL"                               \
 	" OR ruststream_row.{locked_until} <= :now)]"
-#define OWNS_LEASE "[locked_until:" WHERE " ruststream_row.{locked_until} IN (:token, :announced)]"
+#define OWNS_ROW                                                                                   \
+	"[locked_until:" WHERE " ruststream_row.{locked_until} IN (:token, :announced)]"               \
+	"[advisory_lock:[attempt: AND ruststream_row.{attempt} >= :attempt AND {key} = :key]]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
@@ -378,13 +380,13 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * so that one failure is never settled twice.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
+										  UNPROCESSED OWNS_ROW "[!locked_until:[attempt:" WHERE
 									  " max(ifnull(ruststream_row.{attempt}, 1), 1) = :attempt]]"}},
 	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
 										"[retry_after: AND {due ruststream_row} <= {due:now}]"}},
 	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
-											READ_GROUP UNPROCESSED OWNS_LEASE}},
+											READ_GROUP UNPROCESSED OWNS_ROW}},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "processed_at" = :now, "locked_until" = NULL
@@ -399,15 +401,15 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 		.statements = {
 			"[keeps_ended:UPDATE {table} AS ruststream_row" SET_ENDED("'completed'") "]"
 			"[!keeps_ended:DELETE FROM {table} AS ruststream_row]" THIS_ROW
-			UNPROCESSED OWNS_LEASE}},
+			UNPROCESSED OWNS_ROW}},
 	[RS_OP_END] = {
 		.statements = {
 			"UPDATE {table} AS ruststream_row" SET_ENDED(":outcome") SET_REASON THIS_ROW
-			UNPROCESSED OWNS_LEASE},
+			UNPROCESSED OWNS_ROW},
 		.needs = RS_ROLE_OUTCOME},
 	/* clang-format on */
 	[RS_OP_SNOOZE] = {.statements = {"UPDATE {table} AS ruststream_row" SET_SNOOZED THIS_ROW
-										 OWNS_LEASE NOT_CANCELLED},
+										 OWNS_ROW NOT_CANCELLED},
 					  .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -415,7 +417,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."id" = :id AND ruststream_row."locked_until" IN (:token, :announced)
 	 */
 	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW
-										  OWNS_LEASE},
+										  OWNS_ROW},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -426,7 +428,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_RETRY_AFTER] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
-						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
+						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_ROW NOT_CANCELLED},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -438,7 +440,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN
 										 ",] {group} = :dead_group"
 										 "[locked_until:, " END_LEASE
-										 "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
+										 "]" THIS_ROW OWNS_ROW NOT_CANCELLED},
 						  .needs = RS_ROLE_GROUP},
 
 	/*
@@ -463,7 +465,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_EXTEND] =
 		{.statements =
-			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW OWNS_LEASE},
+			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW OWNS_ROW},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*

@@ -95,6 +95,7 @@ typedef struct rs_table
 	bool deletes_ended;                /* the retention is 0: each end but "dead" deletes its row */
 	bool headers_are_json;             /* the headers column has type json, not jsonb */
 	bool only;                         /* a plain table, read without its inheritance children */
+	bool is_schedule;                  /* PostgreSQL: the rows are schedules, and not tasks */
 	bool unique_per_group;             /* for publish: the unique key's index has the group */
 	bool unique_per_key;               /* .. or the partition key */
 	bool has_delay_index;              /* PostgreSQL: see search_postgresql.c */

@@ -130,7 +130,7 @@ static const key_words key_words_of[RS_DIALECT_COUNT] = {
 						   .end = ")"},
 	[RS_DIALECT_MYSQL] = {.begin = "CONCAT_WS('', ",
 						  .between = ", ",
-						  .before_column = "ruststream_row.",
+						  .before_column = "", /* MariaDB's DELETE cannot have an alias */
 						  .after_column = "",
 						  .before_text = "'",
 						  .end = ")"},
@@ -493,6 +493,8 @@ holds(const rs_table *table, const char *name, size_t length)
 		return table->coalescing;
 	if (is_word(name, length, "keeps_ended"))
 		return rs_table_keeps_ended(table);
+	if (is_word(name, length, "schedule"))
+		return table->is_schedule;
 	if (is_word(name, length, "overlap"))
 		return table->workers_per_key > 1;
 	if (is_word(name, length, "json"))

@@ -239,6 +239,62 @@ sub interrupts
 	return;
 }
 
+# A new task gets the id of a cancelled one whose handler still runs.  A batch of two is never interrupted.
+sub reuses_id
+{
+	my ($form, $reuse, @options) = @_;
+
+	queue($form, @options);
+	subscribe(
+		'--exec',
+		"cat >> $place/seen; touch $place/runs; until [ -e $place/go ]; do sleep 0.02; done",
+		qw(--batch-size 2));
+	add(qw(old old));
+	my $worker = start({}, 'work', $url, '--drain');
+	appears("$place/runs");
+	cancel(1);
+	ask($reuse);
+	rename "$place/runs", "$place/go";
+	finish($worker);
+	drain();
+	like(ClientTest::contents("$place/seen"), qr/fresh/, "$form: the new task runs after $reuse");
+	return;
+}
+
+sub reused_ids
+{
+	my $insert = q{INSERT INTO jobs (id, payload) VALUES (1, 'fresh')};
+
+	for my $form (qw(advisory_lock lease))
+	{
+		reuses_id($form, $insert, '--delete-finished');
+		reuses_id($form, q{UPDATE jobs SET ended = NULL, outcome = NULL, payload = 'fresh' WHERE id = 1}, @KEEPS);
+	}
+	# This row looks as if the holder of its own key had taken it.  "row_lock" adds no option.
+	reuses_id(
+		'row_lock',
+		q{INSERT INTO jobs (id, payload, kind, attempt) VALUES (1, 'fresh', 't', 2)},
+		qw(--delete-finished --lock-key {kind}-{id}));
+
+	queue('advisory_lock', @KEEPS);
+	subscribe('--handler', $EFFECT . 'UPDATE jobs SET attempt = 1', qw(--max-attempts 1));
+	add(1);
+	drain();
+	is(ends() . ask('SELECT id FROM effect'), '1 dead', 'a handler that resets its attempt fails without an effect');
+
+	queue('advisory_lock', @KEEPS);
+	must('attach', $url, qw(jobs --id id --lock-key k --delete-finished));
+	like((run('cancel', $url, 'jobs', 1))[2], qr/no attempt column/, 'with advisory locks, cancel needs attempts');
+	return if !$server;
+
+	queue('lease', @KEEPS);
+	ask('INSERT INTO jobs (lease) VALUES (UTC_TIMESTAMP() + INTERVAL 30 SECOND)');
+	cancel(1);
+	is(ask('SELECT TIMESTAMPDIFF(SECOND, LEFT(due, 19), UTC_TIMESTAMP()) > 0 FROM jobs'),
+		1, 'after a cancel, no claim can be in the same second as the cancelled one, and repeat its token');
+	return;
+}
+
 # On a busy machine, the command can take longer to start than any handler of a fixed length would run.
 sub milliseconds_per_cancel
 {
@@ -409,6 +465,7 @@ on_each_engine
 		race($form, @$_) for \@KEEPS, ['--delete-finished'];
 		coalesced($form) if $form ne 'advisory_lock';
 	}
+	reused_ids();
 	redrives();
 	retention();
 	publishing();

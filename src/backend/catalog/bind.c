@@ -265,6 +265,7 @@ describe(const RsRow *row, RsQueue *queue)
 	for (int role = 0; role < RS_ROLE_COUNT; role++)
 		queue->table.column[role] = optional_name(row, role_attribute[role]);
 	queue->table.fifo = DatumGetBool(rs_row_get(row, RS_QUEUE_FIFO));
+	queue->table.is_schedule = queue->relid == rs_objects()->schedule;
 	queue->table.lock_key = optional_text(row, RS_QUEUE_LOCK_KEY);
 	describe_retention(row, queue);
 	raise_problem(rs_table_check(&queue->table));

@@ -16,13 +16,15 @@
 #include "client/catalog/catalog.h"
 
 #include <jansson.h>
+#include <poll.h>
 
 /* The columns of the locked row. */
 enum
 {
 	TASK_ID,
 	TASK_GROUP,
-	TASK_ATTEMPT
+	TASK_ATTEMPT,
+	TASK_IS_LEASED
 };
 
 typedef struct cancelling
@@ -96,6 +98,27 @@ write_end(rs_binding *with, char *reason)
 	return false;
 }
 
+/*
+ * MySQL's tokens are whole seconds, so two claims within one second write the same token.  Keep a
+ * leased row locked until the next second, or its delivery could settle a new task with its id.
+ */
+static bool
+wait_for_new_tokens(rs_session *session, const rs_value *task)
+{
+	int64_t now;
+	int64_t end;
+
+	if (session->driver->dialect != RS_DIALECT_MYSQL || task[TASK_IS_LEASED].integer == 0)
+		return true;
+	if (!session->driver->now(session, &now))
+		return false;
+	end = rs_monotonic() + RS_SECOND - now % RS_SECOND;
+	/* A signal can end a sleep early. */
+	while ((now = rs_monotonic()) <= end)
+		(void) poll(NULL, 0, (int) ((end - now) / RS_MILLISECOND) + 1);
+	return true;
+}
+
 /* Lock the row and end it, in the open transaction. */
 static bool
 end_task(rs_session *session, void *arg)
@@ -110,6 +133,8 @@ end_task(rs_session *session, void *arg)
 	work->is_cancelled = task.count > 0;
 	if (!work->is_cancelled)
 		return true;
+	if (!wait_for_new_tokens(session, task.row[0]))
+		return false;
 	if (!wake_parked_rows(session, &work->plan, task.row[0]) || !write_end(&with, work->reason))
 		return false;
 	if (!rs_run_one(&with, RS_OP_CANCEL, 0, NULL))
@@ -170,12 +195,12 @@ cancel(ruststream *handle, cancelling *work, const char *table, const char *id)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "cancel needs a table and an id");
 	if (!rs_load_queue(session, plan, table) || !rs_bind_queue(session, plan))
 		return false;
-	/* Without a lease's token, the cancelled delivery would settle a new task with the same id. */
-	if (plan->form == RS_FORM_ADVISORY_LOCK && plan->reuses_ids &&
-		(plan->queue.processed_at_column == NULL || plan->queue.has_retention))
+	/* The cancelled delivery could not tell its task from a new one with the same id. */
+	if (plan->form == RS_FORM_ADVISORY_LOCK && plan->queue.attempt_column == NULL &&
+		why_only_interrupt(plan) == NULL)
 		return rs_refuse(
-			session, "Declare its id INTEGER PRIMARY KEY AUTOINCREMENT, or use leases.",
-			"cannot cancel in table \"%s\", which reuses the ids of deleted rows", table);
+			session, "Add an integer column, and attach the queue with --attempt.",
+			"cannot cancel in queue \"%s\", which has a lock key but no attempt column", table);
 	if (!rs_bind_task(&with, id))
 		return false;
 	work->id = with.value[RS_PARAM_ID];

@@ -30,7 +30,6 @@ enum
 	RS_COLUMN_TYPE,
 	RS_COLUMN_IS_NULLABLE,
 	RS_COLUMN_IS_GENERATED,
-	RS_COLUMN_REUSES_VALUES,
 	RS_COLUMN_DEFAULT,
 	RS_COLUMN_MAX,          /* MySQL only: the largest value, if the column is an integer */
 	RS_COLUMN_FULL_TYPE,    /* MySQL only: with its precision and sign */

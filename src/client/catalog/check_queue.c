@@ -381,7 +381,6 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 		table->attempt_max = column[RS_COLUMN_MAX].integer;
 	column = rs_find_column(&plan->columns, plan->queue.id_column);
 	assert(column != NULL); /* rs_table_check requires an id, and check_columns has found it */
-	plan->reuses_ids = column[RS_COLUMN_REUSES_VALUES].integer != 0;
 	if (column[RS_COLUMN_IS_NULLABLE].integer == 0)
 		return true;
 	return rs_refuse(

@@ -89,6 +89,7 @@ rs_binding_of_row(rs_row *row)
 	if (worker->plan.form != RS_FORM_ROW_LOCK)
 		attempt = rs_next_attempt(&worker->plan.table, attempt);
 	with.value[RS_PARAM_ATTEMPT] = rs_integer(attempt);
+	with.value[RS_PARAM_KEY] = rs_text(row->keys[0]);
 	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
 	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
 	return with;

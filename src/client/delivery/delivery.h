@@ -246,6 +246,7 @@ extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
 	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
 extern void rs_decide(rs_row *row);
+extern bool rs_find_cancelled(rs_binding with);
 extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);

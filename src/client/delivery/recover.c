@@ -210,7 +210,7 @@ end_if_cancelled(rs_row *row)
 	bool is_cancelled = row->worker->watch.is_revoked;
 
 	if (!is_cancelled && with.plan->queue.outcome_column != NULL)
-		is_cancelled = rs_run(&with, RS_OP_IS_CANCELLED, NULL) && with.session->found > 0;
+		is_cancelled = rs_find_cancelled(with) && with.session->found > 0;
 	if (!is_cancelled)
 		return false;
 	report_cancelled(row);
@@ -244,10 +244,10 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 					"The row was free after the connection was lost, and another claim took it.",
 					"the row's lock was lost before the delivery was settled%s%s", because, before);
 	else if (rs_holds_keys(row))
-		rs_fail_row(row, RS_STATE_LEASE_LOST,
-					"Sessions that do not lock the queue's keys must not change its rows.",
-					"another session ended the row, though key \"%.200s\" was locked",
-					row->keys[0]);
+		rs_fail_row(
+			row, RS_STATE_LEASE_LOST,
+			"Unless you cancel a running task, leave its end, key and attempt to the worker.",
+			"the row was ended or changed, though key \"%.200s\" was locked", row->keys[0]);
 	else
 		rs_fail_row(
 			row, RS_STATE_LEASE_LOST, "A handler must not release keys that it has not taken.",

@@ -127,6 +127,14 @@ is_visible_to_others(rs_binding with)
 	return found;
 }
 
+/* Find the bound row if it is marked as cancelled.  Only the watch passes a lock as :key. */
+bool
+rs_find_cancelled(rs_binding with)
+{
+	with.value[RS_PARAM_KEY] = RS_VALUE_NULL;
+	return rs_run(&with, RS_OP_IS_CANCELLED, NULL);
+}
+
 /*
  * The settlement changed no row.  Decide whether this is correct.  In the lease form, the delivery
  * has usually lost its lease.  In the other forms, the handler may have ended the row itself.
@@ -153,10 +161,17 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 						"the settlement of row %s changed nothing", row->delivery.id);
 	row->is_lost =
 		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));
+	if (!row->is_lost && row->keys[0] != NULL)
+	{
+		/* A new task has the id, or the handler has changed its row's key or attempt. */
+		if (!rs_run(with, RS_OP_UNFINISHED, NULL))
+			return false;
+		row->is_lost = with->session->found > 0;
+	}
 	if (!row->is_lost && with->plan->queue.outcome_column != NULL)
 	{
 		/* The handler has marked its own row as cancelled, or is not transactional. */
-		if (!rs_run(with, RS_OP_IS_CANCELLED, NULL))
+		if (!rs_find_cancelled(*with))
 			return false;
 		row->is_lost = with->session->found > 0;
 	}

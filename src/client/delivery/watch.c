@@ -67,13 +67,17 @@ read_clock(rs_watch *watch, int64_t *now)
 	return done;
 }
 
-/* Write the row's announced token. */
+/*
+ * Write the row's announced token.  Accept a row that has it already only if an earlier write is
+ * unclear, because on MySQL another claim in the same second writes the same token.
+ */
 static bool
-write_token(rs_watch *watch, const rs_row *row)
+write_token(rs_watch *watch, const rs_row *row, bool is_unclear)
 {
+	const char *accepted = is_unclear ? row->announced.text : row->token.text;
 	const rs_value named[RS_PARAM_COUNT] = {[RS_PARAM_ID] = row->id,
 											[RS_PARAM_TOKEN] = rs_text(row->token.text),
-											[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text),
+											[RS_PARAM_ANNOUNCED] = rs_text(accepted),
 											[RS_PARAM_UNTIL] = rs_text(row->announced.text)};
 	rs_arena arena = {0};
 	rs_sql sql = {.text = rs_copy(&arena, watch->extend->text),
@@ -119,7 +123,7 @@ extend_lease(rs_watch *watch, rs_row *row)
 			end = held + RS_SECOND;
 		row->announced = watch->own->driver->format_time(end, true);
 	}
-	done = done && write_token(watch, row);
+	done = done && write_token(watch, row, is_unclear);
 	if (watch->generation != generation || row->next_extension == 0)
 		return;
 	if (!done)

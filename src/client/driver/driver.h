@@ -232,7 +232,7 @@ typedef struct rs_driver
 	 * Read the structure of a table.  The columns of the results are:
 	 *
 	 *	table	schema, name.  A missing or unsuitable table is an error
-	 *	columns	name, type in lower case, three flags (nullable, generated, reuses deleted ids),
+	 *	columns	name, type in lower case, two flags (nullable, generated),
 	 *			and the default in upper case
 	 *	indexes	name, is unique, column (NULL if it is a prefix or descending), CREATE INDEX if
 	 *			partial, and on SQLite CREATE INDEX if the column is an ascending expression;
@@ -353,7 +353,6 @@ typedef struct rs_plan
 	rs_form form;
 	rs_rows columns;                   /* as rs_driver.read_structure returns them */
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
-	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
 
 	/* The subscription (check_subscription.c). */

@@ -436,7 +436,8 @@ BEGIN
 		ELSIF d.outcome = 'lost' AND d.lease IS NULL AND ruststream_internal.operate(state, s, 'withdrawn', d) = 0 THEN
 			d.outcome := NULL;
 			d.status := 'settle_error';
-			d.error := ROW('55R01', 'the handler has ended its own row', (d.error).detail,
+			d.error := ROW('55R01', 'the handler has ended its own row, or changed its key or attempt',
+				(d.error).detail,
 				'Leave the row to the ack, because the advisory lock form cannot tell this from a cancel.', NULL);
 		END IF;
 		d := ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => true);

@@ -369,7 +369,8 @@ BEGIN
 
 	IF ruststream_internal.may_undo(s.queue) THEN
 		PERFORM ruststream_internal.operate(state, s, 'check', d);
-		IF coalesce(due > now + interval '1 ms', true)
+		-- If a delivery with a key has not found its row, the id may belong to a new task.
+		IF coalesce(due > now + interval '1 ms', true) AND (changed > 0 OR queue.lock_key IS NULL)
 			AND ruststream_internal.operate(state, s, 'claimable', d,
 				CASE WHEN due IS NULL THEN clock_timestamp() ELSE now END) > 0
 		THEN

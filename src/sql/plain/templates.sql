@@ -467,7 +467,7 @@ FROM (VALUES
 			[[lease: [[outcome: EXISTS (SELECT FROM {table} AS q WHERE {is_named} AND q.{id} = id
 				AND q.{processed_at} IS NOT NULL AND q.{outcome} = 'cancelled'::text) OR]] d.lease > now AND]]
 			NOT EXISTS (SELECT FROM {table} AS q WHERE {is_named} AND q.{id} = id
-				[[advisory_lock: {unprocessed}]]);$template$),
+				[[advisory_lock: {unprocessed}]] {still_taken});$template$),
 	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {is_own}
 			[[retry_after: AND q.{retry_after} <= until]] LIMIT 1;$template$),
 	('due', $template$PERFORM FROM {table} AS q WHERE {own_rows} {due};$template$)) AS o (name, statement);
@@ -698,9 +698,12 @@ DECLARE
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
 		['this_row', '{is_named} AND q.{id} = id
-			[[lease: AND q.{locked_until} = d.lease]] [[!lease: {unprocessed}]]
+			[[lease: AND q.{locked_until} = d.lease]] [[!lease: {unprocessed}]] {still_taken}
 			[[is_schedule:
 				AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
+		-- The row is not a later task with the same id.  See STILL_TAKEN in the core.
+		['still_taken', '[[advisory_lock: [[attempt: [[!is_schedule:
+			AND {counted} >= {next_attempt} AND hashtextextended({lock_key}, 0) = d.keys[1] ]] ]] ]]'],
 		['lock_rows', 'FOR [[keeps_ended: NO KEY]] UPDATE SKIP LOCKED'], -- see LOCK_ROWS in the core
 		['unprocessed', '[[processed_at: AND num_nulls(q.{processed_at}) = 1]]'],
 		-- The common ack has no outcome yet.  The older rows of a dead run are discarded.

@@ -57,6 +57,11 @@ BEGIN
 		RAISE serialization_failure USING
 			MESSAGE = format('queue %s was attached after this transaction began', relation),
 			HINT = 'Repeat the transaction.';
+	ELSIF queue.lock_key IS NOT NULL AND queue.attempt_column IS NULL THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('cannot cancel in queue %s, which has a lock key but no attempt column', relation),
+			DETAIL = 'A running delivery could not tell its task from a new one with the same id.',
+			HINT = 'Add an integer column, and attach the queue with attempt_column.';
 	END IF;
 
 	IF step = 'unpark' THEN
@@ -88,6 +93,9 @@ BEGIN
 			format('UPDATE %s SET %I = $2, %I = ''cancelled''::pg_catalog.text',
 				target, queue.processed_at_column, queue.outcome_column),
 			quote_ident(queue.locked_until_column) || ' = NULL',
+			-- Take the row from its delivery, even if the application reopens it.  See STILL_TAKEN in the core.
+			CASE WHEN queue.lock_key IS NOT NULL
+				THEN format('%1$I = GREATEST(q.%1$I, 2) OPERATOR(pg_catalog.-) 1', queue.attempt_column) END,
 			quote_ident(queue.unique_key_column) || ' = NULL',
 			ruststream_internal.store_reason(queue, reason));
 	END IF;

@@ -6,6 +6,7 @@
  * A transactional handler's writes commit only with an ack that ends the row.  cancel ends the same
  * row, so the row's lock lets only one of them succeed.  In the row lock form, cancel waits until
  * the delivery is over.  In the other forms, the ack changes nothing, and the delivery rolls back.
+ * That holds even if a new task has got the id meanwhile (OWNS_ROW in the core).
  *
  * The interrupt only saves time, so it does no harm if it misses the handler.  It is repeated while
  * the row is locked, because a worker may claim the row again before we get it.

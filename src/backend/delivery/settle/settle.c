@@ -220,10 +220,12 @@ rs_write_settlement(RsDelivery *delivery)
 		if (delivery->lease.token != 0)
 			return false;
 		check_not_detached(delivery);
-		/* A key does not keep ruststream.cancel from the row, so undo the handler's writes. */
-		if (delivery->lock.key != NULL && !engine->handler_apart &&
-			engine->subscription->kind == RS_FOR_QUEUE && !RS_DEFECT("ack_after_cancel"))
-			return false;
+		/*
+		 * A key does not keep ruststream.cancel from the row, so undo a transactional handler's
+		 * writes.  The id may belong to a new task now, so do not check whether it is due.
+		 */
+		if (delivery->lock.key != NULL && engine->subscription->kind == RS_FOR_QUEUE)
+			return engine->handler_apart || RS_DEFECT("ack_after_cancel");
 	}
 	if (delivery->row.has_others)
 		settle_others(delivery, due, &values);

@@ -151,7 +151,7 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		" CAST(IF(@@lower_case_table_names = 0, ?, LOWER(?)) AS BINARY)";
 	static const char of_columns[] =
 		"SELECT COLUMN_NAME, DATA_TYPE, IS_NULLABLE = 'YES',"
-		" EXTRA REGEXP '(VIRTUAL|STORED|PERSISTENT) GENERATED', 0,"
+		" EXTRA REGEXP '(VIRTUAL|STORED|PERSISTENT) GENERATED',"
 		" NULLIF(CONVERT(COLUMN_DEFAULT USING utf8mb4), 'NULL'),"
 		" CAST(~0 >> (CASE DATA_TYPE WHEN 'tinyint' THEN 56 WHEN 'smallint' THEN 48"
 		" WHEN 'mediumint' THEN 40 WHEN 'int' THEN 32 ELSE 0 END"

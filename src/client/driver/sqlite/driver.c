@@ -213,7 +213,7 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	static const char of_table[] = "SELECT 'main', name, type = 'view' FROM sqlite_schema"
 								   " WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')";
 	static const char of_columns[] = "SELECT name, lower(type), NOT (\"notnull\" OR " IS_ROWID
-									 "), hidden, " IS_ROWID ", nullif(upper(dflt_value), 'NULL')"
+									 "), hidden, nullif(upper(dflt_value), 'NULL')"
 									 " FROM pragma_table_xinfo(?1)";
 	static const char of_indexes[] =
 		"SELECT l.name, l.\"unique\", iif(x.desc AND l.origin <> 'pk', NULL, x.name),"
@@ -230,15 +230,6 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		return rs_refuse(base, NULL, "\"%s\" is a view, but a queue must be a table", name);
 	if (!rs_execute(base, columns, of_columns, &value, 1))
 		return false;
-	/* Without AUTOINCREMENT, SQLite gives a new row the rowid after the largest existing one. */
-	for (int i = 0; i < columns->count; i++)
-	{
-		int is_automatic = 0;
-
-		(void) sqlite3_table_column_metadata(base->native, "main", name, columns->row[i][0].text,
-											 NULL, NULL, NULL, NULL, &is_automatic);
-		columns->row[i][4].integer &= !is_automatic;
-	}
 	return rs_execute(base, indexes, of_indexes, &value, 1);
 }
 
