@@ -175,6 +175,7 @@ SELECT payload FROM ruststream.dead_letters('some');
 \set VERBOSITY default
 \set SHOW_CONTEXT never
 SELECT ruststream.redrive(NULL);
+SELECT ruststream.redrive('single', (SELECT id FROM single WHERE id < 0));
 SELECT * FROM ruststream.dead_letters('nobody');
 SELECT ruststream.redrive('mood');
 CREATE FUNCTION yearly() RETURNS void LANGUAGE sql AS '';

@@ -133,7 +133,7 @@ static const statement statements[] = {
 	{"resume", 1, "SELECT ruststream.resume($1)", NULL, NULL},
 	{"cancel", 2, "SELECT ruststream.cancel($1::pg_catalog.regclass, $2::pg_catalog.text",
 	 " reason ", show_cancellation},
-	{"redrive", 2, "SELECT ruststream.redrive($1::pg_catalog.regclass, $2::pg_catalog.text",
+	{"redrive", 2, "SELECT ruststream.redrive($1::pg_catalog.regclass, coalesce($2, '*')",
 	 " group ", show_redriven},
 	{"status", 1,
 	 "SELECT *, capped::integer AS is_capped, " ISO_TIME("last_error_at") " AS failed_at, "

@@ -25,7 +25,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_dead_letters';
  * They start at attempt 1 and in the order of their ids, without the headers of their failure.
  * The call waits for locked rows, and skips rows that run under a lease or an advisory lock.
  *
- *	id			only the task with this id, in its own type or as text; NULL: all
+ *	id			only the task with this id, in its own type or as text; '*': all
  *	group_name	only the tasks that return to this group.  It also gets the rows of its
  *				dead-letter group whose headers name no origin
  *
@@ -33,11 +33,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_dead_letters';
  * queue's owner if the caller is a member of that role, otherwise with the caller's.
  *
  * Errors: 42704 not a queue, 42809 the table of schedules, 42501, 55000 a row has no known
- * origin, 22023 the queue has no groups, 22P02 id is not of the queue's type.
+ * origin, 22023 the queue has no groups, 22P02 id is not of the queue's type, 22004 id is NULL.
  */
 CREATE OR REPLACE FUNCTION ruststream.redrive(
 	queue regclass,
-	id anycompatible DEFAULT NULL::text,
+	id anycompatible DEFAULT '*'::text,
 	group_name text DEFAULT NULL)
 RETURNS bigint
 LANGUAGE c

@@ -18,6 +18,9 @@ DECLARE
 	done bigint := 0;
 BEGIN
 	PERFORM ruststream_internal.require('queue', relation::text);
+	IF id IS NULL THEN
+		RAISE null_value_not_allowed USING MESSAGE = 'id must not be null', HINT = 'Omit id to redrive all dead tasks.';
+	END IF;
 	queue := ruststream_internal.queue_found(relation);
 	PERFORM ruststream_internal.check_queue(queue);
 	PERFORM ruststream_internal.check_caller(relation);
@@ -32,7 +35,7 @@ BEGIN
 	statements := ruststream_internal.redrive_statements(relation, group_name,
 		ruststream_internal.column_type(relation, queue.headers_column) = 'jsonb'::regtype,
 		concat(ruststream_internal.is_named(relation),
-			CASE WHEN id IS NOT NULL THEN format(' AND q.%I OPERATOR(pg_catalog.=) %L::%s',
+			CASE WHEN id <> '*' THEN format(' AND q.%I OPERATOR(pg_catalog.=) %L::%s',
 				queue.id_column, id, ruststream_internal.type_name(queue, queue.id_column)) END),
 		key_is_free);
 	PERFORM set_config('search_path', path, true);
@@ -50,7 +53,7 @@ END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.redrive(
 	queue regclass,
-	id anycompatible DEFAULT NULL::text,
+	id anycompatible DEFAULT '*'::text,
 	group_name text DEFAULT NULL)
 RETURNS bigint
 LANGUAGE sql

@@ -105,7 +105,7 @@ Datum
 rs_sql_redrive(PG_FUNCTION_ARGS)
 {
 	RsQueue queue = {0};
-	char *id = NULL;
+	char *id;
 	ArrayType *statements;
 	RsIdentity caller;
 	Oid role;
@@ -113,8 +113,13 @@ rs_sql_redrive(PG_FUNCTION_ARGS)
 
 	if (PG_ARGISNULL(0))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("queue must not be null"));
-	if (!PG_ARGISNULL(1))
-		id = rs_datum_text(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1));
+	/* A NULL usually comes from a search that found no task, so it must not select all. */
+	if (PG_ARGISNULL(1))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("id must not be null"),
+				errhint("Omit id to redrive all dead tasks."));
+	id = rs_datum_text(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1));
+	if (strcmp(id, "*") == 0)
+		id = NULL;
 	rs_queue_load(PG_GETARG_OID(0), &queue);
 	/* The server would check this only after the planner has run the table's code. */
 	rs_check_right(GetUserId(), queue.relid, ACL_UPDATE, "UPDATE", "SELECT, UPDATE");
