@@ -4,10 +4,12 @@
  *	  Decide whether a subscription is failing.
  *
  * A subscription begins to fail when half of its recent deliveries have failed, and recovers when
- * its failures are under a tenth of its completions.  The gap keeps an alert from flapping.  Only a
- * delivery changes the state, so a long backoff does not look like a recovery.
+ * its failures are under a tenth of its completions.  The gap keeps an alert from flapping.  It
+ * also recovers if it is idle after a completion.  After a failure, only a delivery changes the
+ * state, so a long backoff does not look like a recovery.
  *
- * The plain edition has the same rule in SQL (plain/status.sql).
+ * The plain edition has the same rule in SQL (plain/status.sql).  The client's view
+ * ruststream_status repeats rs_health_is_failing.
  *
  *-------------------------------------------------------------------------
  */
@@ -21,6 +23,9 @@
 /* The counts of a rare task decay before they add up, so this many failures in a row suffice. */
 #define STREAK 3
 
+/* A completion ends the state if no other delivery follows for this long. */
+#define IDLE (5 * MINUTE)
+
 /* Return 2 to the power of -elapsed / MINUTE.  The core cannot use the math library. */
 static double
 decay(int64_t elapsed)
@@ -33,9 +38,17 @@ decay(int64_t elapsed)
 	return 1 / (e_to_x * (double) (INT64_C(1) << (elapsed / MINUTE)));
 }
 
+bool
+rs_health_is_failing(rs_health health, int64_t now)
+{
+	return health.is_failing && (health.streak > 0 || now - health.counted_at < IDLE);
+}
+
 rs_health
 rs_health_after(rs_health health, bool has_failed, int64_t now)
 {
+	health.is_failing = rs_health_is_failing(health, now);
+
 	/* Concurrent workers can report out of order, and a clock can be set back. */
 	if (now > health.counted_at)
 	{

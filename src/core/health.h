@@ -19,7 +19,7 @@ typedef struct rs_health
 	int64_t counted_at;
 	int streak;           /* the failures since the last completion, counted up to three */
 	int64_t streak_since; /* the time of the first of them */
-	bool is_failing;
+	bool is_failing;      /* at the time counted_at */
 } rs_health;
 
 /*
@@ -29,5 +29,8 @@ typedef struct rs_health
  * snoozes, cancels, transient failures, or a delay that the handler has asked for.
  */
 extern rs_health rs_health_after(rs_health health, bool has_failed, int64_t now);
+
+/* Return true if the subscription is failing at the time "now", on the same clock. */
+extern bool rs_health_is_failing(rs_health health, int64_t now);
 
 #endif /* RUSTSTREAM_CORE_HEALTH_H */

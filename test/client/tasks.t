@@ -430,6 +430,13 @@ sub states
 	my $worker = start({}, 'work', $url);
 	is($after->(('snooze') x 5), 'running', 'snoozes are healthy');
 	is($after->(('dead_letter') x 4), 'failing', 'the failures of different rows and workers add up');
+	my $idle = 'UPDATE ruststream_counter SET counted_at = counted_at - 302000000';
+	is($after->('ack'), 'failing', 'one completion does not end the state');
+	ask($idle);
+	is($state->(), 'running', '.. until five minutes have passed');
+	$after->(('dead_letter') x 4);
+	ask($idle);
+	is($state->(), 'failing', 'after a failure, time does not end it');
 	is($after->(('ack') x 60), 'running', 'completions end the state');
 	stop($worker);
 

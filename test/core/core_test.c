@@ -1318,6 +1318,8 @@ test_health(void)
 		{"an outage from 600 s to 1200 s", {{".", 6000, 100}, {"F", 6000, 100}, {".", 6000, 100}}},
 		{"a slow outage after a busy time", {{".", 10000, 1}, {"F", 5, 20000}}},
 		{"a partial recovery", {{"F", 60, 1000}, {"....F", 3600, 1000}}},
+		{"idle after a completion", {{"FFF.", 4, 1000}, {"F", 1, 300000}}},
+		{"idle after a failure", {{"FFF.F", 5, 1000}, {"F", 1, 3600000}}},
 		{"the clock goes back", {{".", 1, 900000}, {"F", 3, -100000}}},
 	};
 

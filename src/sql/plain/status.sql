@@ -323,6 +323,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	idle_seconds CONSTANT integer := 300;
 	resumed_at numeric := coalesce(ruststream_internal.recall(subscription_id, 'resumed')::numeric, 0);
 	h pg_catalog.record;
 	one pg_catalog.record;
@@ -343,7 +344,8 @@ BEGIN
 			h := jsonb_populate_record(h, one.health);
 			CONTINUE;
 		END IF;
-		CONTINUE WHEN one.at < resumed_at;
+		CONTINUE WHEN one.at < resumed_at OR one.failures + one.completions = 0;
+		h.is_failing := h.is_failing AND (h.streak > 0 OR one.at - h.counted_at < idle_seconds);
 		-- The bounds prevent an underflow, which is an error in SQL.
 		decay := 0.5 ^ (least(greatest(one.at - h.counted_at, 0), 3600)::float8 / 60);
 		h.failures := greatest(h.failures * decay, 1e-30) + one.failures;
@@ -361,6 +363,8 @@ BEGIN
 			h.is_failing := true;
 		END IF;
 	END LOOP;
+	h.is_failing := h.is_failing
+		AND (h.streak > 0 OR extract(epoch FROM statement_timestamp()) - h.counted_at < idle_seconds);
 	RETURN to_jsonb(h);
 END $$;
 

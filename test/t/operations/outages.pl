@@ -81,6 +81,23 @@ sub test_failing
 	return;
 }
 
+# Only the plain edition's times can be set back.  core_test.c has these cases for the extension.
+sub test_idle
+{
+	my $pass_time = q{UPDATE ruststream_internal.counter SET since = since - interval '6 min',
+		health = health || jsonb_build_object('counted_at', (health ->> 'counted_at')::numeric - 360)};
+
+	sql("SELECT ruststream.unsubscribe('mixed'); TRUNCATE mixed");
+	make('mixed');
+	state_after('fail', 30);
+	sql($pass_time);
+	is(status('mixed', 'state'), 'failing', 'a long backoff is no recovery');
+	is(state_after('ok', 1), 'failing', 'nor is one completion');
+	sql($pass_time);
+	is(state_after('snooze', 1), 'no_workers', '.. until five minutes have passed');
+	return;
+}
+
 sub require_standby
 {
 	$node->safe_psql('postgres', "ALTER SYSTEM SET synchronous_standby_names = '$_[0]'");
@@ -181,6 +198,7 @@ BEGIN
 END $$;
 SQL
 	test_failing();
+	test_idle() if $edition eq 'plain';
 	test_locked();
 	test_backlog();
 }

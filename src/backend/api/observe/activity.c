@@ -171,14 +171,14 @@ static bool
 read_failing(int32 subscription, RsFailing *failing)
 {
 	TransactionId version;
-	bool is_failing;
+	rs_health health;
 	const RsRow *row;
 
 	SpinLockAcquire(&failing->mutex);
 	version = failing->version;
-	is_failing = failing->health.is_failing;
+	health = failing->health;
 	SpinLockRelease(&failing->mutex);
-	if (!is_failing)
+	if (!rs_health_is_failing(health, rs_steady_now()))
 		return false;
 	/* A change of the subscription, such as a resume, ends that state. */
 	row = rs_subscription_row_by_id(subscription);

@@ -153,7 +153,10 @@ SELECT s.name AS subscription, s.queue,
 	(SELECT f.at FROM ruststream_failure AS f WHERE f.subscription = s.name
 		ORDER BY f.number DESC LIMIT 1) AS last_error_at
 FROM ruststream_subscription AS s
-	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
+	LEFT JOIN (
+		SELECT subscription, acked, failed,
+			failing <> 0 AND (streak > 0 OR counted_at > (UNIX_TIMESTAMP() - 300) * 1000000) AS failing
+		FROM ruststream_counter) AS c ON c.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, COUNT(*) AS workers, MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
