@@ -70,7 +70,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT blocker text,
 	OUT progress double precision,
 	OUT time_left interval,
-	OUT uncounted text) -- the reason why rows were not counted, although the subscription may work
+	OUT uncounted text, -- the reason why rows were not counted, although the subscription may work
+	OUT longest_wait interval) -- like oldest, but without the running tasks
 RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';

@@ -107,6 +107,23 @@ BEGIN
 		LIMIT 1);
 END $$;
 
+-- Return the condition that a worker runs row "q" at the time $1.  Without leases, a lock of handle() shows that.
+CREATE OR REPLACE FUNCTION ruststream_internal.row_is_running(subscription_id integer, queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF queue.locked_until_column IS NOT NULL THEN
+		RETURN format('q.%I OPERATOR(pg_catalog.>) $1', queue.locked_until_column);
+	END IF;
+	RETURN format('pg_catalog.hashtext(pg_catalog.concat(%s, '' '', q.%I)) OPERATOR(pg_catalog.=) ANY (%L::integer[])',
+		subscription_id, queue.id_column, ARRAY(
+			SELECT l.objid::integer FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+			WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext('ruststream.running')::oid
+				AND d.datname = current_database()));
+END $$;
+
 -- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
 CREATE OR REPLACE FUNCTION ruststream_internal.counting(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
@@ -119,14 +136,17 @@ DECLARE
 	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
-			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since))
-		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since
+			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)),
+			pg_catalog.min(c.since) FILTER (WHERE NOT (c.waits OR c.runs) AND pg_catalog.isfinite(c.since)) AS unstarted
+		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since,
+				(%7$s) IS TRUE AS runs
 			FROM %4$s AS q WHERE %5$s ORDER BY %6$s LIMIT 10001) AS c',
 		due,
 		CASE WHEN s.queue = 'ruststream.schedule'::regclass
 			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
 		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream_internal.own_rows(s, queue),
-		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)));
+		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)),
+		ruststream_internal.row_is_running(s.id, queue));
 END $$;
 
 -- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group.
@@ -201,7 +221,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT blocker text,
 	OUT progress double precision,
 	OUT time_left interval,
-	OUT uncounted text) -- the reason why rows were not counted, although the subscription may work
+	OUT uncounted text, -- the reason why rows were not counted, although the subscription may work
+	OUT longest_wait interval) -- like oldest, but without the running tasks
 RETURNS record
 LANGUAGE plpgsql STRICT SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -220,6 +241,7 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	query pg_catalog.text;
 	since pg_catalog.timestamptz;
+	unstarted pg_catalog.timestamptz;
 	beyond pg_catalog.timestamptz;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
@@ -244,11 +266,12 @@ BEGIN
 			CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue) ELSE 'NULL' END,
 			ruststream_internal.counting(s, queue));
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
-		EXECUTE query INTO ready, waiting, since, dead USING now;
+		EXECUTE query INTO ready, waiting, since, unstarted, dead USING now;
 		IF (ready OPERATOR(pg_catalog.+) waiting) OPERATOR(pg_catalog.>) 10000 THEN
 			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond USING now;
 		END IF;
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		longest_wait := now - least(unstarted, beyond);
 		since := least(since, beyond);
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
 		-- The queries read one more row than the limit, which shows that there are more.

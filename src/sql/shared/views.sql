@@ -161,7 +161,7 @@ FROM ruststream_internal.visible_subscription AS s
 		SELECT CASE
 			WHEN e.answer[1] IN ('running', 'external') AND s.kind NOT IN ('change', 'view')
 				AND (d.ready > w.running OR d.capped)
-				AND (d.oldest > '5 min' OR d.oldest > '1 min'
+				AND (d.longest_wait > '5 min' OR d.longest_wait > '1 min'
 					AND s.id IN (SELECT o.subscription_id FROM percentile AS o WHERE o.waiting_p99 > '5 min'))
 			THEN ARRAY['behind', 'due tasks wait for more than five minutes: ask ruststream.why']
 			ELSE e.answer

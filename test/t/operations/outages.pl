@@ -151,6 +151,25 @@ sub test_locked
 	return;
 }
 
+sub test_long_task
+{
+	my ($form) = @_;
+	my $name = "long_$form";
+	my $age = "UPDATE $name SET retry_after = 'epoch', published_at = now() - interval '6 min'";
+	my $session = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
+
+	make($name, $form, 'NULL');
+	add($name, 'ok', 2);
+	sql("$age WHERE id = 1");
+	$session->query_safe('BEGIN') if $form eq 'row_lock';
+	$session->query_safe("SELECT id FROM ruststream.claim('$name')");
+	is(status($name, 'state, ready, running'), 'external|1|1', "$edition, $form: a long task is no backlog");
+	sql("$age WHERE id = 2");
+	is(status($name, 'state'), 'behind', "$edition, $form: a long wait beside it is");
+	$session->quit;
+	return;
+}
+
 sub test_backlog
 {
 	sql("SELECT ruststream.create_queue('late'); SELECT ruststream.subscribe('late', 'late', NULL)");
@@ -200,6 +219,7 @@ SQL
 	test_failing();
 	test_idle() if $edition eq 'plain';
 	test_locked();
+	test_long_task($_) for qw(row_lock lease);
 	test_backlog();
 }
 

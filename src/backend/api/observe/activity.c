@@ -409,6 +409,32 @@ rs_sql_workers(PG_FUNCTION_ARGS)
 	PG_RETURN_NULL();
 }
 
+List *
+rs_running_ids(int32 subscription)
+{
+	List *ids = NIL;
+	ListCell *cell;
+
+	if (rs_shared == NULL)
+		return NIL;
+	foreach (cell, rs_claimants())
+	{
+		RsClaimant *claimant = lfirst(cell);
+
+		if (claimant->subscription == subscription)
+			ids = lappend(ids, makeString(claimant->id));
+	}
+	for (int i = 0; i < rs_shared->slots; i++)
+	{
+		RsSlot slot;
+
+		if (read_slot(&rs_shared->slot[i], &slot) && slot.delivering &&
+			slot.subscription == subscription)
+			ids = lappend(ids, makeString(pstrdup(slot.id)));
+	}
+	return ids;
+}
+
 /* Return the ids of this database's subscriptions that have counters. */
 static List *
 counted_subscriptions(void)

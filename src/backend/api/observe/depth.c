@@ -20,6 +20,7 @@
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/delivery/delivery.h"
 
 #include "access/genam.h"
 #include "access/table.h"
@@ -70,12 +71,14 @@ typedef struct Depth
 	bool capped;           /* there may be more rows than were counted */
 	TimestampTz now;
 	TimestampTz oldest; /* the time since which the oldest ready row has been waiting; 0: unknown */
-	char *problem;      /* the reason why the rows could not be counted, or NULL */
-	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
-	List *locks;        /* advisory locks that may keep rows from being claimed */
-	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
-	Datum log;          /* the result of the method "depth", if the subscription has runs */
-	ReturnSetInfo *tasks; /* if not NULL, it gets a row for each task */
+	TimestampTz unstarted; /* the same, without the running tasks */
+	List *running_ids;     /* the result of rs_running_ids, unless the queue has leases */
+	char *problem;         /* the reason why the rows could not be counted, or NULL */
+	Oid locked;            /* a table or index that another session has locked, or InvalidOid */
+	List *locks;           /* advisory locks that may keep rows from being claimed */
+	char *holder;          /* the holder of a ready row's lock, in words, or NULL */
+	Datum log;             /* the result of the method "depth", if the subscription has runs */
+	ReturnSetInfo *tasks;  /* if not NULL, it gets a row for each task */
 } Depth;
 
 typedef enum RowKind
@@ -185,6 +188,24 @@ list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
 	pfree(payload);
 }
 
+/* Return true if a worker is known to run the task. */
+static bool
+is_running(const Rows *rows, TupleTableSlot *slot, const Depth *depth)
+{
+	const char *id_column = rows->queue->table.column[RS_ROLE_ID];
+	TimestampTz until;
+	bool isnull;
+	Datum id;
+
+	if (read_time(rows, slot, RS_ROLE_LOCKED_UNTIL, &until))
+		return until > depth->now;
+	if (depth->running_ids == NIL)
+		return false;
+	id = slot_getattr(slot, get_attnum(slot->tts_tableOid, id_column), &isnull);
+	return !isnull && list_member(depth->running_ids,
+								  makeString(rs_datum_text(id, rows->queue->type[RS_ROLE_ID])));
+}
+
 /* Return true if a task is due.  If so, also note its age. */
 static bool
 note_if_due(const Rows *rows, TupleTableSlot *slot, Depth *depth)
@@ -202,9 +223,14 @@ note_if_due(const Rows *rows, TupleTableSlot *slot, Depth *depth)
 		has_time = true;
 	}
 	/* A row that is due since -infinity has no age. */
-	if (has_time && !TIMESTAMP_NOT_FINITE(since) && since <= depth->now &&
-		(depth->oldest == 0 || since < depth->oldest))
+	if (!has_time || TIMESTAMP_NOT_FINITE(since) || since > depth->now)
+		return true;
+	if (depth->oldest == 0 || since < depth->oldest)
 		depth->oldest = since;
+	/* Beyond the limit, a running task stands for the unread tasks behind it. */
+	if ((depth->unstarted == 0 || since < depth->unstarted) &&
+		(rows->partial || !is_running(rows, slot, depth)))
+		depth->unstarted = since;
 	return true;
 }
 
@@ -518,6 +544,8 @@ count_queue(RsSubscription *subscription, void *arg)
 	if (queue->schedule == 0 &&
 		(rs_table_ordering(&queue->table) != RS_ORDERING_NONE || queue->table.lock_key != NULL))
 		depth->locks = rs_held_locks();
+	if (queue->table.column[RS_ROLE_LOCKED_UNTIL] == NULL)
+		depth->running_ids = rs_running_ids(subscription->id);
 
 	/* Count all groups except the dead-letter group: first those before it, then those after it. */
 	if (subscription->every_group && subscription->dead_letter_group != NULL)
@@ -559,7 +587,8 @@ inspect(const RsRow *row, Depth *depth)
 
 /*
  * depth(subscription_id) returns (ready, waiting, dead, capped, oldest, problem, blocker, progress,
- * time_left, uncounted).  An unknown number is NULL.  capped is true if there may be more rows.
+ * time_left, uncounted, longest_wait).  An unknown number is NULL.  capped is true if there may be
+ * more rows.
  */
 Datum
 rs_sql_depth(PG_FUNCTION_ARGS)
@@ -576,6 +605,7 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		PROGRESS,
 		TIME_LEFT,
 		UNCOUNTED,
+		LONGEST_WAIT,
 		COLUMNS
 	};
 	Depth depth = {.now = GetCurrentTimestamp()};
@@ -636,6 +666,12 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 			values[OLDEST] = DirectFunctionCall2(timestamp_mi, TimestampTzGetDatum(depth.now),
 												 TimestampTzGetDatum(depth.oldest));
 			nulls[OLDEST] = false;
+		}
+		if (depth.unstarted != 0)
+		{
+			values[LONGEST_WAIT] = DirectFunctionCall2(timestamp_mi, TimestampTzGetDatum(depth.now),
+													   TimestampTzGetDatum(depth.unstarted));
+			nulls[LONGEST_WAIT] = false;
 		}
 	}
 	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), values, nulls)));
