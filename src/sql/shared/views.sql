@@ -183,7 +183,8 @@ FROM ruststream_internal.visible_subscription AS s
 			ELSE t.answer
 		END AS answer) AS u
 	LEFT JOIN LATERAL (
-		SELECT h.message, h.at
+		-- A message can have a whole traceback, so show only its first line.
+		SELECT regexp_replace(btrim(h.message, E'\r\n'), E'[\r\n].*', ' ..') AS message, h.at
 		FROM ruststream_internal.failure_history AS h
 		WHERE h.subscription_id = s.id AND s.is_member
 		ORDER BY h.id DESC

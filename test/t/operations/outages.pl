@@ -64,6 +64,7 @@ sub test_failing
 	is(state_after('ok', 6), 'failing', "$edition: neither reset_stats nor a few completions end the state");
 	is(state_after('ok', 60), 'no_workers', "$edition: many completions do");
 	is(state_after('dead', 70), 'failing', "$edition: dead tasks are failures");
+	is(status('mixed', 'last_error'), 'hopeless ..', "$edition: status shows only the first line of an error");
 	sql("SELECT ruststream.resume('mixed')");
 	is(state_after('fail', 1), 'no_workers', "$edition: resume begins a new count");
 
@@ -208,7 +209,7 @@ CREATE FUNCTION handle(task jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql A
 BEGIN
 	CASE task #>> '{}'
 		WHEN 'fail' THEN RAISE 'bad deployment';
-		WHEN 'dead' THEN RETURN ruststream.dead_letter('hopeless');
+		WHEN 'dead' THEN RETURN ruststream.dead_letter(E'hopeless\nTraceback:\n  line 1');
 		WHEN 'snooze' THEN RETURN ruststream.snooze('1 h');
 		WHEN 'take' THEN PERFORM take();
 		ELSE NULL;
