@@ -474,11 +474,12 @@ is_leased(inquiry *why)
 
 	if (time == NULL)
 		return false;
-	return answer(why,
-				  PRINT("A worker has leased task %s until %s. If that worker is "
-						"gone, the remedy ends the lease.",
-						why->id, time),
-				  set_column(why, "{locked_until}", "NULL"));
+	return answer(
+		why,
+		PRINT("A worker has leased task %s until %s, and is running it unless it has crashed. "
+			  "Use the remedy only after a crash, because it starts the task again.",
+			  why->id, time),
+		set_column(why, "{locked_until}", "NULL"));
 }
 
 /*

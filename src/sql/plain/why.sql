@@ -313,7 +313,8 @@ BEGIN
 		RETURN ruststream_internal.locked('locked', task.holder, 'task ' || task.id);
 	ELSIF task.locked_until > clock_timestamp() THEN
 		RETURN ARRAY['leased',
-			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.',
+			format('A worker has leased task %s until %s, and is running it unless it has crashed. '
+				'Use the remedy only after a crash, because it starts the task again.',
 				task.id, date_trunc('second', task.locked_until)),
 			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
 	ELSIF task.first_id <> task.id AND NOT is_first AND NOT s.coalescing
@@ -328,7 +329,9 @@ BEGIN
 	ELSIF task.retry_after > clock_timestamp() THEN
 		RETURN ARRAY['not_due',
 			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)),
-				ruststream_internal.last_failure(queue.relation, task.id)),
+				coalesce(ruststream_internal.last_failure(queue.relation, task.id),
+					CASE WHEN s.queue <> 'ruststream.schedule'::regclass
+						THEN ' A delay, a snooze or a retry has set that time.' END)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
 	ELSIF key_cause IS NOT NULL THEN

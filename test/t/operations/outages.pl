@@ -58,6 +58,7 @@ sub test_failing
 {
 	make('mixed');
 	is(state_after('snooze', 5), 'no_workers', "$edition: a snooze is no failure");
+	like(why('mixed', 1), qr/^not_due\|.*snooze/, "$edition: why names it as a cause of the delay");
 	is(state_after('fail', 2), 'no_workers', "$edition: two failures are no outage");
 	is(state_after('fail', 3), 'failing', "$edition: more are, although the tasks wait for their retry");
 	sql('SELECT ruststream.reset_stats()');
@@ -165,6 +166,7 @@ sub test_long_task
 	$session->query_safe('BEGIN') if $form eq 'row_lock';
 	$session->query_safe("SELECT id FROM ruststream.claim('$name')");
 	is(status($name, 'state, ready, running'), 'external|1|1', "$edition, $form: a long task is no backlog");
+	like(why($name, 1), qr/runs .* now|is running it/, "$edition, $form: why says that it runs");
 	sql("$age WHERE id = 2");
 	is(status($name, 'state'), 'behind', "$edition, $form: a long wait beside it is");
 	$session->quit;

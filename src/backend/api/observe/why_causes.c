@@ -420,12 +420,12 @@ is_leased(RsWhy *why)
 {
 	if (why->task.locked_until <= GetCurrentTimestamp())
 		return false;
-	return answer(why,
-				  psprintf("%s has leased task %s until %s. If that worker is gone, the remedy "
-						   "ends the lease.",
-						   claimant_text(why), why->task.id_text,
-						   time_text(why->task.locked_until)),
-				  set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
+	return answer(
+		why,
+		psprintf("%s has leased task %s until %s, and is running it unless it has crashed. "
+				 "Use the remedy only after a crash, because it starts the task again.",
+				 claimant_text(why), why->task.id_text, time_text(why->task.locked_until)),
+		set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
 }
 
 /* Explain the task that goes first, because this task cannot start until that one has ended. */
@@ -565,10 +565,15 @@ static bool
 is_not_due(RsWhy *why)
 {
 	const char *note = "";
+	const char *failure;
 	char *remedy;
 
 	if (why->task.retry_after <= GetCurrentTimestamp())
 		return false;
+	failure = last_failure(why);
+	/* A snooze leaves no record, and the record of a failure may be gone. */
+	if (failure[0] == '\0' && why->relid != rs_objects()->schedule)
+		note = " A delay, a snooze or a retry has set that time.";
 	if (why->subscription->coalescing)
 		note = " If it waits for a retry, it joins the next run of its partition key.";
 	if (why->relid == rs_objects()->schedule)
@@ -577,7 +582,7 @@ is_not_due(RsWhy *why)
 		remedy = set_column(why, RS_ROLE_RETRY_AFTER, "now()");
 	return answer(why,
 				  psprintf("Task %s is not due until %s.%s%s", why->task.id_text,
-						   time_text(why->task.retry_after), note, last_failure(why)),
+						   time_text(why->task.retry_after), note, failure),
 				  remedy);
 }
 
