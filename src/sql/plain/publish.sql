@@ -60,7 +60,8 @@ BEGIN
 	IF FOUND THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('queue %s has no column for %s', queue, missing),
-			HINT = format('Leave out %s, or attach the queue with such a column.', missing);
+			HINT = format('Leave out %s, or add the column and repeat create_queue or attach_queue with its option.',
+				missing);
 	ELSIF q.group_column IS NOT NULL AND group_name IS NULL
 		AND ruststream_internal.lacks_default(queue, q.group_column)
 	THEN

@@ -538,6 +538,7 @@ DECLARE
 	names pg_catalog.name[] := ruststream_internal.parse_name(name);
 	label pg_catalog.text;
 	queue ruststream_internal.queue;
+	difference pg_catalog.text;
 BEGIN
 	IF num_nulls(name, form, groups, fifo, partition_key, payload_type, unique_key) > 0 THEN
 		RAISE null_value_not_allowed USING
@@ -587,8 +588,10 @@ BEGIN
 			|| format(', payload %s) WITH (%s)', payload_type, ruststream_internal.storage_parameters());
 	END IF;
 	PERFORM ruststream_internal.require_owner(label::regclass);
-	IF EXISTS (
-		SELECT FROM (VALUES
+	SELECT CASE WHEN c.is_wanted THEN format('no column "%s" of type %s', c.name, c.type)
+			ELSE format('a column "%s" that the arguments do not ask for', c.name) END
+		INTO difference
+		FROM (VALUES
 				('id', true, 'int8'::regtype), ('group_name', groups, 'text'), ('partition_key', partition_key, 'text'),
 				('priority', true, 'int4'), ('retry_after', true, 'timestamptz'), ('attempt', true, 'int4'),
 				('locked_until', form = 'lease', 'timestamptz'), ('processed_at', true, 'timestamptz'),
@@ -596,11 +599,13 @@ BEGIN
 				('published_at', true, 'timestamptz'), ('headers', true, 'jsonb'), ('payload', true, payload_type))
 				AS c (name, is_wanted, type)
 			LEFT JOIN pg_attribute AS a ON a.attrelid = to_regclass(label) AND a.attname = c.name
-		WHERE a.atttypid IS DISTINCT FROM CASE WHEN c.is_wanted THEN c.type::oid END)
-	THEN
+		WHERE a.atttypid IS DISTINCT FROM CASE WHEN c.is_wanted THEN c.type::oid END;
+	IF FOUND THEN
 		RAISE duplicate_table USING
 			MESSAGE = format('table %s already exists with other columns', label),
-			HINT = 'Pass the arguments that created the table, or use ruststream.attach_queue.';
+			DETAIL = format('It has %s.', difference),
+			HINT = 'Pass the arguments that created the table, change that column '
+				'with ALTER TABLE, or use attach_queue.';
 	END IF;
 
 	queue.relation := label::regclass;

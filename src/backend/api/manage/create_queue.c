@@ -380,11 +380,11 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 	rs_require_table_owner(relid);
 	difference = layout_difference(relid, new_queue);
 	if (difference != NULL)
-		ereport(
-			ERROR, errcode(ERRCODE_DUPLICATE_TABLE),
-			errmsg("table %s already exists with other columns", rs_relation_label(relid)),
-			errdetail("It has %s.", difference),
-			errhint("Pass the arguments that created the table, or use ruststream.attach_queue."));
+		ereport(ERROR, errcode(ERRCODE_DUPLICATE_TABLE),
+				errmsg("table %s already exists with other columns", rs_relation_label(relid)),
+				errdetail("It has %s.", difference),
+				errhint("Pass the arguments that created the table, change that column with "
+						"ALTER TABLE, or use attach_queue."));
 	return colocate(relid, /* is_new */ false, new_queue);
 }
 

@@ -149,8 +149,9 @@ keep_given_columns(Publisher *publisher, uint32 given)
 			ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 					errmsg("queue %s has no %s column, but %s is given",
 						   rs_relation_label(queue->relid), rs_role_word(role), arguments[i].name),
-					errhint("Leave out %s, or attach the queue with %s_column.", arguments[i].name,
-							rs_role_word(role)));
+					errhint("Leave out %s, or add the column and repeat create_queue or "
+							"attach_queue with its option.",
+							arguments[i].name));
 		if (is_given || column[role] == NULL || (role == RS_ROLE_RETRY_AFTER && has_time))
 			continue;
 		if (role == RS_ROLE_GROUP && column_lacks_default(queue->relid, queue->attnum[role]))
