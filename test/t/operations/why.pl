@@ -532,6 +532,21 @@ is_cured('leased', publish('leased'), 'busy', like => qr/^Subscription leased is
 open_gate();
 has_started('leased', 2);
 
+# The last failure is one of pruning, which has no task.
+close_gate();
+sql(<<'SQL');
+CREATE TABLE kept (id text PRIMARY KEY, payload jsonb, done timestamptz, parent text REFERENCES kept);
+CREATE INDEX ON kept (id) WHERE done IS NULL;
+CREATE INDEX ON kept (done);
+INSERT INTO kept VALUES ('a', '{}', '2001-01-01', NULL), ('b', '{}', now(), 'a');
+SELECT ruststream.attach_queue('kept', 'id', payload_column => 'payload', processed_at_column => 'done', retention => '1 day');
+SELECT ruststream.subscribe('kept', 'kept', 'handler');
+SQL
+wait_until($node, q{SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'kept'});
+sql("INSERT INTO kept VALUES ('c', '$gated'), ('d', '{}')");
+is_cause('kept', 'd', 'busy');
+open_gate();
+
 sql(<<'SQL');
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS $$ INSERT INTO started VALUES ('schedule', 'nightly') $$;
 SELECT ruststream.schedule('nightly', '0 3 1 1 *', 'tick');

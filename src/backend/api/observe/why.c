@@ -52,6 +52,13 @@ inspect(RsSubscription *subscription, void *arg)
 	MemoryContext context = CurrentMemoryContext;
 	RsValues values;
 
+	/* Our lock does not stop attach_queue.  The task's values fit only the columns that we read. */
+	if (subscription->queue.table.fifo != why->queue->table.fifo ||
+		memcmp(subscription->queue.attnum, why->queue->attnum, sizeof(why->queue->attnum)) != 0)
+	{
+		why->locked = why->relid;
+		return;
+	}
 	why->subscription = subscription;
 	if (!why->may_plan)
 		return;

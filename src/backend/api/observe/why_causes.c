@@ -627,7 +627,8 @@ is_behind_failed(RsWhy *why)
 
 	if (why->queue->table.column[RS_ROLE_RETRY_AFTER] != NULL || !why->sees_all ||
 		!rs_ask("SELECT f.id, f.message FROM ruststream.failure AS f"
-				" WHERE f.queue = $1::oid AND f.subscription = $2 ORDER BY f.at DESC LIMIT 1",
+				" WHERE f.queue = $1::oid AND f.subscription = $2 AND f.id IS NOT NULL"
+				" ORDER BY f.at DESC LIMIT 1",
 				why->relid, why->name, answers) ||
 		!rs_why_has_busy_workers(why))
 		return false;

@@ -168,7 +168,8 @@ static void
 check_update_policies(RsSubscription *subscription, void *arg)
 {
 	RsWhy *why = arg;
-	RsQueue *queue = &subscription->queue;
+	const RsQueue *queue = why->queue; /* the task was read with this description */
+	Oid id_type = queue->type[RS_ROLE_ID];
 	RsOwnStatement query = {.text = psprintf("SELECT FROM %s WHERE %s OPERATOR(pg_catalog.=) $1",
 											 rs_relation_label(why->relid),
 											 quote_identifier(queue->table.column[RS_ROLE_ID])),
@@ -177,7 +178,7 @@ check_update_policies(RsSubscription *subscription, void *arg)
 
 	rs_use_owners_settings(subscription);
 	SPI_connect();
-	rs_select(&query, 1, &queue->type[RS_ROLE_ID], &why->task.id);
+	rs_select(&query, 1, &id_type, &why->task.id);
 	if (SPI_processed > 0)
 		why->is_visible = false;
 	SPI_finish();
