@@ -342,18 +342,26 @@ rs_subscription_row_by_id(int32 id)
 									   Int32GetDatum(id)));
 }
 
-int32
-rs_subscription_id(const char *name, bool missing_ok)
+RsRow *
+rs_subscription_row_of(const char *name)
 {
 	RsRow *row = rs_subscription_row(name);
 
-	if (row != NULL)
-		return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
-	if (!missing_ok)
+	if (row == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("subscription \"%s\" does not exist", name),
 				errhint("Look up the name in the view ruststream.status."));
-	return 0;
+	return row;
+}
+
+int32
+rs_subscription_id(const char *name, bool missing_ok)
+{
+	RsRow *row = missing_ok ? rs_subscription_row(name) : rs_subscription_row_of(name);
+
+	if (row == NULL)
+		return 0;
+	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 }
 
 static const char *const kind_words[] = {[RS_FOR_QUEUE] = "queue",

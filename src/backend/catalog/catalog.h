@@ -188,6 +188,12 @@ extern RsRow *rs_subscription_row(const char *name);
 extern RsRow *rs_subscription_row_by_id(int32 id);
 
 /*
+ * Return the row of a subscription, or raise 42704.  Each lookup takes a new snapshot, so check and
+ * use the same row: a second lookup may find none, or another owner.
+ */
+extern RsRow *rs_subscription_row_of(const char *name);
+
+/*
  * Return true if this subscription was made in another database or on another server, or was
  * restored from a dump.  The OID of its handler and its column numbers are then not valid.
  */

@@ -6,8 +6,8 @@
  * dead_letters: return a subscription's 100 newest dead letters.  If there are over 10,000,
  * it chooses among the first 10,000 that it finds.  The dead letters' headers say why
  * they failed.  Only members of the subscription's owner may call it, and it reads the rows as
- * that owner.  Errors: 42704 no such subscription, 42501, 55P03 the table is locked, and any
- * error of a broken subscription.
+ * that owner.  Errors: 42704 no such subscription, 42501, 55000 paused by REASSIGN OWNED,
+ * 55P03 the table is locked, and any error of a broken subscription.
  */
 CREATE OR REPLACE FUNCTION ruststream.dead_letters(
 	subscription text,

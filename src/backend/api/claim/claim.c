@@ -150,9 +150,9 @@ check_declared_level(const RsQueue *queue)
 }
 
 static RsRow *
-find_subscription(const char *name, int32 id)
+find_subscription(const char *name)
 {
-	RsRow *row = rs_subscription_row_by_id(id);
+	RsRow *row = rs_subscription_row_of(name);
 
 	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
@@ -190,8 +190,8 @@ typedef struct Call
 static RsEngine *
 begin(const char *name, bool settles, Call *call)
 {
-	int32 id = rs_subscription_id(name, /* missing_ok */ false);
-	RsRow *row = find_subscription(name, id);
+	RsRow *row = find_subscription(name);
+	int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 	RsEngine *engine;
 
 	/* A handler inside the server runs in a transaction that its worker controls. */
@@ -203,6 +203,11 @@ begin(const char *name, bool settles, Call *call)
 	engine = get_engine(id);
 	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
 	load(engine);
+	/* Another role may have taken over the subscription while we waited for the lock. */
+	if (!has_privs_of_role(GetUserId(), engine->subscription->owner))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be a member of the owner of subscription \"%s\"", name),
+				errhint("Use a role that is a member of its new owner."));
 	call->queue = relation_open(engine->subscription->queue.relid, NoLock);
 	check_queue(engine->subscription);
 	rs_stats_served(id);
@@ -243,7 +248,7 @@ defer_constraints(void)
 static bool
 is_paused(const char *name)
 {
-	const RsRow *row = find_subscription(name, rs_subscription_id(name, /* missing_ok */ false));
+	const RsRow *row = find_subscription(name);
 
 	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
 }
@@ -715,7 +720,7 @@ void
 rs_claim_poll(RsAwaited *awaited)
 {
 	const char *name = awaited->name;
-	const RsRow *row = find_subscription(name, rs_subscription_id(name, /* missing_ok */ false));
+	const RsRow *row = find_subscription(name);
 	Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
 	TimestampTz now = rs_steady_now();
 	RsRemainingRows remaining = {0};

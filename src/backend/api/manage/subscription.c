@@ -160,9 +160,9 @@ existing_subscription(NullableDatum stored_name)
 				errmsg("argument \"%s\" must not be null", "name"));
 	rs_views->refuse_reentry();
 	name = TextDatumGetCString(stored_name.value);
-	row = lock_subscription(name);
-	if (row == NULL)
-		(void) rs_subscription_id(name, /* missing_ok */ false); /* raises the error */
+	/* The second lookup raises the error, unless the subscription has just been created. */
+	while ((row = lock_subscription(name)) == NULL)
+		(void) rs_subscription_row_of(name);
 	return row;
 }
 

@@ -13,13 +13,14 @@
 #include "postgres.h"
 
 #include "backend/api/observe/inspect.h"
-#include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
 
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"
 #include "funcapi.h"
+#include "miscadmin.h"
+#include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/tuplestore.h"
 
@@ -114,22 +115,26 @@ inspect(RsSubscription *subscription, void *arg)
 /*
  * ruststream.dead_letters(subscription text) returns setof (id, attempt, payload,
  * headers), the newest first.  Errors: 42704 no such subscription; 42501 not a member of its owner;
- * 55P03 the table is locked; any error of a broken subscription.
+ * 55000 paused by REASSIGN OWNED; 55P03 the table is locked; any error of a broken subscription.
  */
 Datum
 rs_sql_dead_letters(PG_FUNCTION_ARGS)
 {
 	char *name = text_to_cstring(PG_GETARG_TEXT_PP(0));
-	int32 id = rs_subscription_id(name, false);
+	const RsRow *row = rs_subscription_row_of(name);
 	Oid locked = InvalidOid;
 	ErrorData *error;
 
-	if (rs_subscription_visibility(id) != RS_SEES_ALL)
+	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("permission denied for subscription \"%s\"", name),
 				errhint("Use a role that is a member of the subscription's owner."));
+	if (!rs_may_plan_for_caller(row))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("REASSIGN OWNED gave subscription \"%s\" to a superuser", name),
+				errhint("Review its code, then resume it by name."));
 	InitMaterializedSRF(fcinfo, 0);
-	error = rs_inspect(rs_subscription_row_by_id(id), inspect, fcinfo->resultinfo, &locked);
+	error = rs_inspect(row, inspect, fcinfo->resultinfo, &locked);
 	if (error != NULL)
 		ReThrowError(error);
 	if (OidIsValid(locked))

@@ -17,13 +17,13 @@
 int32
 rs_follower(const char *name)
 {
-	int32 id = rs_subscription_id(name, false);
+	const RsRow *row = rs_subscription_row_of(name);
 
-	if (!rs_subscription_has_runs(rs_subscription_row_by_id(id)))
+	if (!rs_subscription_has_runs(row))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("subscription \"%s\" does not follow the changes of a table", name),
 				errhint("Name a subscription of ruststream.derive or ruststream.on_change."));
-	return id;
+	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 }
 
 RsSubscription *
