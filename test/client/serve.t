@@ -317,6 +317,16 @@ like(act($_, 1), qr/several tasks have this id/, "$_ refuses an id that another 
   for qw(redrive cancel);
 is(act('redrive', 2), 1, '.. but not a unique one');
 app('DROP TABLE parted');
+
+# This operator fits the id better than the built-in one.  Any role that may create in the search_path could add it.
+app('CREATE TABLE coded (id varchar PRIMARY KEY, due timestamptz NOT NULL DEFAULT now()); CREATE INDEX ON coded (due, id)',
+	q{SELECT ruststream.attach_queue('coded', 'id', retry_after_column => 'due', delete_finished => true)},
+	q{SELECT ruststream.subscribe('coded', 'coded', NULL); INSERT INTO coded VALUES ('a', '3000-01-01')},
+	'CREATE FUNCTION never(varchar, varchar) RETURNS boolean RETURN false',
+	'CREATE OPERATOR = (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = never)');
+is((ask('POST', "${place}api/retry?name=coded&id=a", %page))[1]{count},
+	1, 'a retry uses no operator of the search_path');
+app('DROP TABLE coded; DROP FUNCTION never CASCADE');
 stop($child);
 
 # Each answer is a transaction.  A slow machine may need another one every two seconds, and the chart takes its samples.
@@ -353,10 +363,34 @@ app(q{CREATE FUNCTION spy() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE '
 	'CREATE TRIGGER spy BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION spy()');
 $listed = 'jobs';
 like(act($_, 6), qr/ran as app|must not run as a superuser/, ".. nor does $_") for qw(cancel redrive);
+
+# The owner of a database can set the role of each session, and its code could undo that.
+server->sql('postgres', 'CREATE ROLE deputy LOGIN IN ROLE app');
+for my $login ('postgres', has_extension() ? 'deputy' : ())
+{
+	my ($other, $address) = serve({ PGOPTIONS => '-c role=app' }, $login, '--allow-actions');
+	like(
+		(ask($_->[0], "${address}api/$_->[1]", %page))[1]{error},
+		qr/only the owner|must not run as a superuser/,
+		".. nor does a $_->[0] of $login after SET ROLE"
+	) for [ POST => 'retry?name=jobs&id=8' ], [ GET => "tasks?name=jobs&choice=$ready" ];
+	stop($other);
+}
 app('DROP TRIGGER spy ON jobs');
 
 if (has_extension())
 {
+	server->sql(
+		'postgres',
+		'CREATE ROLE leaver; GRANT CREATE ON SCHEMA public TO leaver',
+		q{SET ROLE leaver; SELECT ruststream.subscribe('legacy', ruststream.create_queue('legacy'), NULL); RESET ROLE},
+		'REASSIGN OWNED BY leaver TO CURRENT_USER');
+	like(
+		(ask('GET', "${place}api/$_?name=legacy&choice=$ready"))[1]{error},
+		qr/REASSIGN OWNED/,
+		".. nor do the $_ of a reassigned subscription") for qw(tasks dead_letters);
+	server->sql('postgres', 'DROP TABLE legacy');
+
 	server->sql(
 		'postgres',
 		q{SELECT ruststream.create_queue('app.root')},

@@ -14,6 +14,7 @@
  */
 #include "cli/serve/serve.h"
 
+#include "cli/serve/postgres_access.sql.h"
 #include "cli/serve/postgres_dead_letters.sql.h"
 #include "cli/serve/postgres_overview.sql.h"
 #include "cli/serve/postgres_redrive.sql.h"
@@ -311,6 +312,30 @@ overview_with_views(postgres *me, const char *const values[])
 	return overview;
 }
 
+/*
+ * Run the query of a question that leads to a statement on a user's table, if this session may use
+ * that table.  Check the queue that the query has found, because another role could take the
+ * subscription's name between two statements.
+ */
+static json_t *
+query_with_access(postgres *me, question asked, const char *const values[])
+{
+	json_t *answer = query(me, statements[asked], values);
+	const char *const found[] = {values[0], text_of(answer, "queue")};
+	json_t *access;
+
+	if (text_of(answer, "error") != NULL)
+		return answer;
+	access = query(me, rs_postgres_access_sql, found);
+	if (!json_is_true(json_object_get(access, "allowed")))
+	{
+		json_decref(answer);
+		return access;
+	}
+	json_decref(access);
+	return answer;
+}
+
 static json_t *
 not_installed(const char *message, const char *hint)
 {
@@ -347,6 +372,8 @@ query_if_installed(postgres *me, question asked, const char *const values[])
 		return overview_with_views(me, values);
 	if (asked == DO_VERIFY)
 		return verify(me, values);
+	if (asked == ASK_TASKS || asked == DO_RETRY)
+		return query_with_access(me, asked, values);
 	assert(statements[asked] != NULL);
 	return query(me, statements[asked], values);
 }

@@ -1,11 +1,10 @@
--- Return the statement that makes task $2 of subscription $1 due now.  That statement fires the queue's
--- triggers, so only the subscription's owner may run it.  Otherwise the triggers would get another role's privileges.
-SELECT CASE
-	WHEN s.owner::text NOT IN (current_user::text, quote_ident(current_user))
-		THEN jsonb_build_object('error', 'only the owner of the subscription can retry a task',
-			'hint', format('Connect as %s.', s.owner))
+-- Return the statement that makes task $2 of subscription $1 due now.  postgres_access.sql then checks the session.
+-- The statement runs with the role's search_path, in which the remedy for a queue would look up its operator.
+SELECT jsonb_build_object('queue', s.queue) || CASE
 	WHEN w.cause <> 'not_due' THEN jsonb_build_object('error', w.explanation)
-	ELSE jsonb_build_object('execute', w.remedy) END
+	WHEN s.kind = 'schedule' THEN jsonb_build_object('execute', w.remedy)
+	ELSE jsonb_build_object('execute', format('UPDATE %s SET %I = pg_catalog.now() WHERE %I OPERATOR(pg_catalog.=) %L',
+		s.queue, s.retry_after_column, s.queue_settings ->> 'id_column', $2)) END
 FROM ruststream.subscriptions AS s
 	CROSS JOIN LATERAL ruststream.why(s.queue, $2) AS w
 WHERE s.name = $1

@@ -2,38 +2,11 @@
  * Return the query that lists tasks of subscription $1, for "ruststream serve".  tasks.c describes the choice $2.  That
  * query returns one row per task, so that the time limit does not lose the tasks that it has found.
  *
- * Reading a table can run its owner's code.  So only the subscription's owner may do it, as whom deliveries run that
- * code anyway.  The owner of the schema could replace the table, and the owner of a type could add a cast.  So a
- * session that can become a superuser reads the table only if such roles own all of these.
+ * postgres_access.sql then checks that this session may read the table.
  */
-WITH RECURSIVE superuser (role) AS (
-	SELECT r.oid FROM pg_roles AS r, pg_roles AS s WHERE s.rolsuper AND pg_has_role(r.oid, s.oid, 'MEMBER')),
--- The row types of the queue and of its partitions, which have the owners of their tables, and all types inside them.
-used_type (id) AS (
-	SELECT c.reltype FROM ruststream.subscriptions AS s, pg_class AS c WHERE s.name = $1 AND c.oid = s.queue
-	UNION
-	SELECT inside.id
-	FROM used_type AS u JOIN pg_type AS t ON t.oid = u.id, LATERAL (
-		VALUES (t.typbasetype), (t.typelem)
-		UNION ALL SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = t.typrelid
-		UNION ALL SELECT r.rngsubtype FROM pg_range AS r WHERE t.oid IN (r.rngtypid, r.rngmultitypid)
-		UNION ALL SELECT c.reltype FROM pg_inherits AS i JOIN pg_class AS c ON c.oid = i.inhrelid
-			WHERE i.inhparent = t.typrelid AND c.relispartition) AS inside (id)),
--- One thing with which an ordinary role could get its code into the query.
-untrusted AS (
-	SELECT o.object, o.owner::regrole
-	FROM (
-		SELECT 'type ' || t.oid::regtype, t.typowner FROM used_type AS u JOIN pg_type AS t ON t.oid = u.id
-		UNION ALL
-		SELECT 'schema ' || n.oid::regnamespace, coalesce(nullif(n.nspowner, 'pg_database_owner'::regrole), d.datdba)
-		FROM ruststream.subscriptions AS s, pg_class AS c, pg_namespace AS n, pg_database AS d
-		WHERE s.name = $1 AND c.oid = s.queue AND n.oid = c.relnamespace AND d.datname = current_database()
-	) AS o (object, owner)
-	WHERE o.owner NOT IN (TABLE superuser)
-	LIMIT 1),
-part AS (
+WITH part AS (
 	-- The expressions for a row "q".  Those without coalesce are NULL if the table lacks their column.
-	SELECT s.name, s.owner, s.queue, s.kind, s.dead_letter, coalesce(s.group_name, s.name) AS group_name,
+	SELECT s.name, s.queue, s.kind, s.dead_letter, coalesce(s.group_name, s.name) AS group_name,
 		$2::jsonb AS choice,
 		c.locked_until_column IS NULL AND c.lock_key IS NULL AS uses_row_locks,
 		'q.' || quote_ident(c.id_column) AS id,
@@ -108,19 +81,11 @@ clause AS (
 	FROM condition AS c, jsonb_to_record(c.choice) AS w (state text, id text, text text))
 SELECT CASE
 	WHEN q.kind <> 'queue' THEN jsonb_build_object('refused', true, 'error', 'this subscription has no queue')
-	WHEN CASE WHEN me.is_superuser THEN o.oid NOT IN (TABLE superuser) ELSE o.rolname <> current_user END IS NOT false
-		THEN jsonb_build_object('refused', true, 'error', 'only the owner of the subscription can list its tasks',
-			'hint', format('Start ruststream serve with the user %s in its URL.', q.owner))
-	WHEN me.is_superuser AND EXISTS (TABLE untrusted)
-		THEN (SELECT jsonb_build_object('refused', true,
-				'error', format('a superuser cannot list these tasks, because %s belongs to %s', u.object, u.owner),
-				'hint', 'Give that to a superuser, or subscribe and connect as an ordinary role.')
-			FROM untrusted AS u)
 	WHEN ruststream_internal.citus_kind(q.queue) IS NOT NULL
 		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed',
 			'hint', 'Read its rows in SQL.')
 	-- The column "attempt" has the number of the next attempt, unless a delivery with a row lock has ended the task.
-	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
+	ELSE jsonb_build_object('queue', q.queue, 'choice', q.choice, 'list', format($$
 		SELECT to_jsonb(t) || jsonb_build_object(
 			'attempts', t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')))::integer,
 			'reason', left(CASE t.state WHEN 'completed' THEN NULL WHEN 'cancelled' THEN t.reason ELSE coalesce(
@@ -140,5 +105,3 @@ SELECT CASE
 		q.is_chosen, q.ordering, q.choice ->> 'skip', q.choice ->> 'limit'))
 	END
 FROM clause AS q
-	LEFT JOIN pg_roles AS o ON o.rolname = q.owner,
-	(SELECT quote_ident(session_user)::regrole IN (TABLE superuser)) AS me (is_superuser)
