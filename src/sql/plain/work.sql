@@ -182,7 +182,8 @@ BEGIN
 	END IF;
 	IF (state.error).hint OPERATOR(pg_catalog.<>) '' THEN
 		RAISE USING ERRCODE = (state.error).code, MESSAGE = (state.error).message, HINT = (state.error).hint,
-			DETAIL = COALESCE(NULLIF((state.error).detail, ''), 'The subscription cannot deliver.');
+			DETAIL = CASE WHEN (state.error).detail OPERATOR(pg_catalog.<>) '' THEN (state.error).detail
+				ELSE 'The subscription cannot deliver.' END;
 	ELSIF (state.error).code IS NOT NULL THEN
 		RAISE USING ERRCODE = (state.error).code, MESSAGE = (state.error).message;
 	END IF;
