@@ -137,7 +137,9 @@ static const statement statements[] = {
 	 " group ", show_redriven},
 	{"status", 1,
 	 "SELECT *, capped::integer AS is_capped, " ISO_TIME("last_error_at") " AS failed_at, "
-	 ISO_TIME("(pg_catalog.now() OPERATOR(pg_catalog.-) oldest)") " AS due_since"
+	 /* A task at the earliest possible time must not make the statement fail for all queues. */
+	 ISO_TIME("(CASE WHEN oldest OPERATOR(pg_catalog.<) '6000 years'"
+			  " THEN pg_catalog.now() OPERATOR(pg_catalog.-) oldest END)") " AS due_since"
 	 " FROM ruststream_internal.full_status"
 	 " WHERE $1::pg_catalog.text IS NULL"
 	 " OR subscription OPERATOR(pg_catalog.=) coalesce(" LISTED_NAME ", $1)"

@@ -127,6 +127,8 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 		'p:0:0 s:1:0 t:0:0',
 		'status --json has all subscriptions');
 	like($rows->[1]{$_}, $TIME, ".. and $_ is a time") for qw(oldest last_error_at);
+	sql(q{UPDATE jobs SET retry_after = '4714-11-24 00:00+00 BC', published_at = '4714-11-24 00:00+00 BC'});
+	is((run('status', $url))[0], 0, '.. and a task at the earliest time does not make it fail');
 	gives(0, qr/\A\z/, qw(resume s));
 	unlike(must('status', $url, 's'), qr/paused/, '.. ends the pause');
 	gives(0, qr/\A\z/, qw(unsubscribe t));
