@@ -19,6 +19,10 @@
  * (time.c).  Applications write retry_after too, so statements and the index use its value, {due}.
  * The comments show the plain column in its place.
  *
+ * SQLite reads an unknown name in double quotes as a string, and users' triggers may rely on that.
+ * So a worker's statement qualifies its columns, which makes it fail if one was renamed.  It need
+ * not qualify a column that it also sets, or has qualified in another place.
+ *
  * The client's driver registers these functions on the connection:
  *
  *	ruststream_is_skipped(id)				true if this worker skips the row, which has come back
@@ -102,9 +106,11 @@
 
 /* NULL and 0 count as the first attempt. */
 #define COUNT_ATTEMPT "{attempt} = min(max(ifnull({attempt}, 1), 1), {last_counted}) + 1"
-#define CLAIMED                                                                                    \
-	"{id}, [attempt:{attempt} - 1][!attempt:1], [headers:{headers}][!headers:NULL],"               \
-	" [payload:{payload}][!payload:NULL]"
+
+/* In RETURNING, "row" must be the name of the table, because its alias is unknown there. */
+#define CLAIMED(row)                                                                               \
+	"{id}, [attempt:{attempt} - 1][!attempt:1], [headers:" row ".{headers}][!headers:NULL],"       \
+	" [payload:" row ".{payload}][!payload:NULL]"
 #define CANDIDATE                                                                                  \
 	"ruststream_row.{id},[advisory_lock: {key},]"                                                  \
 	" [partition_key:ruststream_row.{partition_key}][!partition_key:NULL]"
@@ -221,12 +227,15 @@
 	" FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL)"
 
 /* Take a candidate if it is still due.  If it has a partition key, it must be that key's head. */
+/* clang-format off */
 #define TAKE                                                                                       \
 	"[attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT "]"                             \
-	"[!attempt:SELECT " CLAIMED " FROM {table} AS ruststream_row]" THIS_ROW READ_GROUP UNPROCESSED \
+	"[!attempt:SELECT " CLAIMED("ruststream_row") " FROM {table} AS ruststream_row]"               \
+	THIS_ROW READ_GROUP UNPROCESSED                                                                \
 	"[retry_after:" WHERE " {due ruststream_row} <= {due:now}]" WHERE " {key} = :key"
+/* clang-format on */
 #define TAKE_HEAD WHERE " (ruststream_row.{partition_key} IS NULL OR ruststream_row.{id} = "
-#define TAKE_END "[attempt: RETURNING " CLAIMED "]"
+#define TAKE_END "[attempt: RETURNING " CLAIMED("{bare}") "]"
 
 #define LIST_RUN                                                                                   \
 	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE       \
@@ -580,11 +589,12 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * expiring early if an application has written its time in another form.
 	 */
 	[RS_OP_PRUNE_OUTCOME] =
-		{.statements = {"SELECT {id} FROM {table} AS ruststream_row WHERE {outcome} IS :outcome"
-						" AND {processed_at} <= :until"
+		{.statements = {"SELECT ruststream_row.{id} FROM {table} AS ruststream_row"
+						" WHERE ruststream_row.{outcome} IS :outcome"
+						" AND ruststream_row.{processed_at} <= :until"
 						" AND julianday({processed_at}) <= julianday(:until)"
 						" LIMIT :limit OFFSET :offset",
-						"DELETE FROM {table} WHERE {id} = :id"},
+						"DELETE FROM {table} AS ruststream_row" THIS_ROW},
 		 .needs = RS_ROLE_OUTCOME},
 };
 
@@ -638,7 +648,7 @@ static const char *const sqlite_take_by_level[] = {
 static const char sqlite_before_lease[] =
 	"UPDATE {table} AS ruststream_row SET {locked_until} = :token[attempt:, " COUNT_ATTEMPT "]"
 	" WHERE ruststream_row.{id} = ";
-static const char sqlite_after_lease[] = " RETURNING " CLAIMED;
+static const char sqlite_after_lease[] = " RETURNING " CLAIMED("{bare}");
 static const char sqlite_before_candidate[] =
 	"SELECT " CANDIDATE " FROM {table} AS ruststream_row WHERE ruststream_row.{id} = ";
 

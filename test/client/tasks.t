@@ -172,6 +172,59 @@ sub retention
 	return;
 }
 
+# Start a worker, and wait until it has prepared its statements by delivering task 1.
+sub warm_worker
+{
+	my $worker = start({}, 'work', $url);
+	add('first');
+	eventually { ask('SELECT COUNT(ended) FROM jobs') };
+	return $worker;
+}
+
+sub renamed_columns
+{
+	my ($form) = @_;
+
+	for my $column (qw(payload headers outcome))
+	{
+		queue($form, @KEEPS);
+		subscribe('--exec', 'true', qw(--retry-delay 1ms));
+		my $worker = warm_worker();
+		ask("ALTER TABLE jobs RENAME COLUMN $column TO other; INSERT INTO jobs (id) VALUES (2), (3)");
+		ok( eventually { ask('SELECT state FROM ruststream_worker') eq 'broken' },
+			"$form: a worker stops if the column for $column is renamed");
+		is(ask('SELECT attempt FROM jobs WHERE id = 3 AND ended IS NULL'), 1, '.. before it wastes further tasks');
+		ask("ALTER TABLE jobs RENAME COLUMN other TO $column");
+		ok(eventually { ends() =~ /3 completed/ }, '.. and continues when the column is back');
+		stop($worker);
+	}
+	return;
+}
+
+sub replaced_outcome
+{
+	my $attach = sub {
+		join ' ', run('attach', $url, qw(jobs --id id --locked-until lease --processed-at ended --create-index), @_);
+	};
+
+	queue('lease', @KEEPS, qw(--retention 1ms));
+	subscribe('--exec', 'exit 13');
+	my $worker = warm_worker();
+	ask($server
+		? 'ALTER TABLE jobs RENAME COLUMN outcome TO result, ADD outcome VARCHAR(9)'
+		: 'BEGIN IMMEDIATE; ALTER TABLE jobs RENAME COLUMN outcome TO result; ALTER TABLE jobs ADD outcome TEXT; COMMIT'
+	);
+	ok(eventually { failures() =~ /copy the outcomes/ }, 'a worker notices that the column for outcomes was replaced');
+	is(ask('SELECT result FROM jobs'), 'dead', '.. and does not prune the dead task');
+	stop($worker);
+
+	like($attach->(split), qr/^4 .*cannot change the column for outcome/s, "attach keeps the dead tasks ($_)")
+	  for '--outcome kind', '';
+	ask('ALTER TABLE jobs DROP COLUMN outcome');
+	like($attach->(qw(--outcome result --retry-after due)), qr/^0 /, '.. but follows the renamed column');
+	return;
+}
+
 sub publishing
 {
 	my @once = ('publish', $url, qw(jobs --unique-key a --json));
@@ -469,12 +522,14 @@ on_each_engine
 	{
 		outcomes($form);
 		interrupts($form);
+		renamed_columns($form);
 		race($form, @$_) for \@KEEPS, ['--delete-finished'];
 		coalesced($form) if $form ne 'advisory_lock';
 	}
 	reused_ids();
 	redrives();
 	retention();
+	replaced_outcome();
 	publishing();
 	without_outcome();
 	snoozed_schedule();

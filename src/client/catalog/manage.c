@@ -63,21 +63,22 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 /*
  * Refuse to give a role to another column, or to none, unless its old column was renamed.
  *
- * Columns have no identity here, and their positions change when one is dropped.  But the index for
- * claims follows a renamed column.  Another column may have such an index too, so also warn.
+ * Columns have no identity here, and their positions change when one is dropped.  But an index
+ * follows a renamed column.  Another column may have such an index too, so also warn.
  */
 static bool
 check_same_column(ruststream *handle, const rs_plan *plan, rs_role role, rs_value old)
 {
 	rs_value new = rs_text(plan->table.column[role]);
+	rs_index index = role == RS_ROLE_OUTCOME ? RS_INDEX_OUTCOME : RS_INDEX_CLAIM;
 
-	/* A queue may begin to keep its finished rows, because none of them becomes a task again. */
-	if (old.text == NULL && (new.text == NULL || role == RS_ROLE_PROCESSED_AT))
+	/* A queue may begin to keep finished rows and outcomes, because no row becomes a task again. */
+	if (old.text == NULL && (new.text == NULL || role != RS_ROLE_GROUP))
 		return true;
 	if (rs_value_equal(&old, &new))
 		return true;
 	if (old.text != NULL && new.text != NULL && rs_find_column(&plan->columns, old.text) == NULL &&
-		plan->index[RS_INDEX_CLAIM] != NULL)
+		plan->index[index] != NULL)
 	{
 		rs_notice(&handle->notices,
 				  "warning: column \"%s\" replaces \"%s\"; "
@@ -92,12 +93,12 @@ check_same_column(ruststream *handle, const rs_plan *plan, rs_role role, rs_valu
 					 rs_role_word(role), plan->table.name);
 }
 
-/* Keep the description for a second job from changing which rows the subscriptions get. */
+/* Keep a new description from changing which rows the subscriptions get, or which ones are dead. */
 static bool
 check_same_job(ruststream *handle, rs_plan *plan)
 {
 	static const char query[] =
-		"SELECT processed_at_column, group_column FROM ruststream_queue"
+		"SELECT processed_at_column, group_column, outcome_column FROM ruststream_queue"
 		" WHERE name = ? AND name IN (SELECT queue FROM ruststream_subscription)";
 	rs_rows old = {.arena = &plan->arena};
 
@@ -106,7 +107,8 @@ check_same_job(ruststream *handle, rs_plan *plan)
 	if (old.count == 0)
 		return true;
 	return check_same_column(handle, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
-		   check_same_column(handle, plan, RS_ROLE_GROUP, old.row[0][1]);
+		   check_same_column(handle, plan, RS_ROLE_GROUP, old.row[0][1]) &&
+		   check_same_column(handle, plan, RS_ROLE_OUTCOME, old.row[0][2]);
 }
 
 /* Say so if this description turns existing rows into tasks. */

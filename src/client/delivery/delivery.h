@@ -189,7 +189,7 @@ struct ruststream_worker
 	/* The monotonic times at which periodic work is due. */
 	int64_t next_flush;     /* write the counters */
 	int64_t next_reload;    /* load the subscription */
-	int64_t next_types;     /* check the types of the time columns */
+	int64_t next_columns;   /* check the queue's columns */
 	int64_t next_heartbeat; /* write the worker's state */
 
 	char name[]; /* of the subscription */

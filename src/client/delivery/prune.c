@@ -21,6 +21,25 @@ typedef struct pruning_step
 	const char *message; /* of its failure */
 } pruning_step;
 
+/*
+ * Refuse to prune if a migration has given the name of the outcome column to a new one, in which
+ * the dead tasks look completed.  The index reveals that, because it stays with the old column.
+ */
+static bool
+check_outcome_column(rs_session *session, const ruststream_queue *queue)
+{
+	rs_plan current = {.queue = *queue};
+	bool done = rs_bind_queue(session, &current);
+
+	if (done && current.index[RS_INDEX_OUTCOME] == NULL)
+		done = rs_refuse(session,
+						 "If it has replaced a column, copy the outcomes, and drop the old index. "
+						 "Then attach the queue with --create-index.",
+						 "column \"%s\" has lost its index", queue->outcome_column);
+	rs_arena_free(&current.arena);
+	return done;
+}
+
 /* Delete the rows one by one, so that a foreign key or a trigger keeps only its own row. */
 static bool
 delete_expired(rs_session *session, void *arg)
@@ -35,6 +54,9 @@ delete_expired(rs_session *session, void *arg)
 	with.value[RS_PARAM_OFFSET] = rs_integer(worker->unprunable);
 	if (!rs_bind_until(&with, -rs_microseconds(worker->plan.queue.retention)) ||
 		!rs_run_one(&with, RS_OP_PRUNE_OUTCOME, 0, &expired))
+		return false;
+	if (expired.count > 0 && with.value[RS_PARAM_OUTCOME].kind == RS_NULL &&
+		!check_outcome_column(session, &worker->plan.queue))
 		return false;
 	step->result.found = expired.count;
 	for (int i = 0; i < expired.count; i++)

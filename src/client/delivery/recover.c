@@ -444,6 +444,9 @@ rs_recover(rs_claim *claim)
 		report_cancelled(claim->rows);
 		return RS_PROGRESS_TRANSIENT;
 	}
+	/* If a migration is the cause, notice it before further handlers run in vain. */
+	if (was_settling && error.kind == RS_FAILED)
+		claim->worker->next_reload = claim->worker->next_columns = 0;
 	/* If the session was lost, keep the row: a new session can lock its keys again. */
 	if (is_connected && was_settling && claim->settling != NULL && claim->settling->is_lost)
 		fail_lost_row(claim, claim->settling);

@@ -13,7 +13,7 @@
 
 /* The intervals of the periodic work that ruststream_worker lists. */
 #define RELOAD_INTERVAL RS_SECOND
-#define TYPES_INTERVAL (5 * RS_SECOND)
+#define COLUMNS_INTERVAL (5 * RS_SECOND)
 #define FLUSH_INTERVAL RS_SECOND
 #define HEARTBEAT_INTERVAL (5 * RS_SECOND)
 
@@ -60,19 +60,20 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 }
 
 /*
- * Check every few seconds that no migration has changed a DATETIME into a TIMESTAMP, or back.  Our
- * statements would still succeed, but be off by the server's offset from UTC.
+ * Check every few seconds for the migrations after which a claim still succeeds.  Without the
+ * column for outcomes, no task could end.  If a DATETIME of MySQL has become a TIMESTAMP, or back,
+ * our statements would be off by the server's offset from UTC.
  */
 static bool
-has_same_time_types(ruststream_worker *worker)
+has_same_columns(ruststream_worker *worker)
 {
 	rs_session *session = worker->handle->session;
 	rs_plan current = {.queue = worker->plan.queue};
 	bool is_same;
 
-	if (session->driver->dialect != RS_DIALECT_MYSQL || rs_monotonic() < worker->next_types)
+	if (rs_monotonic() < worker->next_columns)
 		return true;
-	worker->next_types = rs_monotonic() + TYPES_INTERVAL;
+	worker->next_columns = rs_monotonic() + COLUMNS_INTERVAL;
 	is_same = rs_bind_queue(session, &current) &&
 			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
 					 sizeof(current.table.is_zoned)) == 0;
@@ -87,7 +88,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	rs_session *session = worker->handle->session;
 	rs_plan previous = worker->plan;
 
-	if (worker->is_loaded && rs_same_settings(plan, &previous) && has_same_time_types(worker))
+	if (worker->is_loaded && rs_same_settings(plan, &previous) && has_same_columns(worker))
 		return true;
 	if (!rs_bind_subscription(session, plan) || !check_handler(worker, plan))
 		return false;
@@ -109,7 +110,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	rs_forget_statements(session);
 	worker->limit = MAX(plan->subscription.batch_size, 1);
 	worker->next_reload = worker->candidates_until = worker->slow_searches = 0;
-	worker->next_types = rs_monotonic() + TYPES_INTERVAL;
+	worker->next_columns = rs_monotonic() + COLUMNS_INTERVAL;
 	worker->plan = *plan;
 	*plan = previous;
 	return true;
