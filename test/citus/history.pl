@@ -35,6 +35,18 @@ ask(q{UPDATE jobs SET processed_at = now() - interval '2 days' WHERE outcome <> 
 	q{SELECT ruststream.alter_subscription('work', max_attempts => 1)});
 wait_for($coordinator, $outcomes, 'the nodes delete expired rows, but no dead or recent ones', '10 dead, 10 discarded');
 
+ask('ALTER TABLE jobs RENAME outcome TO result',
+	'ALTER TABLE jobs ADD outcome text',
+	q{SELECT ruststream.alter_subscription('work', max_attempts => 2)});
+wait_for(
+	$coordinator,
+	q{SELECT count(DISTINCT node) FROM ruststream.failure WHERE message LIKE '%was replaced%'},
+	'the nodes notice that the outcome column was replaced', '2');
+ask('ALTER TABLE jobs DROP outcome',
+	'ALTER TABLE jobs RENAME result TO outcome',
+	q{SELECT ruststream.alter_subscription('work', max_attempts => 1)});
+is(ask($outcomes), '10 dead, 10 discarded', 'and keep the dead tasks');
+
 ask(q{UPDATE jobs SET payload = '"ack"'}, 'BEGIN', q{SELECT ruststream.redrive('jobs')}, 'ROLLBACK');
 is(ask($outcomes), '10 dead, 10 discarded', 'a rollback undoes redrive on all nodes');
 my @dead = split /\n/, ask(q{SELECT id FROM jobs WHERE outcome = 'dead'});
@@ -48,6 +60,10 @@ wait_for($coordinator, $outcomes, 'and wakes the workers of each node', '10 comp
 # A unique key holds within one distribution value.
 my $insert = q{INSERT INTO jobs (tenant, unique_key) VALUES (%d, 'once') ON CONFLICT DO NOTHING RETURNING tenant};
 is(join(',', map { ask(sprintf $insert, $_) } 1, 1, 2), '1,,2', 'each tenant takes a unique key once');
+ask(q{INSERT INTO jobs (tenant, retry_after) VALUES (11, 'infinity'), (11, 'infinity')});
+ask(q{DO $$ DECLARE task bigint; BEGIN
+	FOR task IN SELECT id FROM jobs WHERE tenant = 11 LOOP PERFORM ruststream.cancel('jobs', task); END LOOP; END $$});
+is(ask(q{SELECT count(*) FROM jobs WHERE outcome = 'cancelled'}), '2', 'a loop cancels the tasks of a tenant');
 ask('CREATE TABLE by_team (id bigserial, team text, key text, payload jsonb, PRIMARY KEY (id, team))',
 	'CREATE UNIQUE INDEX ON by_team (key, team)',
 	'CREATE INDEX ON by_team (team, id)',

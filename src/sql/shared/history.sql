@@ -125,7 +125,8 @@ END $$;
 
 /*
  * Refuse to prune if a migration has given the name of the outcome column to another column.  If that one is empty,
- * the dead tasks look completed.
+ * the dead tasks look completed.  A node of Citus may have lower numbers than the coordinator, because it leaves out
+ * dropped columns.  So only a higher number reveals a new column there.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_prunable(relation regclass)
 RETURNS void
@@ -136,8 +137,9 @@ DECLARE
 	queue ruststream_internal.queue := (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
 	present pg_catalog.jsonb := ruststream_internal.column_numbers(queue);
 BEGIN
-	IF present -> 'origin' = queue.column_numbers -> 'origin'
-		AND present -> 'outcome_column' <> queue.column_numbers -> 'outcome_column'
+	IF present -> 'outcome_column' > queue.column_numbers -> 'outcome_column'
+		OR present -> 'origin' = queue.column_numbers -> 'origin'
+			AND present -> 'outcome_column' <> queue.column_numbers -> 'outcome_column'
 	THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('column %I was replaced: copy the outcomes, drop the old column, and attach %s again',
