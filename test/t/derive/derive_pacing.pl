@@ -52,7 +52,7 @@ SQL
 wait_until($node, $is_fresh);
 is(progress(q{paced_at < '2001-01-01'}), 't', 'the first fill has no cooldown');
 
-# The first runs use up the saved time.
+# The first runs use up the saved time.  A slow machine saves more between two runs, so the effort grows.
 for my $case (
 	[ 'live_cooldown', 'item SET price = price - 1', 'a run that the estimate calls cheap' ],
 	[ 'bulk_cooldown', 'tax SET rate = rate + 1', 'a refresh for an untraced source' ])
@@ -61,7 +61,7 @@ for my $case (
 
 	for (my $runs = 0; $runs < 100 && progress("$cooldown > paced_at") eq 'f'; $runs++)
 	{
-		ask("UPDATE $update");
+		ask("UPDATE effort SET steps = 50000 + 5000 * $runs; UPDATE $update");
 		wait_until($node, $is_fresh);
 	}
 	is(progress("$cooldown > paced_at"), 't', "a cooldown follows $name");

@@ -199,6 +199,9 @@ for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 10 : 2))
 is($wrong, '', 'with consistent, the sum is always zero, and all targets equal their views after each round')
   or diag "MODEL_SEED=$seed";
 
+# The defect shows only in a run of few keys.  On a slow machine, cooldowns would make the runs large.
+ask(q{SELECT ruststream.derive('consistent_balances', 'balances', '{id}', consistent => true, target_lag => '0')});
+configure('ruststream.key_limit = DEFAULT');
 configure('ruststream.defect = write_in_new_snapshot');
 ok( (any { write_concurrently(); ask('TABLE mistake') =~ /^consistent_\w+ had the sum/m } 1 .. 100),
 	'if a run writes in a later snapshot than the one in which it has read the log, a reader sees another sum');

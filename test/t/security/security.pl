@@ -351,11 +351,13 @@ is( asked(
 		'SELECT (SELECT count(*) FROM ruststream.running_delivery) + (SELECT count(*) FROM ruststream.failure)'),
 	'0',
 	'pg_monitor sees no running deliveries and no failures');
-is( asked(
+# The handler waits for our lock, which the state shows after some seconds.
+like(
+	asked(
 		'monitor',
 		q{SELECT state, failed FROM ruststream_internal.full_status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}
 	),
-	"broken|0\nrunning|1",
+	qr/^broken\|0\n(running|locked)\|1$/,
 	'pg_monitor sees numbers and states');
 like(asked('stranger', 'SELECT FROM ruststream_internal.' . $_), qr/permission denied/, "no ordinary role can read $_")
   for 'queue', 'subscription', 'failure_history', 'subscription_id';
