@@ -10,7 +10,7 @@
  */
 
 /*
- * The target of each subscription of derive.  A restored materialized view is known only by its name until resume.  If
+ * The target of each subscription of derive.  A restored materialized view is at first known only by its name.  If
  * a target does not exist, its subscription has no row here, and so has its label as a name.
  */
 CREATE OR REPLACE VIEW ruststream_internal.target WITH (security_barrier) AS

@@ -26,7 +26,7 @@ CREATE TABLE ruststream_internal.source (
 -- A table that a subscription keeps equal to a view.
 CREATE TABLE ruststream_internal.derived (
 	subscription_id integer PRIMARY KEY,
-	target regclass UNIQUE, -- NULL: a restored materialized view that waits for resume (see matview.sql)
+	target regclass UNIQUE, -- NULL: a restored materialized view that is known only by name (see matview.sql)
 	view regclass, -- the target, if that is a materialized view; NULL: it was dropped
 	key name[] NOT NULL,
 	reset name[] NOT NULL,

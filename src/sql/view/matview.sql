@@ -1,11 +1,35 @@
 /*
  * Find materialized views again after a restore, as targets and as sources.
  *
- * The dump has only the name of such a target (see restore.sql), so "target" and "view" are NULL until resume.
+ * The dump has only the name of such a target (see restore.sql), so "target" and "view" are NULL at first.
  */
 
 /*
- * When a restored subscription is resumed, store its materialized view.  Error: 42P01 there is none.
+ * Store those of these relations that are targets, and known only by name.  A restore ends with a REFRESH of each
+ * populated materialized view, which calls this.  From then on, the subscription follows a rename, and another view
+ * that takes the name does not get it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.bind_matviews(relations oid[])
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	restored pg_catalog.record;
+BEGIN
+	-- Even an UPDATE of no rows would make the workers load their subscriptions again.
+	FOR restored IN SELECT t.subscription_id, t.relation
+		FROM ruststream_internal.derived AS d JOIN ruststream_internal.target AS t USING (subscription_id)
+		WHERE d.target IS NULL AND t.relation = ANY (relations)
+	LOOP
+		UPDATE ruststream_internal.derived AS d
+		SET target = restored.relation, view = restored.relation, dumped_name = NULL
+		WHERE d.subscription_id = restored.subscription_id;
+	END LOOP;
+END $$;
+
+/*
+ * When a restored subscription is resumed, store its materialized view, if no REFRESH has.
+ * Error: 42P01 there is none.
  *
  * Also add the materialized views that it reads as sources, so that wait_for follows the chain from now on.  The first
  * run finds their columns.
@@ -20,8 +44,8 @@ DECLARE
 		SELECT d.dumped_name FROM ruststream_internal.derived AS d WHERE d.subscription_id = new.id);
 BEGIN
 	IF name IS NOT NULL THEN
-		UPDATE ruststream_internal.derived AS d SET target = t.relation, view = t.relation, dumped_name = NULL
-		FROM ruststream_internal.target AS t WHERE d.subscription_id = new.id AND t.subscription_id = new.id;
+		PERFORM ruststream_internal.bind_matviews(ARRAY[t.relation::oid])
+		FROM ruststream_internal.target AS t WHERE t.subscription_id = new.id;
 		IF NOT FOUND THEN
 			RAISE undefined_table USING MESSAGE = format('materialized view %s was not restored', name),
 				HINT = format('Create it, or run SELECT ruststream.unsubscribe(%L).', new.name);

@@ -12,7 +12,7 @@ COMMENT ON TABLE ruststream_internal.dumped_view IS 'carries the rows of ruststr
 
 /*
  * If the query of a materialized view relies on a primary key, as GROUP BY may, a restore creates it only after all
- * rows have been loaded.  So the dump has only the name of such a target, and leaves out such sources.  resume_matview
+ * rows have been loaded.  So the dump has only the name of such a target, and leaves out such sources.  matview.sql
  * finds both.
  *
  * Of the pending rows, it has those for unwanted triggers.  resume_sources notices missing triggers by itself.

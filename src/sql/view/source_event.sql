@@ -79,7 +79,11 @@ BEGIN
 		OR current_setting('ruststream_session.sets_trigger', true) = 'on'
 	THEN
 		RETURN;
-	ELSIF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source) THEN
+	END IF;
+	IF TG_TAG = 'REFRESH MATERIALIZED VIEW' THEN
+		PERFORM ruststream_internal.bind_matviews(ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c));
+	END IF;
+	IF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source) THEN
 		RETURN;
 	END IF;
 	-- A view below that of a derived table may have been replaced.

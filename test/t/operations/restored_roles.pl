@@ -128,6 +128,18 @@ foreach my $copy (qw(cloned restored))
 		"$copy: an owner can be renamed before and after the copy");
 }
 
+create_database('migrated');
+restore('pg_dump extension', 'migrated');
+sql('leaver', 'migrated', 'ALTER MATERIALIZED VIEW total RENAME TO tally');
+sql('stranger', 'migrated',
+	q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS TABLE own; SELECT ruststream.derive('total')});
+is( sql('leaver', 'migrated',
+		'SELECT ruststream.resume()',
+		'INSERT INTO item VALUES (2); SELECT ruststream.run_pending()',
+		'TABLE tally'),
+	2,
+	'a view that is renamed before resume keeps its subscription');
+
 sql('leaver', 'cloned', 'DROP MATERIALIZED VIEW total');
 create_database('dropped', 'cloned');
 sql('stranger', 'dropped',
