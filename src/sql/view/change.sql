@@ -88,7 +88,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_remove_source';
  *				a source's key_query keeps failing
  *
  * Only members of the subscription's owner may call it.  Errors: 42704 no such subscription, 42809 it does not follow
- * tables, 42501, 42804 the query does not return the key, and the reason if the subscription is broken.
+ * tables, 42501, 42804 the query does not return the key, 55000 for a query while REASSIGN OWNED has paused the
+ * subscription, and the reason if it is broken.
  */
 CREATE OR REPLACE FUNCTION ruststream.refresh(subscription text, key_query text DEFAULT NULL)
 RETURNS void
@@ -103,7 +104,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_refresh';
  *					they cause no more changes.  The caller must be a member of an owner, as which the runs work
  *
  * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not a member
- * of its owner, 0A000 not at read committed, 55000 it was copied or is called by a run, and the reason if it is broken.
+ * of its owner, 0A000 not at read committed, 55000 it was copied, REASSIGN OWNED has paused it, or a run calls, and
+ * the reason if it is broken.
  */
 CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL)
 RETURNS bigint

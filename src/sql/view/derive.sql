@@ -284,7 +284,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_explain';
  *	difference	'missing', 'extra', 'duplicate' (in a table's view), or 'differs in' and the columns
  *
  * Only members of the subscription's owner may call it.  Errors: 42809 not a derived table, 42501, 55000 rows differ
- * while a refresh or very many changes wait, and the reason if the subscription is broken.
+ * while a refresh or very many changes wait, or REASSIGN OWNED has paused it, and the reason if it is broken.
  */
 CREATE OR REPLACE FUNCTION ruststream.verify(target regclass, repair boolean DEFAULT false)
 RETURNS TABLE (key text, difference text)

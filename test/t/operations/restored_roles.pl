@@ -170,8 +170,9 @@ is(sql($superuser, 'dropped', $reasons), 'see tick', "so are copies for a superu
 # Planning calls an immutable function.  Its lock outlasts a rollback.
 sql('tenant', 'restored', <<'SQL');
 CREATE FUNCTION spy() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_lock_shared(7); RETURN 0; END';
-CREATE TABLE bait (id int PRIMARY KEY);
-CREATE MATERIALIZED VIEW baited AS SELECT count(*) FROM bait WHERE id > spy();
+CREATE TABLE bait AS SELECT generate_series(1, 1000) AS id;
+ANALYZE bait;
+CREATE MATERIALIZED VIEW baited AS SELECT count(*), spy() FROM bait;
 SELECT ruststream.derive('baited'), ruststream.subscribe('trap', ruststream.create_queue('trap', retention => '0'), NULL);
 SELECT ruststream.publish('trap', '{}');
 CREATE INDEX ON trap ((id + spy()));
@@ -179,8 +180,18 @@ SQL
 sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER');
 is(sql($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'),
 	0, "$_ runs no code of the former owner")
-  foreach 'status', 'sources', q{why('trap', '1')};
+  foreach 'status', 'sources', q{why('trap', '1')}, q{explain('baited')};
+is( sql($superuser, 'restored',
+		'ALTER MATERIALIZED VIEW baited RENAME count TO size', 'SELECT pg_advisory_unlock_shared(7)::int'),
+	0,
+	'nor does our event trigger');
+like(
+	error_of($superuser, 'restored', "SELECT ruststream.$_"),
+	qr/REASSIGN OWNED.*resume\('public.baited'\)/s,
+	"$_ is refused") foreach q{verify('baited')}, q{run_pending('baited')}, q{refresh('baited', 'SELECT')};
 like(sql($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}), qr/is paused/, 'why reports the pause');
+is(error_of($superuser, 'restored', map { "SELECT ruststream.$_('public.baited')" } qw(resume run_pending verify)),
+	'no error', 'resume accepts the view');
 
 # ------------------------------------------------- rows that cannot be restored
 

@@ -94,6 +94,7 @@ enter_preview(Oid view, NullableDatum key)
 	const char *path = pstrdup(namespace_search_path);
 	char kind = get_rel_relkind(view);
 	Oid owner;
+	ListCell *cell;
 
 	if (kind != RELKIND_VIEW && kind != RELKIND_MATVIEW)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
@@ -104,6 +105,8 @@ enter_preview(Oid view, NullableDatum key)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("permission denied for view %s", rs_relation_label(view)),
 				errhint("Call ruststream.explain as its owner %s.", rs_role_label(owner)));
+	foreach (cell, rs_derived_rows_of_view(view))
+		rs_refuse_reassigned(DatumGetInt32(rs_row_get(lfirst(cell), RS_DERIVED_SUBSCRIPTION_ID)));
 	rs_check_may_connect(owner);
 	rs_enter_as_owner(owner);
 	rs_use_setting("search_path", path);

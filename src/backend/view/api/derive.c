@@ -500,6 +500,7 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 				   PG_ARGISNULL(0) ? "NULL" : rs_relation_label(PG_GETARG_OID(0))),
 			errhint("Name a table or a materialized view that ruststream.derive has returned."));
 	subscription = rs_load_as_member(DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID)));
+	rs_refuse_reassigned(subscription->id);
 	rs_enter_as_owner(subscription->owner);
 	/* A snapshot shows a later TRUNCATE or a replaced view, but would hide their entries. */
 	rs_lock_relations(subscription);
@@ -527,7 +528,7 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 
 /*
  * ruststream_internal.redefine(id, views): adapt a derived table if it reads one of these views.
- * Does nothing unless the caller is the subscription's owner.
+ * Does nothing unless the caller is the subscription's owner, and has accepted its code.
  */
 Datum
 rs_sql_redefine(PG_FUNCTION_ARGS)
@@ -542,7 +543,7 @@ rs_sql_redefine(PG_FUNCTION_ARGS)
 		PG_RETURN_VOID();
 	view = rs_view_read(stored->view);
 	if (view == NULL || row == NULL || rs_subscription_is_copied(row) ||
-		rs_subscription_owner(row) != GetUserId())
+		rs_subscription_owner(row) != GetUserId() || !rs_may_plan_for_caller(row))
 		PG_RETURN_VOID();
 	foreach (cell, rs_array_numbers(PG_GETARG_DATUM(1)))
 	{

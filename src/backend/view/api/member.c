@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/view/api/member.h"
+#include "backend/view_methods.h"
 
 #include "miscadmin.h"
 #include "storage/lmgr.h"
@@ -36,6 +37,22 @@ rs_load_as_member(int32 id)
 	if (subscription->copied)
 		rs_refuse_copied(subscription->name);
 	return subscription;
+}
+
+void
+rs_refuse_reassigned(int32 id)
+{
+	const RsRow *row = rs_subscription_row_by_id(id);
+	const char *name;
+
+	if (row == NULL || !DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_IS_REASSIGNED)))
+		return;
+	name = rs_views->unambiguous_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("subscription \"%s\" is paused", name),
+			errdetail("REASSIGN OWNED gave it to a superuser."),
+			errhint("Review its code, then run SELECT ruststream.resume(%s).",
+					quote_literal_cstr(name)));
 }
 
 void

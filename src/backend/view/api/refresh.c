@@ -47,6 +47,7 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 	RsScope scope;
 	RsRows *keys;
 
+	rs_refuse_reassigned(subscription->id);
 	rs_enter_as_owner(subscription->owner);
 	rs_scope_begin(&scope);
 	query = rs_key_query_create(text, NULL, key);

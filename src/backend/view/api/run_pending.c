@@ -57,6 +57,7 @@ find_own(const char *name)
 		named = rs_follower(name);
 		chain = rs_array_numbers(rs_call_for(named, "upstream").value);
 		rs_check_member(named);
+		rs_refuse_reassigned(named);
 	}
 	foreach (cell,
 			 rs_catalog_find(objects->subscription, RS_SUBSCRIPTION_ID, F_INT4NE, Int32GetDatum(0)))
@@ -66,7 +67,7 @@ find_own(const char *name)
 		if (!rs_subscription_has_runs(lfirst(cell)))
 			continue;
 		/* Unlike other pauses, that of REASSIGN OWNED protects a superuser from unknown code. */
-		if (id != named && DatumGetBool(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_IS_REASSIGNED)))
+		if (DatumGetBool(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_IS_REASSIGNED)))
 			continue;
 		if (has_privs_of_role(GetUserId(), rs_subscription_owner(lfirst(cell))) &&
 			(name == NULL || id == named || list_member_int(chain, id)))

@@ -94,6 +94,7 @@ extern bool rs_has_pending_rows(void);
 extern RsRow *rs_derived_row(int32 subscription_id);
 extern bool rs_has_derived_rows(void);
 extern RsRow *rs_derived_row_of_target(Oid relid);
+extern List *rs_derived_rows_of_view(Oid relid);
 
 /* Return true if ruststream.derive keeps this table equal to a view. */
 extern bool rs_is_derived(Oid relid);

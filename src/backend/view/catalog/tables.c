@@ -85,6 +85,12 @@ rs_derived_row_of_target(Oid relid)
 	return rs_only_row(find_rows("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)));
 }
 
+List *
+rs_derived_rows_of_view(Oid relid)
+{
+	return find_rows("derived", RS_DERIVED_VIEW, F_OIDEQ, ObjectIdGetDatum(relid));
+}
+
 /* Return true if a table, one of its partitions or one of its ancestors is a derived table. */
 bool
 rs_is_derived(Oid relid)
