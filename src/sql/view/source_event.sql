@@ -54,6 +54,19 @@ BEGIN
 	RETURN false;
 END $$;
 
+-- Return true if a command for these relations may rename a type or a similar object.
+CREATE OR REPLACE FUNCTION ruststream_internal.may_rename_type(tag text, tables oid[])
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN tag ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)'
+		OR EXISTS (SELECT FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype -- a row type that is in use
+			JOIN pg_depend AS d
+				ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n'
+			WHERE c.oid = ANY (tables));
+END $$;
+
 /*
  * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note
  * new files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
@@ -108,12 +121,7 @@ BEGIN
 				is_doubtful := true;
 		END;
 	END LOOP;
-	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)'
-		OR EXISTS (SELECT FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype -- a row type that is in use
-			JOIN pg_depend AS d
-				ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n'
-			WHERE c.oid = ANY (tables))
-	THEN
+	IF is_doubtful AND tables <> '{}' OR ruststream_internal.may_rename_type(TG_TAG, tables) THEN
 		UPDATE ruststream_internal.source SET fingerprint = fingerprint WHERE false;
 	END IF;
 EXCEPTION
