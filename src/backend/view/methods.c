@@ -53,7 +53,7 @@ why_key(FunctionCallInfo fcinfo)
 	NullableDatum arguments[] = {fcinfo->args[0], id, name, fcinfo->args[3]};
 
 	if (!name.isnull)
-		rs_check_member(rs_follower(TextDatumGetCString(name.value)));
+		(void) rs_check_member(rs_follower(TextDatumGetCString(name.value)));
 	rs_require_views();
 	return rs_view_call_as_extension("why_key", 4, arguments).value;
 }

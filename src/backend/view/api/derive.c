@@ -193,12 +193,12 @@ choose_owner(int32 existing, const RsView *view, Oid target)
 
 		if (keeps_subscription(present, owner, target))
 		{
-			rs_check_member(existing);
+			(void) rs_check_member(existing);
 			return present;
 		}
 		/* The owner of a target may take its subscription. */
 		if (!rs_class_ownercheck(target, GetUserId()))
-			rs_check_member(existing);
+			(void) rs_check_member(existing);
 	}
 	if (!has_privs_of_role(GetUserId(), owner))
 		return GetUserId();
@@ -305,7 +305,7 @@ static void
 define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char *key_origin)
 {
 	int32 id = wanted->subscription;
-	Oid owner = rs_subscription_owner(rs_subscription_row_by_id(id));
+	Oid owner = present_owner(id);
 	const RsDefinition *old = rs_definition_read(id);
 	List *remarks = NIL;
 

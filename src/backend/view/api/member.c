@@ -30,10 +30,8 @@ rs_follower(const char *name)
 RsSubscription *
 rs_load_as_member(int32 id)
 {
-	RsSubscription *subscription;
+	RsSubscription *subscription = rs_subscription_build(rs_check_member(id), CurrentMemoryContext);
 
-	rs_check_member(id);
-	subscription = rs_subscription_load(id, false, CurrentMemoryContext);
 	if (subscription->copied)
 		rs_refuse_copied(subscription->name);
 	return subscription;

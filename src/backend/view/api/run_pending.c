@@ -56,7 +56,7 @@ find_own(const char *name)
 	{
 		named = rs_follower(name);
 		chain = rs_array_numbers(rs_call_for(named, "upstream").value);
-		rs_check_member(named);
+		(void) rs_check_member(named);
 		rs_refuse_reassigned(named);
 	}
 	foreach (cell,

@@ -102,7 +102,7 @@ Datum
 rs_sql_remove_source(PG_FUNCTION_ARGS)
 {
 	rs_refuse_reentry();
-	rs_check_member(PG_GETARG_INT32(0));
+	(void) rs_check_member(PG_GETARG_INT32(0));
 	(void) rs_catalog_execute(
 		"DELETE FROM ruststream_internal.source WHERE subscription_id = $1 AND relation = $2", 2,
 		(Oid[]){INT4OID, REGCLASSOID}, (Datum[]){PG_GETARG_DATUM(0), PG_GETARG_DATUM(1)}, NULL);

@@ -107,9 +107,9 @@ extern char *rs_table_phrase(Oid relid);
 
 /*
  * Raise an error unless the caller is a member of the owner of a subscription of on_change or
- * derive.
+ * derive.  Return the row that was checked, because a second lookup may find another owner.
  */
-extern void rs_check_member(int32 id);
+extern const RsRow *rs_check_member(int32 id);
 
 /* ---------------------------------------------------------------- arrays.c */
 

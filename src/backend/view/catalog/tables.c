@@ -129,7 +129,7 @@ rs_table_phrase(Oid relid)
 					rs_relation_label(relid));
 }
 
-void
+const RsRow *
 rs_check_member(int32 id)
 {
 	const RsRow *row = rs_subscription_row_by_id(id);
@@ -145,4 +145,5 @@ rs_check_member(int32 id)
 				errhint("Use role %s, or a role that inherits its privileges.",
 						rs_subscription_owner_name(row)));
 	rs_require_views();
+	return row;
 }
