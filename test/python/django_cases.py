@@ -273,7 +273,9 @@ class Commits(TransactionTestCase):
             misbehave.enqueue(how)
             with self.assertLogs("ruststream") as logs, self.assertRaises(error):
                 run_pending()
-            self.assertEqual((len(logs.output), texts()), (attempts, []), how)
+            *failures, last = logs.output
+            self.assertEqual((len(failures), texts()), (attempts, []), how)
+            self.assertIn("is dead", last)
 
     def test_each_does_not_lock_its_row(self):
         def update(**fields):
