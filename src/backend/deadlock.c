@@ -23,6 +23,21 @@ static emit_log_hook_type previous_log_hook;
 /* The configured deadlock_timeout during a worker's time slice, else 0. */
 static volatile sig_atomic_t usual_timeout = 0;
 
+/*
+ * PostgreSQL 19 reports a wait only at its first check with log_lock_waits, which filter_log would
+ * hide.  So there, each early check turns that setting off.
+ */
+#define REPORTS_WAIT_ONCE (PG_VERSION_NUM >= 190000)
+static volatile sig_atomic_t usual_log_lock_waits = false;
+
+/* Return true if the latest wait for a lock has lasted for the configured deadlock_timeout. */
+static bool
+is_long_wait(void)
+{
+	return TimestampDifferenceExceeds(get_timeout_start_time(DEADLOCK_TIMEOUT),
+									  GetCurrentTimestamp(), usual_timeout);
+}
+
 /* Let log_lock_waits report a wait only once, and only after the usual time. */
 static void
 filter_log(ErrorData *report)
@@ -34,8 +49,7 @@ filter_log(ErrorData *report)
 	{
 		TimestampTz began = get_timeout_start_time(DEADLOCK_TIMEOUT);
 
-		if (!TimestampDifferenceExceeds(began, GetCurrentTimestamp(), usual_timeout) ||
-			(began == reported && MyProc->waitLock != NULL))
+		if (!is_long_wait() || (began == reported && MyProc->waitLock != NULL))
 			report->output_to_server = false;
 		else
 			reported = began;
@@ -55,6 +69,7 @@ rs_deadlock_init(void)
 void
 rs_deadlock_lower_timeout(void)
 {
+	usual_log_lock_waits = log_lock_waits;
 	usual_timeout = DeadlockTimeout;
 	DeadlockTimeout = Max(usual_timeout / 100, 1);
 }
@@ -62,6 +77,8 @@ rs_deadlock_lower_timeout(void)
 void
 rs_deadlock_restore_timeout(void)
 {
+	if (REPORTS_WAIT_ONCE && usual_timeout > 0)
+		log_lock_waits = usual_log_lock_waits;
 	DeadlockTimeout = rs_usual_deadlock_timeout();
 	usual_timeout = 0;
 }
@@ -82,6 +99,8 @@ rs_deadlock_check_is_planned(void)
 void
 rs_deadlock_plan_check(void)
 {
+	if (REPORTS_WAIT_ONCE)
+		log_lock_waits = usual_log_lock_waits && is_long_wait();
 	/* A wait for an autonomous session raises the timeout again, because that session must lose. */
 	if (MyProc != NULL && MyProc->waitLock != NULL &&
 		DeadlockTimeout <= Max(usual_timeout / 100, 1))

@@ -32,8 +32,10 @@ extern RsVisibility rs_subscription_visibility(int32 id);
 
 /* --------------------------------------------------------------- activity.c */
 
-/* Return the ids of the tasks that a subscription is delivering, as String nodes.  A batch has only
- * its first. */
+/*
+ * Return the ids of the tasks that a subscription is delivering, as String nodes.  A batch has only
+ * its first.
+ */
 extern List *rs_running_ids(int32 subscription);
 
 #endif /* RUSTSTREAM_OBSERVE_H */
