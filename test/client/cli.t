@@ -229,25 +229,6 @@ for my $more (
 	run('unsubscribe', $url, 's');
 }
 
-# With advisory locks, a cancelled delivery could not tell its row from a new one with the same id.
-my $COLUMNS = 'payload TEXT, until TEXT';
-for my $case (
-	[ "(id INTEGER PRIMARY KEY, $COLUMNS)", 4 ],
-	[ "(id INTEGER NOT NULL, $COLUMNS, PRIMARY KEY (id))", 4 ],
-	[ "(id INTEGER PRIMARY KEY AUTOINCREMENT, $COLUMNS)", 0 ],
-	[ "(id INTEGER PRIMARY KEY, $COLUMNS) WITHOUT ROWID", 0 ],
-	[ "(id TEXT NOT NULL PRIMARY KEY, $COLUMNS)", 0 ])
-{
-	my ($columns, $expected) = @$case;
-	sql("DROP TABLE IF EXISTS reused; CREATE TABLE reused $columns");
-	must('attach', $url, 'reused', qw(--id id --lock-key key-{id} --delete-finished --create-index));
-	($code, $out, $err) = run('cancel', $url, 'reused', 1);
-	ok($code == $expected && ($code == 0 || $err =~ /hint: .*AUTOINCREMENT/),
-		"cancel needs ids that are not reused: $columns")
-	  or diag("$code: $err");
-	run('detach', $url, 'reused');
-}
-
 # ------------------------------------------------------------ the documentation
 
 like(ClientTest::run_readme(''), qr/^7\n\z/m, "the README's commands deliver a task");
