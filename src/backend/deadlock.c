@@ -97,10 +97,15 @@ rs_deadlock_check_is_planned(void)
 }
 
 void
+rs_deadlock_silence_early_check(void)
+{
+	if (REPORTS_WAIT_ONCE && usual_timeout > 0)
+		log_lock_waits = usual_log_lock_waits && is_long_wait();
+}
+
+void
 rs_deadlock_plan_check(void)
 {
-	if (REPORTS_WAIT_ONCE)
-		log_lock_waits = usual_log_lock_waits && is_long_wait();
 	/* A wait for an autonomous session raises the timeout again, because that session must lose. */
 	if (MyProc != NULL && MyProc->waitLock != NULL &&
 		DeadlockTimeout <= Max(usual_timeout / 100, 1))

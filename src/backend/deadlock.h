@@ -21,6 +21,12 @@ extern int rs_usual_deadlock_timeout(void);
 /* Return true if this is a worker's time slice, and the timer of a check is running. */
 extern bool rs_deadlock_check_is_planned(void);
 
+/*
+ * Keep an early check from using up the only report of its wait.  Call this after each alarm,
+ * because a wait's first check can come while the previous wait's timer is still running.
+ */
+extern void rs_deadlock_silence_early_check(void);
+
 /* Start the timer of another check if the worker still waits for a lock. */
 extern void rs_deadlock_plan_check(void);
 

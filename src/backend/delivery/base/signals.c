@@ -101,6 +101,7 @@ alarmed(int signal_number, siginfo_t *info, void *context)
 	bool was_planned = rs_deadlock_check_is_planned();
 
 	call_session(signal_number, info, context);
+	rs_deadlock_silence_early_check();
 	/* If a timeout has fired, the interrupted code is not changing the list of timeouts. */
 	if (was_planned && !rs_deadlock_check_is_planned())
 		rs_deadlock_plan_check();
