@@ -485,12 +485,6 @@ bind_handler(const RsRow *row, RsSubscription *subscription, char *handler)
 		return;
 	if (subscription->is_claimed)
 	{
-		if (rs_option_is_set(row, "timeout"))
-			ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-					errmsg("timeout needs a handler"),
-					errdetail("The server cannot cancel a handler that runs outside it."),
-					errhint("Leave out timeout, and set it in the worker, as with "
-							"ruststream work --timeout."));
 		rs_subscription_check_claimable(subscription);
 		subscription->workers = 0;
 		return;

@@ -240,12 +240,7 @@ BEGIN
 		RAISE invalid_parameter_value USING MESSAGE = problem, HINT = hint;
 	END IF;
 
-	IF s.timeout IS NOT NULL AND s.handler = '' THEN
-		RAISE feature_not_supported USING
-			MESSAGE = 'timeout needs a handler',
-			DETAIL = 'The server cannot cancel a handler that runs outside it.',
-			HINT = 'Leave out timeout, and set it in the worker, as with ruststream work --timeout.';
-	ELSIF s.timeout IS NOT NULL THEN
+	IF s.timeout IS NOT NULL THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'timeout needs the extension',
 			DETAIL = 'PostgreSQL cannot cancel a handler from within the CALL that runs it.',

@@ -81,7 +81,10 @@ BEGIN
 		WHERE given ->> o.name IS NOT NULL OR o.name = ANY (reset) OR stored ->> o.name IS NULL));
 END $$;
 
--- Raise 22023 if an option has a value that is not allowed.  Each edition checks for conflicts between options itself.
+/*
+ * Raise 22023 if an option has a value that is not allowed, or 0A000 if it would have no effect without a handler.
+ * Each edition checks for conflicts between options itself.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_options(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE plpgsql STABLE
@@ -108,4 +111,23 @@ BEGIN
 					array_to_string(trim_array(o.allowed, 1), '", "'), o.allowed[cardinality(o.allowed)]);
 		END IF;
 	END LOOP;
+
+	IF s.kind <> 'queue' OR s.handler <> '' THEN
+		RETURN;
+	ELSIF s.timeout IS NOT NULL THEN
+		RAISE feature_not_supported USING
+			MESSAGE = 'timeout needs a handler',
+			DETAIL = 'The server cannot cancel a handler that runs outside it.',
+			HINT = 'Leave out timeout, and set it in the worker, as with ruststream work --timeout.';
+	ELSIF s.batch_size IS NOT NULL THEN
+		RAISE feature_not_supported USING
+			MESSAGE = 'batch_size needs a handler',
+			DETAIL = 'A worker outside the server chooses how many rows it claims.',
+			HINT = 'Leave out batch_size, and pass max_rows to ruststream.claim, or --batch-size to ruststream work.';
+	ELSIF s.deliveries_per_commit > 1 THEN
+		RAISE feature_not_supported USING
+			MESSAGE = 'deliveries_per_commit needs a handler',
+			DETAIL = 'A worker outside the server chooses when it commits.',
+			HINT = 'Leave out deliveries_per_commit, and pass max_rows to ruststream.claim.';
+	END IF;
 END $$;

@@ -309,6 +309,11 @@ sub test_refusals
 		[ 'unknown outcome "later"', @claimed, q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL))} ],
 		[ 'row 3 is settled already', @claimed, (q{SELECT ruststream.settle('outside', '3', ruststream.retry())}) x 2 ],
 		[ 'timeout needs a handler', q{SELECT ruststream.alter_subscription('outside', timeout => '1 s')} ],
+		[ 'batch_size needs a handler', queue('unbatched', '', ', batch_size => 5, transactional => false') ],
+		[
+			'deliveries_per_commit needs a handler',
+			q{SELECT ruststream.alter_subscription('outside', deliveries_per_commit => 2)}
+		],
 		# Only claim can serve a subscription without a handler, so these fail before any claim.
 		[
 			'strict_keys cannot be claimed',

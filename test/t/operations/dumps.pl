@@ -102,7 +102,8 @@ SQL
 sql('app', 'shop', $create_queues . <<'SQL');
 SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent');
 SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
-SELECT ruststream.subscribe('batch', '"My shop".leased', NULL, '*', batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');
+CREATE FUNCTION "My shop".handle_all("My shop".leased[]) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('batch', '"My shop".leased', '"My shop".handle_all', '*', workers => 0, batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');
 SET TimeZone = 'Asia/Tokyo';
 SELECT ruststream.on_change('"My shop".item', '"My shop".old_name', name => 'index', columns => '{it''s}', backfill => false, timeout => '1 day');
 SELECT ruststream.on_change('"My shop".tag', '"My shop".old_name', name => 'index', key_query => 'SELECT item FROM changed', min_interval => '1 ms');
