@@ -246,6 +246,18 @@ SQL
 	return;
 }
 
+sub test_lost_unique_index
+{
+	my $create = "SELECT ruststream.create_queue('once', unique_key => true)";
+	my $publish = "SELECT ruststream.publish('once', '1', unique_key => 'a')";
+
+	rows("$create; DROP INDEX once_unique_key_idx; CREATE UNIQUE INDEX ON once (unique_key) WHERE priority > 0");
+	like(messages($publish), qr/^55000.*not unique.*Repeat create_queue/s, 'publish needs a suitable unique index');
+	rows($create);
+	is(rows($publish), '1', '.. and its hint helps');
+	return;
+}
+
 sub test_schedules
 {
 	my $note = "INSERT INTO seen VALUES (current_setting('TimeZone'))";
@@ -297,6 +309,7 @@ SQL
 	test_partitions();
 	test_replacement();
 	test_replaced_columns();
+	test_lost_unique_index();
 	test_schedules();
 }
 
