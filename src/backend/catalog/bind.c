@@ -24,6 +24,8 @@
 #include "catalog/pg_trigger.h"
 #include "catalog/pg_type.h"
 #include "commands/trigger.h"
+#include "nodes/nodeFuncs.h"
+#include "rewrite/rewriteHandler.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -105,6 +107,36 @@ fits_outcomes(Form_pg_attribute attribute)
 
 	(void) getBaseTypeAndTypmod(attribute->atttypid, &typmod);
 	return typmod < 0 || typmod - VARHDRSZ >= (int32) strlen("completed");
+}
+
+/*
+ * Return true if an expression is absent, or the literal NULL with any casts to a domain or a
+ * precision.  Evaluating it instead could run a user's code.
+ */
+static bool
+is_literal_null(const Node *expression)
+{
+	if (expression == NULL)
+		return true;
+	if (IsA(expression, CoerceToDomain))
+		return is_literal_null((const Node *) ((const CoerceToDomain *) expression)->arg);
+	if (IsA(expression, FuncExpr) && exprIsLengthCoercion(expression, NULL))
+		return is_literal_null(linitial(((const FuncExpr *) expression)->args));
+	return IsA(expression, Const) && ((const Const *) expression)->constisnull;
+}
+
+/* Refuse a default for processed_at.  Unlike DROP DEFAULT, the remedy also overrides a domain. */
+static void
+check_processed_default(Relation relation, Form_pg_attribute attribute)
+{
+	const char *name = quote_identifier(NameStr(attribute->attname));
+	const char *table = rs_relation_label(RelationGetRelid(relation));
+
+	if (!is_literal_null(build_column_default(relation, attribute->attnum)))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("processed_at column %s of table %s has a default", name, table),
+				errdetail("New tasks would count as finished, and never run."),
+				rs_errremedy(psprintf("ALTER TABLE %s ALTER %s SET DEFAULT NULL", table, name)));
 }
 
 static void
@@ -467,6 +499,8 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 		check_role_column(relation, (rs_role) role, attribute);
 		if (role == RS_ROLE_ID)
 			check_id(relation, attribute, queue);
+		if (role == RS_ROLE_PROCESSED_AT)
+			check_processed_default(relation, attribute);
 		queue->attnum[role] = attribute->attnum;
 		queue->type[role] = attribute->atttypid;
 	}

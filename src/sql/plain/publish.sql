@@ -45,6 +45,7 @@ BEGIN
 	-- Wait for a migration, which may rename the table.  LOCK would need the name, and more privileges.
 	PERFORM pg_relation_size(queue);
 	q := ruststream_internal.queue_found(queue);
+	PERFORM ruststream_internal.check_processed_default(queue, q.processed_at_column);
 	payload_type := ruststream_internal.column_type(queue, q.payload_column);
 	SELECT a.argument INTO missing
 		FROM (VALUES

@@ -340,6 +340,27 @@ BEGIN
 			(ruststream_internal.queue_of(queue)).id_column, queue);
 END $$;
 
+-- Refuse a default for processed_at.  Unlike DROP DEFAULT, the remedy also overrides a domain.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_processed_default(relation regclass, column_name name)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
+AS $$
+BEGIN
+	-- The server stores DEFAULT NULL if the type is a domain or has a precision.
+	IF (SELECT pg_get_expr(coalesce(d.adbin, t.typdefaultbin), relation) !~ '^[(]*NULL::'
+		FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
+			LEFT JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+		WHERE a.attrelid = relation AND a.attname = column_name)
+	THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('processed_at column %I of table %s has a default', column_name, relation),
+			DETAIL = 'New tasks would count as finished, and never run.',
+			HINT = format('Run ALTER TABLE %s ALTER %I SET DEFAULT NULL.', relation, column_name);
+	END IF;
+END $$;
+
 -- Refuse a column that cannot have its role.  "types" are those of roles().
 CREATE OR REPLACE FUNCTION ruststream_internal.check_column(queue ruststream_internal.queue, role text, types regtype[])
 RETURNS void
@@ -390,6 +411,8 @@ BEGIN
 		RAISE not_null_violation USING
 			MESSAGE = refusal || 'it is NOT NULL',
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
+	ELSIF role = 'processed_at' THEN
+		PERFORM ruststream_internal.check_processed_default(queue.relation, name);
 	ELSIF role IN ('priority', 'retry_after') AND ruststream_internal.if_nullable(queue.relation, name) IS NOT NULL THEN
 		PERFORM ruststream_internal.refuse_nullable(queue.relation,
 			ruststream_internal.if_nullable(queue.relation, queue.priority_column),

@@ -258,6 +258,32 @@ sub test_lost_unique_index
 	return;
 }
 
+sub test_processed_default
+{
+	my $attach_born = "SELECT ruststream.attach_queue('born', 'id', processed_at_column => 'done')";
+	my $publish = "SELECT ruststream.publish('born', NULL)";
+	my $claim = "SELECT id, ruststream.settle('born', id) FROM ruststream.claim('born')";
+	my $problem = 'processed_at column done of table public.born has a default';
+	my $remedy = 'ALTER TABLE public.born ALTER done SET DEFAULT NULL';
+
+	rows('CREATE DOMAIN stamp AS timestamptz(3) DEFAULT now()');
+	for my $type ('timestamptz DEFAULT now()', "timestamptz(3) DEFAULT 'epoch'", 'stamp')
+	{
+		rows("CREATE TABLE born (id serial PRIMARY KEY, done $type); CREATE INDEX ON born (id) WHERE done IS NULL");
+		like(messages($attach_born), qr/^55000.*$problem.*$remedy/s, "processed_at cannot be $type");
+		rows("$remedy; $attach_born; SELECT ruststream.subscribe('born', 'born', NULL); $publish");
+		is(rows($claim), '1|t', '.. but its default can be NULL');
+
+		rows("$publish; ALTER TABLE born ALTER done SET DEFAULT now()");
+		is(rows("SELECT state, explanation FROM ruststream.status WHERE subscription = 'born'"),
+			"broken|$problem", '.. status shows a later default');
+		like(messages($_), qr/^55000.*$problem/, ".. $_ fails") for $publish, $claim;
+		is(rows("SELECT remedy FROM ruststream.why('born', '2')"), $remedy, '.. and why has the remedy');
+		rows("SELECT ruststream.unsubscribe('born'); DROP TABLE born");
+	}
+	return;
+}
+
 sub test_schedules
 {
 	my $note = "INSERT INTO seen VALUES (current_setting('TimeZone'))";
@@ -310,6 +336,7 @@ SQL
 	test_replacement();
 	test_replaced_columns();
 	test_lost_unique_index();
+	test_processed_default();
 	test_schedules();
 }
 
