@@ -107,6 +107,57 @@ SELECT ruststream.cancel('outside', '01');
 ROLLBACK;
 SELECT ruststream.cancel('outside', 1);
 
+-- With a lease, the settlement raises that error.  A rollback to a savepoint undoes the cancel.
+INSERT INTO leased (payload) VALUES ('2'), ('3');
+SELECT min(lease) AS lease FROM ruststream.claim('leased', 2) \gset
+\set ON_ERROR_ROLLBACK on
+BEGIN;
+SAVEPOINT handler;
+SELECT ruststream.cancel('leased', '02'), ruststream.cancel('leased', 3);
+\set VERBOSITY default
+\set SHOW_CONTEXT never
+SELECT ruststream.settle('leased', '2', lease => :'lease');
+\set VERBOSITY terse
+SELECT ruststream.ack_many('leased', '{2}', ARRAY[:'lease']);
+SELECT ruststream.settle('leased', '1', lease => :'lease');
+ROLLBACK TO handler;
+SELECT ruststream.settle('leased', '2', lease => '1');
+ROLLBACK;
+
+-- A deferred trigger is part of the handler, outside the server and in each form.
+CREATE FUNCTION cancel_done() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM ruststream.cancel(NEW.queue::regclass, NEW.id);
+	RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER cancel_done AFTER INSERT ON done INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION cancel_done();
+BEGIN;
+INSERT INTO done VALUES ('leased', '2');
+SELECT ruststream.settle('leased', '2', lease => :'lease');
+SELECT ruststream.ack_many('leased', '{2}', ARRAY[:'lease']);
+ROLLBACK;
+BEGIN;
+INSERT INTO done SELECT 'outside', id FROM ruststream.claim('outside');
+SELECT ruststream.settle('outside', '2');
+ROLLBACK;
+\set ON_ERROR_ROLLBACK off
+
+-- The error also comes if the table could not mark the task as cancelled.
+CREATE TABLE self_unmarked (id serial PRIMARY KEY, payload jsonb, ended_at timestamptz);
+CREATE INDEX ON self_unmarked (id) WHERE ended_at IS NULL;
+SELECT ruststream.attach_queue('self_unmarked', 'id', payload_column => 'payload', processed_at_column => 'ended_at');
+SELECT ruststream.create_queue('self_locked'), ruststream.create_queue('self_leased', 'lease'),
+	ruststream.create_queue('self_keyed', 'advisory_lock', lock_key => 'self-{id}');
+SELECT ruststream.subscribe(name, name::regclass, 'work', workers => 0, on_error => 'discard'),
+	ruststream.publish(name::regclass, '""')
+FROM unnest('{self_locked,self_leased,self_keyed,self_unmarked}'::text[]) AS name;
+CALL ruststream.drain('self_locked');
+CALL ruststream.drain('self_leased');
+CALL ruststream.drain('self_keyed');
+CALL ruststream.drain('self_unmarked');
+SELECT subscription, sqlstate, message FROM ruststream.failure WHERE subscription LIKE 'self%' ORDER BY 1;
+SELECT count(*) FROM done WHERE queue LIKE 'self%';
+
 -- Another role needs privileges on the table, and obeys its policies.
 CREATE ROLE regress_rs_canceller;
 GRANT USAGE ON SCHEMA rs_cancel TO regress_rs_canceller;

@@ -213,6 +213,17 @@ class Worker(TransactionTestCase):
                 self.finish(self.start(hang), status="FAILED")
                 self.finish(write.enqueue("next"))
 
+    def test_a_task_cannot_cancel_itself(self):
+        def cancel():
+            write.call("undone")
+            pg_ruststream.cancel(connection, pg_ruststream.delivery().id)
+
+        self.work()
+        with self.assertLogs("ruststream"):
+            self.finish(self.start(cancel), status="FAILED")
+        self.assertIn("cannot cancel its own task", "".join(failures()))
+        self.assertEqual(texts(), [])
+
     def test_cancel_stops_an_async_task(self):
         steps = []
 

@@ -232,3 +232,19 @@ def test_the_lifespan_of_the_guide(db, url, stack, tmp_path, monkeypatch):
     # The shutdown has waited for the running task.
     assert db.column("TABLE invoice") == [7]
     db.until(f"NOT EXISTS (SELECT {SESSIONS})")
+
+
+def test_a_task_cannot_cancel_itself(db, work, stack):
+    def cancel(connection):
+        pg_ruststream.cancel(connection, pg_ruststream.delivery().id)
+
+    async def cancel_async(connection):
+        await pg_ruststream.cancel_async(connection, pg_ruststream.delivery().id)
+
+    function = cancel_async if stack.is_async else cancel
+    task = pg_ruststream.task(max_attempts=1)(function)
+    work(stack.database())
+    task.enqueue(db.connection)
+    db.until(db.dead)
+    [message] = db.failures()
+    assert "cannot cancel its own task" in message and "discard" in message

@@ -8,6 +8,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
@@ -151,14 +152,26 @@ run(void *arg)
 	claim->stage = RS_STAGE_HANDLER;
 	rs_trace_step(claim->engine, RS_STEP_HANDLER, "");
 
-	if (subscription->handler.is_procedure)
+	/* The deferred triggers of the handler's writes count as part of the handler. */
+	rs_delivery_in_handler = call->deliveries[0];
+	rs_subscription_in_handler = subscription;
+	PG_TRY();
 	{
-		call->answer = rs_procedure_call(subscription, call);
-		return;
+		if (subscription->handler.is_procedure)
+			call->answer = rs_procedure_call(subscription, call);
+		else
+		{
+			call->answer = rs_handler_call(subscription, call);
+			if (keeps_writes(claim))
+				rs_fire_deferred_constraints();
+		}
 	}
-	call->answer = rs_handler_call(subscription, call);
-	if (keeps_writes(claim))
-		rs_fire_deferred_constraints();
+	PG_FINALLY();
+	{
+		rs_delivery_in_handler = NULL;
+		rs_subscription_in_handler = NULL;
+	}
+	PG_END_TRY();
 }
 
 /* Run the handler, in the current transaction.  It can be cancelled here and nowhere else. */

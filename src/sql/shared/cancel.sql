@@ -24,7 +24,7 @@ $$;
  * Return a statement that depends on no search path.  $1 is the task's id, and $2 the current time.  "guard" is a
  * further condition for each row.  The steps are:
  *
- *	find	return a row if the task is waiting, running or dead
+ *	find	return a row if the task is waiting, running or dead.  Its column is true if the task has a lease
  *	end		end such a task, and return a partition key and a group.  The key is NULL unless a coalesced run of the
  *			task may have failed
  *	unpark	make the older rows of that run due, with the key $3 and the group $4.  They were parked for a day to wait
@@ -77,7 +77,8 @@ BEGIN
 	condition := concat_ws(' AND ', guard, format('q.%I OPERATOR(pg_catalog.=) $1', queue.id_column),
 		'(' || is_open || coalesce(' OR ' || is_dead, '') || ')');
 	IF step = 'find' THEN
-		RETURN format('SELECT FROM %s WHERE %s', target, condition);
+		RETURN format('SELECT %s FROM %s WHERE %s',
+			coalesce('q.' || quote_ident(queue.locked_until_column) || ' IS NOT NULL', 'false'), target, condition);
 	END IF;
 
 	ASSERT step = 'end';

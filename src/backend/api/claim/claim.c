@@ -212,7 +212,8 @@ begin(const char *name, bool settles, Call *call)
 	check_queue(engine->subscription);
 	rs_stats_served(id);
 
-	if (rs_must_confine(engine->subscription->owner) && (settles || lease_may_defer(engine)))
+	/* As inside the server, a handler's deferred triggers fire before its task ends. */
+	if (settles || (rs_must_confine(engine->subscription->owner) && lease_may_defer(engine)))
 		rs_fire_deferred_constraints();
 	SPI_connect();
 	rs_become_confined(engine->subscription->owner, &call->caller);
@@ -525,8 +526,9 @@ prune_after_settling(const char *name, RsEngine *engine)
 
 /*
  * ruststream.settle(subscription text, id text, outcome ruststream.outcome, lease text) returns
- * true if the task has ended.  Errors: those of claim, 55000 the row is not claimed by this
- * transaction, 55R01 its lease is lost, 22023 the lease is missing, or the queue has no leases.
+ * true if the task has ended.  Errors: those of claim, 55000 this transaction has cancelled the row
+ * or has not claimed it, 55R01 its lease is lost, 22023 the lease is missing, or the queue has no
+ * leases.
  */
 Datum
 rs_sql_settle(PG_FUNCTION_ARGS)
@@ -560,7 +562,10 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 
 		if (!await_leased(&delivery, id, lease_argument(fcinfo, 3)) ||
 			!rs_claimed_settle(&delivery, PG_GETARG_DATUM(2)))
+		{
+			rs_refuse_cancelled(&engine->subscription->queue, id);
 			raise_lost(id_text);
+		}
 		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
 		result = has_ended(&delivery);
 	}
@@ -612,7 +617,7 @@ ack_leased(RsEngine *engine, RsLeasedRow *rows, int count)
 /*
  * ruststream.ack_many(subscription text, ids text[], leases text[]) returns the ids that it has
  * acked.  Errors: those of claim, 22004 a null, 22023 the arrays differ in length, or the queue has
- * no leases.
+ * no leases, 55000 this transaction has cancelled a row.
  */
 Datum
 rs_sql_ack_many(PG_FUNCTION_ARGS)
@@ -645,6 +650,8 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	{
 		if (rows[i].is_acked)
 			ids[acked++] = ids[i];
+		else
+			rs_refuse_cancelled(&engine->subscription->queue, rows[i].id);
 	}
 	end(&call);
 	rs_fire_deferred_constraints(); /* as in settle */

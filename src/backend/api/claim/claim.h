@@ -64,6 +64,17 @@ typedef enum RsClaimedSet
 
 extern List *rs_claimed_deliveries(const RsEngine *engine, RsClaimedSet set);
 
+/* Raise 55000 for a task that cancels itself in its own transaction. */
+extern void rs_raise_own_cancel(const char *id);
+
+/*
+ * A lease belongs to no session, so ruststream.cancel cannot know whether its caller is the task's
+ * handler.  It only notes the leased task.  If the same transaction then presents the lost lease,
+ * rs_refuse_cancelled raises the error above.
+ */
+extern void rs_note_cancelled(Oid queue, const char *id);
+extern void rs_refuse_cancelled(const RsQueue *queue, Datum id);
+
 /* ------------------------------------------------------------- claim_row.c */
 
 /* Read the column that has a role.  Return false if it is NULL or does not exist. */

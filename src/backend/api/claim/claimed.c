@@ -18,7 +18,11 @@
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
+#include "utils/guc.h"
 #include "utils/memutils.h"
+
+/* The leased tasks that this transaction has cancelled.  A local setting follows savepoints. */
+#define CANCELLED_SETTING "ruststream_session.cancelled"
 
 /* Both the list and its members are in TopTransactionContext. */
 static List *claimed = NIL;
@@ -128,6 +132,50 @@ rs_claimed_find(const RsEngine *engine, const char *id)
 			errmsg("row %s is not claimed by this transaction", id),
 			errhint("Claim and settle in one transaction."));
 	return NULL;
+}
+
+/* ------------------------------------------------------------- a task that cancels itself */
+
+void
+rs_raise_own_cancel(const char *id)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("a transactional handler cannot cancel its own task"),
+			errdetail("The writes of task %s would commit together with its cancel.", id),
+			errhint("End the task with the outcome ruststream.discard() instead."));
+}
+
+static const char *
+cancelled_tasks(void)
+{
+	const char *tasks = GetConfigOption(CANCELLED_SETTING, /* missing_ok */ true, false);
+
+	return tasks != NULL ? tasks : "";
+}
+
+/* Return the text that stands for a task in CANCELLED_SETTING. */
+static char *
+cancelled_entry(Oid queue, const char *id)
+{
+	return psprintf("(" UINT64_FORMAT ")", rs_claimant_key(queue, id));
+}
+
+void
+rs_note_cancelled(Oid queue, const char *id)
+{
+	char *tasks = psprintf("%s%s", cancelled_tasks(), cancelled_entry(queue, id));
+
+	(void) set_config_option(CANCELLED_SETTING, tasks, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_LOCAL,
+							 true, 0, false);
+}
+
+void
+rs_refuse_cancelled(const RsQueue *queue, Datum id)
+{
+	char *id_text = rs_datum_text(id, queue->type[RS_ROLE_ID]);
+
+	if (strstr(cancelled_tasks(), cancelled_entry(queue->relid, id_text)) != NULL)
+		rs_raise_own_cancel(id_text);
 }
 
 /* ------------------------------------------------------------- the end of a transaction */

@@ -306,8 +306,11 @@ end_row_with_interrupts(Cancel *cancel)
 static bool
 end_task(Cancel *cancel)
 {
+	bool is_leased;
+
 	if (!can_be_ended(cancel))
 		return false;
+	is_leased = DatumGetBool(rs_fetch_required(0, 1, BOOLOID));
 	if (rs_must_confine(cancel->role) && rs_write_may_defer(cancel->queue.relid))
 		rs_fire_deferred_constraints();
 	end_row_with_interrupts(cancel);
@@ -318,6 +321,8 @@ end_task(Cancel *cancel)
 						"ending the row."));
 	if (!cancel->is_ended)
 		return false;
+	if (is_leased)
+		rs_note_cancelled(cancel->queue.relid, cancel->id);
 	if (rs_table_form(&cancel->queue.table) != RS_FORM_ROW_LOCK)
 		(void) interrupt_handler(cancel);
 	/* No settlement will follow.  If we roll back, the next extension shows the task again. */
@@ -372,13 +377,9 @@ refuse_own_task(const Cancel *cancel)
 	if (rs_delivery_in_handler != NULL && subscription->queue.relid == cancel->queue.relid &&
 		subscription->policy.transactional &&
 		strcmp(rs_delivery_in_handler->row.id_text, cancel->id) == 0)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("a transactional handler cannot cancel its own task"),
-				errhint("Return ruststream.discard() instead."));
+		rs_raise_own_cancel(cancel->id);
 	if (rs_claimed_is_unsettled(cancel->queue.relid, cancel->id))
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("a transaction cannot cancel a task that it has claimed"),
-				errhint("Settle the task with ruststream.discard() instead."));
+		rs_raise_own_cancel(cancel->id);
 }
 
 /* Handle a table on which a cancelled task would look like a completed one. */
@@ -415,12 +416,12 @@ rs_sql_cancel(PG_FUNCTION_ARGS)
 	/* The node of Citus that asks us ends the row in its own transaction. */
 	if (rs_is_asked())
 		PG_RETURN_BOOL(interrupt_handler(&cancel));
+	refuse_own_task(&cancel);
 	if (rs_table_keeps_ended(table) && table->column[RS_ROLE_OUTCOME] == NULL)
 	{
 		only_interrupt(&cancel);
 		PG_RETURN_BOOL(false);
 	}
-	refuse_own_task(&cancel);
 	SPI_connect();
 	is_ended = end_task(&cancel);
 	SPI_finish();

@@ -321,20 +321,9 @@ rs_handler_call(const RsSubscription *subscription, const RsCall *call)
 		fcinfo->args[inputs].isnull = false;
 	}
 
-	rs_delivery_in_handler = delivery;
-	rs_subscription_in_handler = subscription;
-	PG_TRY();
-	{
-		pgstat_init_function_usage(fcinfo, &usage);
-		result = FunctionCallInvoke(fcinfo);
-		pgstat_end_function_usage(&usage, true);
-	}
-	PG_FINALLY();
-	{
-		rs_delivery_in_handler = NULL;
-		rs_subscription_in_handler = NULL;
-	}
-	PG_END_TRY();
+	pgstat_init_function_usage(fcinfo, &usage);
+	result = FunctionCallInvoke(fcinfo);
+	pgstat_end_function_usage(&usage, true);
 
 	return rs_handler_answer(handler, call, result, fcinfo->isnull);
 }

@@ -140,22 +140,11 @@ rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 	descriptor = portal->tupDesc != NULL ? CreateTupleDescCopy(portal->tupDesc) : NULL;
 	SetTuplestoreDestReceiverParams(receiver, store, context, false, NULL, NULL);
 
-	rs_delivery_in_handler = call->deliveries[0];
-	rs_subscription_in_handler = subscription;
-	PG_TRY();
-	{
 #if PG_VERSION_NUM < 180000
-		(void) PortalRun(portal, FETCH_ALL, true, true, receiver, receiver, NULL);
+	(void) PortalRun(portal, FETCH_ALL, true, true, receiver, receiver, NULL);
 #else
-		(void) PortalRun(portal, FETCH_ALL, true, receiver, receiver, NULL);
+	(void) PortalRun(portal, FETCH_ALL, true, receiver, receiver, NULL);
 #endif
-	}
-	PG_FINALLY();
-	{
-		rs_delivery_in_handler = NULL;
-		rs_subscription_in_handler = NULL;
-	}
-	PG_END_TRY();
 
 	MemoryContextSwitchTo(context);
 	if (!handler->returns_void)
