@@ -70,8 +70,8 @@ rs_failpoint_reached(const char *name)
 		return;
 
 	/* A test counts these messages to check that every point was reached. */
-	ereport(LOG, errmsg_internal("failure point \"%s\" reached", failpoint), errhidestmt(true),
-			errhidecontext(true));
+	ereport(LOG_SERVER_ONLY, errmsg_internal("failure point \"%s\" reached", failpoint),
+			errhidestmt(true), errhidecontext(true));
 	if (what != NULL && !stops)
 		kill(PostmasterPid, SIGKILL);
 	kill(getpid(), stops ? SIGSTOP : SIGKILL);

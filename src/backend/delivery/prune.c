@@ -230,6 +230,7 @@ static void
 report_failure(const Step *step)
 {
 	const RsSubscription *subscription = step->engine->subscription;
+	const char *name = rs_sendable(subscription->name);
 	const char *cause = "a trigger, rule or policy keeps them";
 	NullableDatum arguments[2] = {{Int32GetDatum(subscription->id)}};
 
@@ -239,10 +240,9 @@ report_failure(const Step *step)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	(void) rs_call_as_extension("record_prune_failure", lengthof(arguments), arguments);
 	PopActiveSnapshot();
-	ereport(
-		WARNING,
-		errmsg("subscription \"%s\" could not delete expired rows: %s", subscription->name, cause),
-		errhint("Fix that cause, or attach the queue without a retention."));
+	cause = rs_sendable(cause);
+	ereport(WARNING, errmsg("subscription \"%s\" could not delete expired rows: %s", name, cause),
+			errhint("Fix that cause, or attach the queue without a retention."));
 }
 
 /*

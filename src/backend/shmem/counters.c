@@ -78,11 +78,13 @@ get_counters(int32 subscription)
 	counters = find_counters(InvalidOid, 0);
 	if (counters == NULL || has_used_share(GetSessionUserId()))
 	{
+		/* A commit callback can get here, so send nothing to the client. */
 		if (!rs_shared->subscriptions_full_logged)
-			ereport(LOG, (errmsg("ruststream keeps counters for at most %d subscriptions per "
-								 "server, and %d per role",
-								 RS_MAX_COUNTERS, rs_share_of(RS_MAX_COUNTERS)),
-						  errdetail("Further subscriptions work, but show no counters.")));
+			ereport(LOG_SERVER_ONLY,
+					(errmsg("ruststream keeps counters for at most %d subscriptions per "
+							"server, and %d per role",
+							RS_MAX_COUNTERS, rs_share_of(RS_MAX_COUNTERS)),
+					 errdetail("Further subscriptions work, but show no counters.")));
 		rs_shared->subscriptions_full_logged = true;
 		return NULL;
 	}

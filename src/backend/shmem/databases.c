@@ -60,8 +60,9 @@ rs_database_get(Oid dboid)
 	database = rs_database_find(InvalidOid);
 	if (database == NULL)
 	{
+		/* A commit callback can get here, so send nothing to the client. */
 		if (!rs_shared->databases_full_logged)
-			ereport(LOG,
+			ereport(LOG_SERVER_ONLY,
 					(errmsg("ruststream serves at most %d databases per server", RS_MAX_DATABASES),
 					 errdetail("Subscriptions of further databases get no workers.")));
 		rs_shared->databases_full_logged = true;

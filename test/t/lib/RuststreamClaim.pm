@@ -119,6 +119,7 @@ SQL
 	test_refusals($run);
 	test_bad_rows($run);
 	test_sessions($run);
+	test_encoding($run);
 	return;
 }
 
@@ -431,6 +432,25 @@ SQL
 			) x 4),
 		"a|t\nb|t\na|t\nb|t",
 		'FIFO groups take turns');
+	return;
+}
+
+sub test_encoding
+{
+	my ($run) = @_;
+	my ($out, $error) = $run->('app', <<'SQL');
+SET client_encoding = UTF8;
+CREATE TABLE app.仕事 (id text PRIMARY KEY);
+INSERT INTO app.仕事 VALUES ('一');
+SELECT FROM ruststream.attach_queue('app.仕事', 'id', delete_finished => true);
+SELECT FROM ruststream.subscribe('foreign', 'app.仕事', NULL);
+SET client_encoding = LATIN1;
+SELECT ruststream.settle('foreign', id, ruststream.retry_after('1 h')) FROM ruststream.claim('foreign');
+SELECT FROM ruststream.unsubscribe('foreign')
+SQL
+
+	is($out, 'f', "a settlement commits although the client's encoding lacks characters of its warning");
+	like($error, qr/WARNING:  row \?+ is retried immediately/, 'the warning replaces these characters');
 	return;
 }
 

@@ -220,9 +220,29 @@ advance_cursor(void)
 		rs_set_cursor(delivery->engine, delivery);
 }
 
-/* Count the settled rows after the commit.  This must not raise an error. */
+/*
+ * Send the warnings of the settled rows, and start their backoff.  Both can raise an error, so they
+ * must precede the commit.  If the commit then fails, a row at worst waits needlessly.
+ */
 static void
-conclude(void)
+review_all(void)
+{
+	ListCell *cell;
+
+	foreach (cell, claimed)
+	{
+		RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
+
+		if (delivery->engine->subscription == NULL)
+			continue;
+		rs_stats_count_for(delivery->engine->subscription_id);
+		rs_review_delivery(delivery);
+	}
+}
+
+/* Count the settled rows after the commit.  An error here would restart the server. */
+static void
+count_all(void)
 {
 	ListCell *cell;
 
@@ -236,7 +256,7 @@ conclude(void)
 		/* A leased row was claimed by an earlier transaction, at an unknown time. */
 		if (!rs_has_leases(delivery->engine))
 			rs_stats_ran(delivery->claimed_at);
-		rs_conclude(delivery);
+		rs_count_delivery(delivery);
 	}
 }
 
@@ -267,9 +287,11 @@ end_transaction(XactEvent event, void *arg)
 		case XACT_EVENT_PRE_PREPARE:
 			refuse_unsettled();
 			advance_cursor();
+			if (event == XACT_EVENT_PRE_COMMIT)
+				review_all();
 			break;
 		case XACT_EVENT_COMMIT:
-			conclude();
+			count_all();
 			end_all(/* is_rolled_back */ false);
 			break;
 		case XACT_EVENT_ABORT:

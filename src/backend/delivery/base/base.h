@@ -271,4 +271,14 @@ extern void rs_signals_restore(void);
 /* If a delivery makes this process exit, count a crash for its row, before the rollback. */
 extern void rs_signals_watch_exit(void);
 
+/* -------------------------------------------------------------- sendable.c */
+
+/*
+ * Return a text for a warning, in ASCII if the client's encoding lacks one of its characters.
+ * Sending the warning would otherwise raise an error.  NULL gives NULL.
+ *
+ * Do not call this inside ereport, because it may reset the error stack.
+ */
+extern const char *rs_sendable(const char *text);
+
 #endif /* RUSTSTREAM_DELIVERY_BASE_H */

@@ -221,7 +221,7 @@ rs_sql_is_waiting(PG_FUNCTION_ARGS)
 int
 rs_failure_level(RsEngine *engine, int level)
 {
-	const char *name = engine->subscription->name;
+	const char *name = rs_sendable(engine->subscription->name);
 	TimestampTz now = rs_steady_now();
 	RsFailing *failing = lock_failing(engine, !engine->is_drain);
 	int64 left_out = 0;

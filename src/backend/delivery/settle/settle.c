@@ -18,7 +18,6 @@
 #include "access/xact.h"
 #include "catalog/partition.h"
 #include "common/pg_prng.h"
-#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
@@ -345,62 +344,11 @@ rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end)
 /* How long a worker waits after a delivery that failed because the disk is full. */
 #define FULL_DISK_COOLDOWN INT64CONST(5000000) /* microseconds */
 
-/* Return true if the client's encoding has all characters of a text. */
-static bool
-client_can_read(const char *text)
-{
-	MemoryContext context = CurrentMemoryContext;
-	uint32 held_interrupts = InterruptHoldoffCount;
-	uint32 held_cancels = QueryCancelHoldoffCount;
-	volatile bool result = true;
-
-	/* A conversion holds no resources, so its error needs no rollback. */
-	PG_TRY();
-	{
-		char *converted = pg_server_to_client(text, (int) strlen(text));
-
-		if (converted != text)
-			pfree(converted);
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		FlushErrorState();
-		/* Each error resets these counts. */
-		InterruptHoldoffCount = held_interrupts;
-		QueryCancelHoldoffCount = held_cancels;
-		result = false;
-	}
-	PG_END_TRY();
-	return result;
-}
-
-/*
- * Return a text for a warning, in ASCII if the client's encoding lacks one of its characters.
- * Sending the warning would otherwise raise an error.  NULL gives NULL.
- */
-static const char *
-sendable(const char *text)
-{
-	char *ascii;
-
-	if (text == NULL || client_can_read(text))
-		return text;
-	ascii = pstrdup(text);
-	for (char *at = ascii; *at != '\0'; at++)
-	{
-		if (IS_HIGHBIT_SET(*at))
-			*at = '?';
-	}
-	return ascii;
-}
-
 /* Add the message to the report of a failed delivery or batch.  Call this inside ereport. */
 static int
-errmsg_failure(const RsDelivery *first, int count, const char *id, const char *message)
+errmsg_failure(const RsDelivery *first, int count, const char *name, const char *id,
+			   const char *message)
 {
-	const char *name = first->engine->subscription->name;
-
 	if (count > 1)
 		return errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s", name,
 					  count, id, message);
@@ -413,10 +361,11 @@ static void
 report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 {
 	RsEngine *engine = delivery->engine;
-	const char *id = sendable(delivery->row.id_text);
-	const char *message = sendable(error->message);
-	const char *detail = sendable(error->detail);
-	const char *hint = sendable(error->hint);
+	const char *name = rs_sendable(engine->subscription->name);
+	const char *id = rs_sendable(delivery->row.id_text);
+	const char *message = rs_sendable(error->message);
+	const char *detail = rs_sendable(error->detail);
+	const char *hint = rs_sendable(error->hint);
 	int level;
 
 	/* The next rows would fail, too, and each would be logged. */
@@ -428,7 +377,7 @@ report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 	 */
 	HOLD_CANCEL_INTERRUPTS();
 	level = rs_failure_level(engine, engine->session->trace_level == NOTICE ? WARNING : LOG);
-	ereport(level, errcode(error->sqlerrcode), errmsg_failure(delivery, count, id, message),
+	ereport(level, errcode(error->sqlerrcode), errmsg_failure(delivery, count, name, id, message),
 			detail ? errdetail_internal("%s", detail) : 0, hint ? errhint("%s", hint) : 0,
 			errhidestmt(true), errhidecontext(true));
 	RESUME_CANCEL_INTERRUPTS();
@@ -445,11 +394,12 @@ static void
 report_lack_of_column(const RsDelivery *delivery)
 {
 	const rs_table *table = &delivery->engine->subscription->queue.table;
+	const char *id = rs_sendable(delivery->row.id_text);
+	const char *queue = rs_sendable(quote_qualified_identifier(table->schema, table->name));
 	int level = rs_failure_level(delivery->engine, WARNING);
 
 	ereport(level,
-			errmsg("row %s is retried immediately: queue %s has no retry_after column",
-				   delivery->row.id_text, quote_qualified_identifier(table->schema, table->name)),
+			errmsg("row %s is retried immediately: queue %s has no retry_after column", id, queue),
 			errhint("Attach the queue with retry_after_column to delay its rows."),
 			errhidestmt(true), errhidecontext(true));
 }
@@ -462,16 +412,8 @@ rs_comes_back(const RsDelivery *delivery)
 }
 
 void
-rs_conclude(RsDelivery *delivery)
+rs_review_delivery(RsDelivery *delivery)
 {
-	static const RsCounter counter[RS_OUTCOME_COUNT] = {
-		[RS_OUTCOME_ACK] = RS_COUNT_ACKED,
-		[RS_OUTCOME_RETRY] = RS_COUNT_RETRIED,
-		[RS_OUTCOME_RETRY_AFTER] = RS_COUNT_DELAYED,
-		[RS_OUTCOME_DISCARD] = RS_COUNT_DISCARDED,
-		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
-		[RS_OUTCOME_SNOOZE] = RS_COUNT_DELAYED,
-	};
 	RsEngine *engine = delivery->engine;
 	rs_outcome outcome = delivery->settlement.outcome;
 
@@ -491,24 +433,43 @@ rs_conclude(RsDelivery *delivery)
 	if (engine->is_drain && !delivery->is_unsettled &&
 		(engine->subscription->policy.max_attempts == 0 || outcome != RS_OUTCOME_RETRY_AFTER))
 		rs_delay_cycle_count(&engine->delays, delivery->row.id_text, outcome);
-	if (delivery->error != NULL)
-	{
-		if (!delivery->is_reported)
-			report_failure(delivery, 1, delivery->error);
-		rs_stats_count(RS_COUNT_FAILED);
-	}
+	if (delivery->error != NULL && !delivery->is_reported)
+		report_failure(delivery, 1, delivery->error);
 	engine->claims.transient.claims = 0;
 	rs_reset_transient(engine, delivery->row.id_text);
+	RESUME_CANCEL_INTERRUPTS();
+}
+
+void
+rs_count_delivery(const RsDelivery *delivery)
+{
+	static const RsCounter counter[RS_OUTCOME_COUNT] = {
+		[RS_OUTCOME_ACK] = RS_COUNT_ACKED,
+		[RS_OUTCOME_RETRY] = RS_COUNT_RETRIED,
+		[RS_OUTCOME_RETRY_AFTER] = RS_COUNT_DELAYED,
+		[RS_OUTCOME_DISCARD] = RS_COUNT_DISCARDED,
+		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
+		[RS_OUTCOME_SNOOZE] = RS_COUNT_DELAYED,
+	};
+
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
-	rs_crashes_reset(engine->subscription->id, delivery->row.id_text);
+	rs_crashes_reset(delivery->engine->subscription->id, delivery->row.id_text);
 
 	rs_count_health(delivery);
 	rs_stats_count(RS_COUNT_DELIVERIES);
 	if (rs_was_two_phase())
 		rs_stats_count(RS_COUNT_TWO_PHASE);
 	if (!delivery->is_unsettled)
-		rs_stats_count(counter[outcome]);
+		rs_stats_count(counter[delivery->settlement.outcome]);
+	if (delivery->error != NULL)
+		rs_stats_count(RS_COUNT_FAILED);
 	if (delivery->status == RS_ATTEMPT_DECODE_ERROR)
 		rs_stats_count(RS_COUNT_DECODE_FAILED);
-	RESUME_CANCEL_INTERRUPTS();
+}
+
+void
+rs_conclude(RsDelivery *delivery)
+{
+	rs_review_delivery(delivery);
+	rs_count_delivery(delivery);
 }

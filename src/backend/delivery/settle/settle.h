@@ -85,7 +85,13 @@ extern void rs_report_batch(const RsClaim *claim);
 /* Return true if a settled row is due again immediately. */
 extern bool rs_comes_back(const RsDelivery *delivery);
 
-/* Finish a delivery after its commit: report any error, and update counters and skipped rows. */
+/* Report the problems of a settled delivery, and update the rows that claims skip. */
+extern void rs_review_delivery(RsDelivery *delivery);
+
+/* Count a committed delivery.  A commit callback calls this, so it must not allocate or report. */
+extern void rs_count_delivery(const RsDelivery *delivery);
+
+/* Review and count a delivery whose transaction has ended. */
 extern void rs_conclude(RsDelivery *delivery);
 
 /* ---------------------------------------------------------------- failure.c */
