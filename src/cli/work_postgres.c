@@ -29,7 +29,9 @@
 #define READ_ONLY "25006"
 #define UNTRANSLATABLE "22P05"
 #define INVALID_TRANSACTION_STATE "25000"
+#define SERIALIZATION_FAILURE "40001"
 #define DEADLOCK "40P01"
+#define LOCK_NOT_AVAILABLE "55P03"
 #define UNDEFINED_TABLE "42P01"
 #define QUERY_CANCELED "57014"
 
@@ -527,7 +529,10 @@ action_of(const worker *me, const rs_answer *answer)
 static bool
 is_transient(const worker *me, const task *one)
 {
-	return has_state(me, DEADLOCK) || (me->error.code == RUSTSTREAM_UNAVAILABLE && is_leased(one));
+	if (me->error.code == RUSTSTREAM_UNAVAILABLE)
+		return is_leased(one);
+	return has_state(me, SERIALIZATION_FAILURE) || has_state(me, DEADLOCK) ||
+		   has_state(me, LOCK_NOT_AVAILABLE) || has_state(me, QUERY_CANCELED);
 }
 
 /* Write a task's answer.  Retry after a lost connection, so the handler need not run again. */

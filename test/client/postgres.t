@@ -198,6 +198,15 @@ for my $form (qw(row_lock lease))
 		'.. and failures are recorded, also of an ack');
 
 	fresh($form, 'NULL');
+	publish(1);
+	app('CREATE SEQUENCE tries OWNED BY jobs.id',
+		q{CREATE OR REPLACE FUNCTION time_out_once() RETURNS trigger LANGUAGE plpgsql
+			AS $$BEGIN IF nextval('tries') = 1 THEN RAISE lock_not_available; END IF; RETURN NULL; END$$},
+		'CREATE TRIGGER time_out_once AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION time_out_once()');
+	run('work', $url, 's', '--drain', '--exec', 'true');
+	is(app('SELECT count(*) FROM jobs') . failures(), '0', 'an ack is repeated after a lock timeout');
+
+	fresh($form, 'NULL');
 	publish('"ack"', '"retry_after"', '"dead_letter"');
 	exits(0, qr/delivered 3/,
 		'work', $url, 's', '--drain', '--batch-size', 5, '--exec',

@@ -469,3 +469,30 @@ def test_a_worker_refuses_an_isolation_level_that_would_fail_its_tasks(db, url):
     worker.stop()
     with pytest.raises(ValueError, match="not serializable"):
         worker.run()
+
+
+@pytest.mark.parametrize("code", ["55P03", "40P01"])
+def test_outcome_survives_a_conflict(db, url, work, code):
+    attempts = []
+
+    @pg_ruststream.task
+    def unwanted():
+        attempts.append(pg_ruststream.delivery().attempt)
+        raise pg_ruststream.Discard("unwanted")
+
+    pg_ruststream.apply(url)
+    db.execute(
+        f"""
+        CREATE SEQUENCE tries;
+        CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
+            IF nextval('tries') = 1 THEN RAISE SQLSTATE '{code}'; END IF;
+            RETURN NEW;
+        END$$;
+        CREATE TRIGGER conflict BEFORE UPDATE ON ruststream_tasks.task FOR EACH ROW
+            WHEN (NEW.outcome IS NOT NULL) EXECUTE FUNCTION conflict()
+        """
+    )
+    unwanted.enqueue(db.connection)
+    work()
+    db.until(lambda: db.tasks("outcome") == ["discarded"])
+    assert (attempts, db.failures()) == ([1], ["unwanted"])

@@ -226,7 +226,7 @@ rs_recover_row(RsDelivery *delivery)
 		rs_release_row(delivery);
 		rethrow_cancel(delivery->engine, delivery->error);
 	}
-	if (!rs_is_transient(delivery->error))
+	if (!rs_is_transient_in_settlement(delivery->error))
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
 	delivery->is_reported = false;
 	settle_after_rollback(delivery, RS_ATTEMPT_SETTLE_ERROR);
@@ -308,6 +308,18 @@ after_failed_claim(RsEngine *engine, ErrorData *error, bool is_transient)
 	return RS_PROGRESS_SKIPPED;
 }
 
+static bool
+has_failed_transiently(const RsClaim *claim)
+{
+	if (claim->engine->subscription == NULL)
+		return false;
+	if (claim->is_outdated)
+		return true;
+	if (claim->stage == RS_STAGE_SETTLE)
+		return rs_is_transient_in_settlement(claim->error);
+	return rs_is_transient(claim->error);
+}
+
 RsDelivered
 rs_recover(RsClaim *claim)
 {
@@ -315,8 +327,7 @@ rs_recover(RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	RsDelivery *failed = claim->current;
 	int count = claim->current_count;
-	bool is_transient =
-		engine->subscription != NULL && (rs_is_transient(claim->error) || claim->is_outdated);
+	bool is_transient = has_failed_transiently(claim);
 	bool in_handler = is_transient && claim->stage != RS_STAGE_SETTLE;
 
 	rs_lease_unreserve();

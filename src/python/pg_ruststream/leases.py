@@ -16,6 +16,7 @@ from psycopg.sql import Identifier, quote
 from .adapters import Blocking, run_blocking, sqlstate
 from .attempts import Attempt
 from .deliveries import (
+    CONFLICTS,
     LEASE_LOST,
     LOCKED,
     Subscription,
@@ -255,7 +256,7 @@ class Leases:
             run_blocking(fail(adapter, connection, lease.subscription, delivery, error))
 
     def on_settle_error(self, lease: Lease, error: Exception) -> None:
-        if sqlstate(error) == LOCKED:
+        if sqlstate(error) in CONFLICTS:
             if self.check_table(lease.subscription.name):
                 lease.settle_at = time.monotonic() + RETRY_DELAY
         elif sqlstate(error) == LEASE_LOST:

@@ -123,6 +123,8 @@ AS $$
 DECLARE
 	failures integer := coalesce((state.transients ->> (failed[1]).id)::integer, 0) + 1;
 	is_shared boolean := s.batch_size IS NULL AND cardinality(state.deliveries) > 1;
+	-- A lock timeout is the task's failure only in its handler.
+	is_transient boolean := ruststream_internal.is_transient(error) OR error.code = '55P03' AND NOT is_in_handler;
 BEGIN
 	IF ruststream_internal.is_cancel(error) THEN
 		state.error := error;
@@ -131,7 +133,7 @@ BEGIN
 		failed[1].outcome := 'unsettled';
 		state.cursor := ruststream_internal.advance(state.cursor, s, failed[1], is_drain => NOT state.is_work);
 		RETURN ruststream_internal.release(state);
-	ELSIF ruststream_internal.is_transient(error) THEN
+	ELSIF is_transient THEN
 		state.events := state.events || 'transient'::text;
 		PERFORM ruststream_internal.discard_stale_plans(error);
 	END IF;
@@ -141,7 +143,7 @@ BEGIN
 			RETURN ruststream_internal.release(state);
 		END IF;
 	END IF;
-	IF ruststream_internal.is_transient(error) AND failures < 10 THEN
+	IF is_transient AND failures < 10 THEN
 		state.transients := coalesce(state.transients, '{}') || jsonb_build_object((failed[1]).id, failures);
 		RETURN ruststream_internal.release(state);
 	END IF;
@@ -440,7 +442,7 @@ BEGIN
 				(d.error).detail,
 				'Leave the row to the ack, because the advisory lock form cannot tell this from a cancel.', NULL);
 		END IF;
-		d := ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => true);
+		d := ruststream_internal.settle_apart(state, s, queue, d, is_external => false);
 		IF d.status <> 'release' THEN
 			state := ruststream_internal.report(state, s, d);
 		END IF;

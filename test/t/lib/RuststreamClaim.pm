@@ -120,6 +120,7 @@ SQL
 	test_bad_rows($run);
 	test_sessions($run);
 	test_encoding($run);
+	test_conflicts($run, $_) for qw(row_lock lease);
 	return;
 }
 
@@ -432,6 +433,50 @@ SQL
 			) x 4),
 		"a|t\nb|t\na|t\nb|t",
 		'FIFO groups take turns');
+	return;
+}
+
+# A trigger stands in for another session, with which the first try of a settlement conflicts.
+sub test_conflicts
+{
+	my ($run, $form) = @_;
+	my $name = "contended_$form";
+	my $settle = "SELECT ruststream.settle('$name', '1', ruststream.discard(), :lease)";
+	my $failures = "SELECT count(*) FROM ruststream.failure WHERE subscription = '$name'";
+	my $conflict = sub {
+		return (
+			'CREATE TEMPORARY SEQUENCE tries',
+			"CREATE OR REPLACE TRIGGER conflict BEFORE DELETE ON $name FOR EACH ROW EXECUTE FUNCTION conflict('$_[0]')"
+		);
+	};
+
+	$run->('app', queue($name, ", '$form'"), <<'SQL');
+CREATE OR REPLACE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql
+	AS $$BEGIN IF nextval('pg_temp.tries') = 1 THEN RAISE USING ERRCODE = TG_ARGV[0]; END IF; RETURN OLD; END$$;
+CREATE OR REPLACE FUNCTION unwanted(task jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.discard()'
+SQL
+	foreach my $code (qw(55P03 40001 40P01))
+	{
+		is( $run->(
+				'app', $conflict->($code), 'BEGIN',
+				"SELECT quote_nullable(lease) AS lease FROM ruststream.claim('$name') \\gset\nSAVEPOINT s",
+				$settle,
+				'ROLLBACK TO s',
+				q{SELECT :'LAST_ERROR_SQLSTATE'},
+				$settle, $failures, 'ROLLBACK'),
+			"$code\nt\n0",
+			"$form: settle raises $code, and the worker can repeat its outcome");
+	}
+	is( $run->(
+			'app',
+			$conflict->('55P03'),
+			"SELECT FROM ruststream.unsubscribe('$name')",
+			"SELECT FROM ruststream.subscribe('$name', '$name', 'unwanted', workers => 0, deliveries_per_commit => 1)",
+			"CALL ruststream.drain('$name')",
+			"SELECT count(*) FROM $name",
+			$failures),
+		"0\n0",
+		"$form: a lock timeout in the settlement of a drain is no failure");
 	return;
 }
 

@@ -59,7 +59,8 @@ read_answer(RsDelivery *delivery, Datum outcome)
 
 /*
  * Write the row's settlement below a savepoint.  If that fails, the row is unsettled and has the
- * new error.  Returns false if the lease is lost.
+ * new error.  Returns false if the lease is lost.  Raise a transient error or a cancel, because the
+ * worker can then repeat the same outcome.
  */
 static bool
 try_settlement(RsDelivery *delivery)
@@ -85,8 +86,8 @@ try_settlement(RsDelivery *delivery)
 	PG_END_TRY();
 	MemoryContextSwitchTo(delivery->engine->delivery_context);
 	CurrentResourceOwner = save_owner;
-	if (delivery->is_unsettled &&
-		(rs_is_transient(delivery->error) || delivery->error->sqlerrcode == ERRCODE_QUERY_CANCELED))
+	if (delivery->is_unsettled && (rs_is_transient_in_settlement(delivery->error) ||
+								   delivery->error->sqlerrcode == ERRCODE_QUERY_CANCELED))
 		ReThrowError(delivery->error);
 	return is_kept;
 }
@@ -94,7 +95,7 @@ try_settlement(RsDelivery *delivery)
 /*
  * Write any outcome except ack.
  *
- * An error must not reach the worker, because the worker could only roll back and claim the same
+ * A lasting error must not reach the worker, which could only roll back and claim the same
  * row again.  So if the policy cannot be applied, for example because a constraint of the table
  * refuses it, try the row again later.  If that fails too, this session skips the unchanged row.
  */

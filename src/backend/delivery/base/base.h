@@ -116,6 +116,9 @@ extern bool rs_is_stale_plan(const ErrorData *error);
 /* Return true for a serialization failure, a deadlock, or a stale plan. */
 extern bool rs_is_transient(const ErrorData *error);
 
+/* Also return true for a lock timeout, which is the task's failure only in its handler. */
+extern bool rs_is_transient_in_settlement(const ErrorData *error);
+
 /*
  * Begin or end a transaction, and switch to the delivery's memory context.  Set is_claim if the
  * transaction contains only a claim.  The commit is then asynchronous, unless max_attempts is set.

@@ -51,6 +51,12 @@ rs_is_transient(const ErrorData *error)
 		   error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED || rs_is_stale_plan(error);
 }
 
+bool
+rs_is_transient_in_settlement(const ErrorData *error)
+{
+	return rs_is_transient(error) || error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE;
+}
+
 ErrorData *
 rs_make_error(const RsEngine *engine, int sqlstate, const char *message, const char *detail,
 			  const char *hint)

@@ -89,7 +89,7 @@ may_be_temporary(const ErrorData *error)
 		case ERRCODE_SYSTEM_ERROR:
 			return true;
 		default:
-			return rs_is_transient(error) || error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE;
+			return rs_is_transient_in_settlement(error);
 	}
 }
 
