@@ -115,6 +115,33 @@ SELECT ruststream.attach_queue('parts', 'id', payload_column => 'payload', proce
 CALL ruststream.drain('parts');
 SELECT id, tenant FROM parts;
 
+-- A foreign key that cascades, even from one partition, stops pruning until the owner consents.
+\set attach 'SELECT ruststream.attach_queue(''parts'', ''id'', payload_column => ''payload'', processed_at_column => ''Done'''
+CREATE TABLE line (id int, tenant int, FOREIGN KEY (id, tenant) REFERENCES parts_3 ON DELETE CASCADE);
+INSERT INTO line VALUES (2, 4);
+UPDATE parts SET "Done" = '2000-01-01';
+CALL ruststream.drain('parts');
+SELECT explanation, (SELECT count(*) FROM line) FROM ruststream.status WHERE subscription = 'parts';
+:attach, retention => '1 day', cascade => true);
+CALL ruststream.drain('parts');
+SELECT explanation, (SELECT count(*) FROM line) FROM ruststream.status WHERE subscription = 'parts';
+
+-- attach_queue also removes the consent.  A retention of zero needs none.
+:attach, retention => '1 day');
+:attach, retention => '0');
+INSERT INTO parts VALUES (3, 4, '1');
+INSERT INTO line VALUES (3, 4);
+CALL ruststream.drain('parts');
+SELECT explanation, (SELECT count(*) FROM line) FROM ruststream.status WHERE subscription = 'parts';
+
+-- create_queue neither gives nor removes the consent, and definitions() has it.
+CREATE TABLE invoice (job bigint REFERENCES leased ON DELETE CASCADE);
+CREATE VIEW attaching AS SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'attach_queue.*rs_prune.leased';
+SELECT ruststream.create_queue('leased', 'lease');
+DO $$ BEGIN EXECUTE (SELECT replace(d, ');', ', cascade => true);') FROM attaching); END $$;
+SELECT ruststream.create_queue('leased', 'lease', retention => '2 days');
+SELECT substring(d FROM 'retention.*') FROM attaching;
+
 -- While a migration replaces the outcome column, dead tasks look completed.  So nothing is pruned until it is over.
 SELECT ruststream.subscribe('moved', ruststream.create_queue('moved'), 'work', workers => 0);
 INSERT INTO moved (processed_at, outcome) VALUES ('2000-01-01', 'dead'), ('2000-01-01', 'completed');

@@ -94,6 +94,7 @@ CREATE TABLE line (sale int REFERENCES sale ON DELETE CASCADE);
 SET client_min_messages = warning;
 SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at');
 SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at', retention => '1 day');
+SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at', retention => '0');
 
 SELECT ruststream.unsubscribe('history');
 DROP SCHEMA rs_history CASCADE;

@@ -77,6 +77,7 @@ typedef struct RsQueue
 	Oid type[RS_ROLE_COUNT];          /* the column's type, or InvalidOid */
 	bool has_retention;               /* if not, ended rows are never pruned */
 	Interval retention;               /* not negative */
+	bool cascade;                     /* pruning may delete rows through ON DELETE CASCADE */
 	Oid row_type;
 	TupleDesc tupdesc; /* the table's columns when the queue was loaded */
 	int32 schedule; /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
@@ -175,6 +176,7 @@ typedef struct RsPruning
 {
 	slock_t mutex;
 	TransactionId version; /* of the subscription; the progress is valid only for this one */
+	bool cascade;          /* of the queue, when the progress was stored */
 	rs_pruning progress;   /* by rs_steady_now */
 } RsPruning;
 

@@ -82,4 +82,20 @@ like(
 	qr/^0A000 .*cannot have unique keys/,
 	'a queue that is distributed by its id refuses unique keys');
 
+ask(q{SELECT ruststream.create_queue('billed', colocate_with => 'accounts')},
+	'CREATE TABLE invoice (tenant integer, job bigint)',
+	q{SELECT create_distributed_table('invoice', 'tenant', colocate_with => 'accounts')},
+	'ALTER TABLE invoice ADD FOREIGN KEY (tenant, job) REFERENCES billed (tenant, id) ON DELETE CASCADE',
+	q{INSERT INTO billed (tenant, processed_at) SELECT generate_series(1, 10), '2000-01-01'},
+	'INSERT INTO invoice SELECT tenant, id FROM billed',
+	q{SELECT ruststream.subscribe('biller', 'billed', 'handle')});
+wait_for(
+	$coordinator,
+	q{SELECT count(DISTINCT node) FROM ruststream.failure WHERE message LIKE '%ON DELETE CASCADE%'},
+	'the nodes notice a foreign key that cascades', '2');
+is(ask('SELECT count(*) FROM invoice'), '10', 'and keep its rows');
+my $attach = ask(q{SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'attach_queue.*billed'});
+ask($attach =~ s/\);/, cascade => true)/r);
+wait_for($coordinator, 'SELECT count(*) FROM invoice', 'the consent reaches the nodes', '0');
+
 done_testing();

@@ -130,6 +130,10 @@ def test_retention(db, insert):
     assert default["retention"] == "1 day"
     assert applied(None).get("retention") is None
     assert applied("7 days") == applied() == default | {"retention": "7 days"}
+    assert not default["cascade"]
+    attach = db.column("SELECT ruststream.definitions()")[0]
+    db.column(attach.replace(");", ", cascade => true)"))
+    assert applied("2 days")["cascade"] and applied()["cascade"]
     applied("0", 0)
     insert.enqueue_many(db.connection, [(1,), ("bad",)])
     pg_ruststream.run_pending(db.connection, raise_errors=False)

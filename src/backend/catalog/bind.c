@@ -280,6 +280,8 @@ describe_retention(const RsRow *row, RsQueue *queue)
 	if (rs_row_isnull(row, RS_QUEUE_RETENTION))
 		return;
 	queue->has_retention = true;
+	queue->cascade =
+		!rs_row_isnull(row, RS_QUEUE_CASCADE) && DatumGetBool(rs_row_get(row, RS_QUEUE_CASCADE));
 	queue->retention = *DatumGetIntervalP(rs_row_get(row, RS_QUEUE_RETENTION));
 	queue->table.deletes_ended = DatumGetBool(DirectFunctionCall2(
 		interval_eq, IntervalPGetDatum(&queue->retention), IntervalPGetDatum(&zero)));

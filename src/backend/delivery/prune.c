@@ -25,6 +25,7 @@
 
 #include "access/table.h"
 #include "access/xact.h"
+#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"
 #include "utils/array.h"
@@ -61,7 +62,7 @@ progress_of(RsEngine *engine)
 	return shared != NULL ? shared : &engine->pruning;
 }
 
-/* Return the progress.  After resume, or another change of the subscription, a new pass is due. */
+/* Return the progress.  A new pass is due after a change of the subscription or of cascade. */
 static rs_pruning
 read_progress(RsEngine *engine)
 {
@@ -69,7 +70,8 @@ read_progress(RsEngine *engine)
 	rs_pruning result = {0};
 
 	SpinLockAcquire(&pruning->mutex);
-	if (pruning->version == engine->subscription->version)
+	if (pruning->version == engine->subscription->version &&
+		pruning->cascade == engine->subscription->queue.cascade)
 		result = pruning->progress;
 	SpinLockRelease(&pruning->mutex);
 	return result;
@@ -82,6 +84,7 @@ write_progress(RsEngine *engine, const rs_pruning *progress)
 
 	SpinLockAcquire(&pruning->mutex);
 	pruning->version = engine->subscription->version;
+	pruning->cascade = engine->subscription->queue.cascade;
 	pruning->progress = *progress;
 	SpinLockRelease(&pruning->mutex);
 }
@@ -128,6 +131,23 @@ lock_table(const Step *step)
 	return queue;
 }
 
+/*
+ * Raise an error if the DELETE could remove rows that must stay.  Take its locks first, and then
+ * check with the latest snapshot, so that no new foreign key is missed.
+ */
+static void
+check_prunable(const Step *step)
+{
+	Oid relid = step->engine->subscription->queue.relid;
+	Oid type = REGCLASSOID;
+	Datum value = ObjectIdGetDatum(relid);
+
+	if (step->leaf == NULL)
+		(void) find_all_inheritors(relid, RowExclusiveLock, NULL);
+	(void) rs_catalog_execute("SELECT ruststream_internal.check_prunable($1)", 1, &type, &value,
+							  NULL);
+}
+
 /* Delete some of the rows that were found, and return true if any was deleted. */
 static bool
 delete_rows(void *arg)
@@ -136,6 +156,7 @@ delete_rows(void *arg)
 	const RsIdType *type = &step->engine->id_type;
 	int64 deleted;
 
+	check_prunable(step);
 	rs_value_set(&step->values, RS_PARAM_IDS,
 				 PointerGetDatum(construct_array(step->ids + step->first, step->count, type->oid,
 												 type->length, type->byval, type->align)));
@@ -152,7 +173,6 @@ static bool
 find_and_delete(void *arg)
 {
 	Step *step = arg;
-	NullableDatum queue = {ObjectIdGetDatum(step->engine->subscription->queue.relid)};
 	int count = (int) rs_query(step->plans, RS_OP_FIND_EXPIRED, &step->values);
 
 	if (count == 0)
@@ -162,8 +182,6 @@ find_and_delete(void *arg)
 		step->ids[i] = rs_fetch_required(i, 1, step->engine->id_type.oid);
 	step->result.last = DatumGetTimestampTz(rs_fetch_required(count - 1, 2, TIMESTAMPTZOID));
 	SPI_freetuptable(SPI_tuptable);
-	/* Check before the rows count as found, or delete_each would delete them. */
-	(void) rs_call_as_extension("check_prunable", 1, &queue);
 	step->result.found = step->count = count;
 	return delete_rows(step);
 }

@@ -62,6 +62,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *	outcome_column	how a task has ended; needs processed_at_column
  *	unique_key_column	the unique_key of publish; needs a unique index
  *	retention	delete rows that ended so long ago, except dead ones; NULL: never
+ *	cascade		let pruning delete further rows through ON DELETE CASCADE; NULL:
+ *				keep the present choice
  *
  * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
  * unsuitable type, 22023 an invalid combination of arguments, 55000 the id or the unique key is not
@@ -88,7 +90,8 @@ CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	delete_finished boolean DEFAULT false,
 	outcome_column name DEFAULT NULL,
 	unique_key_column name DEFAULT NULL,
-	retention interval DEFAULT NULL)
+	retention interval DEFAULT NULL,
+	cascade boolean DEFAULT false)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_attach_queue';

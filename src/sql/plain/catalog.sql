@@ -201,7 +201,7 @@ BEGIN
 		INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, priority_column,
 			partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 			headers_column, payload_column, lock_key, isolation, published_at_column, outcome_column, unique_key_column,
-			retention, attached_as, column_numbers)
+			retention, cascade, attached_as, column_numbers)
 		SELECT ($1).*
 		-- The table is locked, so only a row that the snapshot does not show can conflict.  That raises 40001.
 		ON CONFLICT DO NOTHING;
@@ -215,10 +215,14 @@ BEGIN
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column,
 			attempt_column, processed_at_column, locked_until_column, headers_column, payload_column, lock_key,
 			isolation, published_at_column, outcome_column, unique_key_column,
-			retention, attached_as, column_numbers) = ROW(($1).*)
+			retention, cascade, attached_as, column_numbers) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
 	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s
 		WHERE s.queue = existing.relation;
+	IF queue.cascade <> existing.cascade THEN
+		PERFORM ruststream_internal.remember(s.id, 'pruning', NULL) FROM ruststream_internal.subscription AS s
+			WHERE s.queue = existing.relation;
+	END IF;
 END $$;
 
 -- Insert or replace a subscription, and return it with its id.

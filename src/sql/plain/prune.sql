@@ -20,6 +20,26 @@ BEGIN
 END $$;
 
 /*
+ * Return a counter of the rows that this session has deleted in other tables, or NULL if pruning need not watch it.
+ * At repeatable read, check_prunable cannot see a foreign key that is newer than the snapshot, so only its effect
+ * reveals it.  If its table is newer too, the server raises a serialization failure.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.deleted_elsewhere(relation regclass)
+RETURNS numeric
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	queue ruststream_internal.queue := ruststream_internal.queue_of(relation);
+BEGIN
+	IF current_setting('transaction_isolation') ^@ 'read ' OR queue.cascade OR queue.retention = '0' THEN
+		RETURN NULL;
+	END IF;
+	RETURN (SELECT sum(pg_stat_get_xact_tuples_deleted(c.oid)) FROM pg_class AS c
+		WHERE c.relkind = 'r' AND c.oid NOT IN (SELECT unnest(ruststream_internal.tree(relation))));
+END $$;
+
+/*
  * Delete the rows with these ids, or else those that the query "finding" locks.  Return an error instead of raising it,
  * except a cancel.  The statements run with the search path that the table's triggers and policies expect.
  */
@@ -32,6 +52,8 @@ SET enable_seqscan = off
 SET enable_bitmapscan = off
 SET jit = off
 AS $$
+DECLARE
+	elsewhere pg_catalog.numeric;
 BEGIN
 	deleted := 0;
 	PERFORM set_config('search_path', path, true);
@@ -39,9 +61,16 @@ BEGIN
 		EXECUTE finding INTO ids, last;
 	END IF;
 	IF ids IS NOT NULL THEN
+		EXECUTE pg_catalog.format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(queue));
 		PERFORM ruststream_internal.check_prunable(queue);
+		elsewhere := ruststream_internal.deleted_elsewhere(queue);
 		EXECUTE deleting USING ids;
 		GET DIAGNOSTICS deleted = ROW_COUNT;
+		IF ruststream_internal.deleted_elsewhere(queue) OPERATOR(pg_catalog.>) elsewhere THEN
+			RAISE object_not_in_prerequisite_state USING
+				MESSAGE = 'a new foreign key or a trigger would also delete rows of another table '
+					'(to allow that, pass cascade => true to attach_queue)';
+		END IF;
 		-- The commit must not fail for a deferred constraint.  A handler that follows may need its own to be deferred.
 		SET CONSTRAINTS ALL IMMEDIATE;
 		SET CONSTRAINTS ALL DEFERRED;

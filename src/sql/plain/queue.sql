@@ -692,8 +692,10 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	missing pg_catalog.record;
+	given_cascade boolean := queue.cascade; -- NULL keeps the stored value
 BEGIN
 	PERFORM ruststream_internal.require_owner(queue.relation);
+	queue.cascade := coalesce(given_cascade, (ruststream_internal.queue_of(queue.relation)).cascade, false);
 	PERFORM ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid
 		WHERE c.oid = queue.relation AND c.relkind = 'r')
@@ -709,6 +711,7 @@ BEGIN
 	IF ruststream_internal.queue_of(queue.relation) IS DISTINCT FROM queue THEN
 		-- Sessions that attach the same table wait for each other.
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
+		queue.cascade := coalesce(given_cascade, (ruststream_internal.queue_of(queue.relation)).cascade, false);
 		PERFORM ruststream_internal.store_queue(queue);
 	END IF;
 	PERFORM ruststream_internal.warn_of_no_default(queue.relation, queue.priority_column, queue.retry_after_column);
@@ -761,7 +764,8 @@ CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	delete_finished boolean DEFAULT false,
 	outcome_column name DEFAULT NULL,
 	unique_key_column name DEFAULT NULL,
-	retention interval DEFAULT NULL)
+	retention interval DEFAULT NULL,
+	cascade boolean DEFAULT false)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -780,7 +784,7 @@ BEGIN
 	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
-		published_at_column, outcome_column, unique_key_column, retention,
+		published_at_column, outcome_column, unique_key_column, retention, cascade,
 		/* attached_as */ NULL, /* column_numbers */ NULL));
 END $$;
 

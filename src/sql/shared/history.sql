@@ -124,7 +124,40 @@ BEGIN
 END $$;
 
 /*
- * Refuse to prune if a migration has given the name of the outcome column to another column.  If that one is empty,
+ * Return a list of the tables that refer to a table or its partitions with ON DELETE CASCADE, or NULL.  The table
+ * itself counts, because it could lose open tasks.  Unlike pg_constraint, pg_trigger has an index for this search.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.cascading_tables(relation regclass)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	tree pg_catalog.oid[] := ruststream_internal.tree(relation);
+BEGIN
+	RETURN (SELECT string_agg(DISTINCT t.tgconstrrelid::regclass::text, ', ') FROM pg_trigger AS t
+		WHERE t.tgrelid = ANY (tree) AND t.tgfoid = '"RI_FKey_cascade_del"'::regproc);
+END $$;
+
+-- Return the reason and the remedy if pruning would cascade without the owner's consent, or else NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.cascade_refusal(queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF queue.retention > '0' AND NOT queue.cascade THEN
+		RETURN 'ON DELETE CASCADE would also delete rows of ' || ruststream_internal.cascading_tables(queue.relation)
+			|| ' (change the foreign key, or pass cascade => true to attach_queue)';
+	END IF;
+	RETURN NULL;
+END $$;
+
+/*
+ * Refuse to prune if that would cascade without consent.  The caller has locked the table in ROW EXCLUSIVE mode, so no
+ * session can add a foreign key before the DELETE.
+ *
+ * Also refuse if a migration has given the name of the outcome column to another column.  If that one is empty,
  * the dead tasks look completed.  A node of Citus may have lower numbers than the coordinator, because it leaves out
  * dropped columns.  So only a higher number reveals a new column there.
  */
@@ -136,7 +169,11 @@ AS $$
 DECLARE
 	queue ruststream_internal.queue := (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
 	present pg_catalog.jsonb := ruststream_internal.column_numbers(queue);
+	refusal pg_catalog.text := ruststream_internal.cascade_refusal(queue);
 BEGIN
+	IF refusal IS NOT NULL THEN
+		RAISE object_not_in_prerequisite_state USING MESSAGE = refusal;
+	END IF;
 	IF present -> 'outcome_column' > queue.column_numbers -> 'outcome_column'
 		OR present -> 'origin' = queue.column_numbers -> 'origin'
 			AND present -> 'outcome_column' <> queue.column_numbers -> 'outcome_column'
@@ -193,20 +230,25 @@ BEGIN
 	END IF;
 END $$;
 
--- Warn if pruning would delete rows of other tables, such as the lines of an order.
+-- Warn if a foreign key cascades without consent.  That stops pruning, but not a retention of zero.
 CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_cascade(queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	referring pg_catalog.text := (SELECT string_agg(DISTINCT c.conrelid::regclass::text, ', ') FROM pg_constraint AS c
-		WHERE c.confrelid = queue.relation AND c.confdeltype = 'c' AND c.conparentid = 0);
+	referring pg_catalog.text := ruststream_internal.cascading_tables(queue.relation);
 BEGIN
-	IF queue.retention IS NOT NULL AND referring IS NOT NULL THEN
+	IF queue.retention IS NULL OR queue.cascade OR referring IS NULL THEN
+		RETURN;
+	ELSIF queue.retention = '0' THEN
 		RAISE WARNING 'the retention of % also deletes rows of %', queue.relation, referring USING
 			DETAIL = 'Workers delete the whole row of an ended task, and a foreign key has ON DELETE CASCADE.',
 			HINT = 'Attach the queue without a retention to keep these rows.';
+	ELSE
+		RAISE WARNING 'queue % keeps its expired rows', queue.relation USING
+			DETAIL = format('ON DELETE CASCADE would also delete rows of %s.', referring),
+			HINT = 'Change the foreign key, or pass cascade => true to attach_queue.';
 	END IF;
 END $$;
 

@@ -52,7 +52,10 @@ SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 		FROM ruststream_internal.subscription AS l
 		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
 			AND u.answer[1] IN ('running', 'external', 'behind')), u.answer[2]),
-		'not counted: ' || d.uncounted), '') AS explanation,
+		'not counted: ' || d.uncounted,
+		(SELECT 'not pruned: ' || ruststream_internal.cascade_refusal(q) FROM ruststream_internal.queue AS q
+		-- The coordinator of Citus says this itself, so the answers of its nodes need not repeat it.
+		WHERE q.relation = s.queue AND NOT ruststream_internal.is_asked())), '') AS explanation,
 	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END + coalesce(x.ready, 0) AS ready,

@@ -53,6 +53,16 @@ for my $name (qw(plain postgres))
 	like(warnings_of($task), qr/lock timeout/, "$name: pruning gives way to a lock");
 	$other->query_safe('COMMIT');
 
+	sql(q{SELECT ruststream.subscribe('billed', ruststream.create_queue('billed'), NULL)});
+	sql(expired('billed', 1) . 'CREATE TABLE invoice AS SELECT id AS job FROM billed');
+	$other->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL client_min_messages = error; SELECT 1');
+	sql('ALTER TABLE invoice ADD FOREIGN KEY (job) REFERENCES billed ON DELETE CASCADE');
+	$other->query_safe(q{SELECT ruststream.claim('billed'); COMMIT});
+	like(
+		sql(q{SELECT (SELECT count(*) FROM invoice), last_error FROM ruststream.status WHERE subscription = 'billed'}),
+		qr/^1\|.*cascade => true/,
+		"$name: a foreign key that is newer than the snapshot does not cascade");
+
 	sql(<<'SQL');
 CREATE FUNCTION tidy() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN DELETE FROM receipt; RETURN NULL; END';
 CREATE TRIGGER tidy AFTER DELETE ON jobs EXECUTE FUNCTION tidy();

@@ -119,7 +119,8 @@ SQL
 
 # C calls these only as the owner of our tables.
 my %is_owners =
-  map { $_ => 1 } qw(is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
+  map { $_ => 1 }
+  qw(check_prunable is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
 
 find(
 	sub {

@@ -237,6 +237,16 @@ identify_table(Oid relid, RsRow *row)
 			   rs_call_as_extension("column_numbers", 1, &description).value);
 }
 
+/* Copy the stored consent to cascades into a description.  A new queue has none. */
+static void
+keep_cascade(Oid relid, RsRow *row)
+{
+	const RsRow *old = rs_queue_row(relid);
+
+	rs_row_set(row, RS_QUEUE_CASCADE,
+			   old != NULL ? rs_row_get(old, RS_QUEUE_CASCADE) : BoolGetDatum(false));
+}
+
 /* Store a description that was checked, and create the trigger. */
 static void
 store_description(Oid relid, const RsRow *row)
@@ -271,6 +281,7 @@ void
 rs_attach(RsRow *row)
 {
 	Oid relid = DatumGetObjectId(rs_row_get(row, RS_QUEUE_RELATION));
+	bool keeps_cascade = rs_row_isnull(row, RS_QUEUE_CASCADE);
 	bool changes;
 	RsQueue queue;
 	List *missing;
@@ -279,6 +290,8 @@ rs_attach(RsRow *row)
 	rs_require_table_owner(relid);
 	spell_isolation(row);
 	identify_table(relid, row);
+	if (keeps_cascade)
+		keep_cascade(relid, row);
 	changes = !is_attached_as(relid, row);
 	if (changes)
 	{
@@ -286,6 +299,8 @@ rs_attach(RsRow *row)
 		rs_lock_in_tries(relid, ShareRowExclusiveLock);
 		rs_require_table_owner(relid);
 		identify_table(relid, row); /* it may have been altered during the wait */
+		if (keeps_cascade)
+			keep_cascade(relid, row);
 		check_new_description(relid, rs_queue_row(relid), row);
 	}
 	rs_queue_bind(row, &queue);
