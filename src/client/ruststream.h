@@ -204,6 +204,7 @@ typedef struct ruststream_queue
 	/* Workers delete ended rows after this time, but never dead ones.  Needs outcome_column. */
 	int64_t retention;
 	bool has_retention; /* false: ended rows stay */
+	bool cascade;       /* let a retention above 0 delete further rows through ON DELETE CASCADE */
 } ruststream_queue;
 
 /*

@@ -181,6 +181,46 @@ sub warm_worker
 	return $worker;
 }
 
+sub cascades
+{
+	my $reason = qr/ended tasks stay, because ON DELETE CASCADE .*child.*--cascade/;
+	my $left = sub { ask('SELECT (SELECT COUNT(*) FROM jobs), (SELECT COUNT(*) FROM child)') };
+	my $attach =
+	  sub { (run('attach', $url, qw(jobs --id id --locked-until lease --retry-after due), @KEEPS, @_))[2] };
+	my $refer = sub {
+		my ($action) = @_;
+		my $jobs = $server ? 'jobs' : 'JOBS';
+		ask(qq{DROP TABLE IF EXISTS child;
+			CREATE TABLE child (id BIGINT, FOREIGN KEY (id) REFERENCES $jobs (id) ON DELETE $action);
+			INSERT INTO jobs (id, ended, outcome) VALUES (9, '2001-01-01', 'dead');
+			INSERT INTO child VALUES (9);
+			UPDATE jobs SET outcome = 'completed'});
+	};
+
+	queue('lease', @KEEPS, qw(--retention 1ms));
+	subscribe('--handler', $EFFECT);
+	$refer->('SET NULL');
+	my $worker = start({}, 'work', $url);
+	ok(eventually { $left->() eq '0 1' }, 'ON DELETE SET NULL lets a task expire');
+	$refer->('CASCADE');
+	ok(eventually { failures() =~ $reason }, 'a running worker notices a new ON DELETE CASCADE');
+	like((stop($worker))[2], $reason, '.. and logs it');
+	is($left->(), '1 1', '.. and keeps both rows');
+	like(must('status', $url, '--json'), qr/"explanation":"$reason/, 'status explains it');
+
+	unlike($attach->(qw(--retention 1ms --cascade)), $reason, 'attach takes the consent');
+	like(must('status', $url, '--json'), qr/"explanation":null/, '.. which ends the explanation');
+	drain();
+	is($left->(), '0 0', '.. and lets pruning delete both rows');
+	like($attach->(qw(--retention 1ms)), $reason, 'without --cascade, attach warns');
+
+	$refer->('CASCADE');
+	$attach->(qw(--retention 0));
+	drain();
+	is($left->(), '0 0', 'the retention 0 needs no consent');
+	return;
+}
+
 sub renamed_columns
 {
 	my ($form) = @_;
@@ -529,6 +569,7 @@ on_each_engine
 	reused_ids();
 	redrives();
 	retention();
+	cascades();
 	replaced_outcome();
 	publishing();
 	without_outcome();

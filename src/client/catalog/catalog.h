@@ -39,6 +39,9 @@ enum
 /* check_queue.c: check the queue's description against its table, and complete the plan. */
 extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
+/* Set *reason to a text in the arena if a foreign key forbids pruning, and otherwise to NULL. */
+extern bool rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena,
+							   const char **reason);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
 extern const char *rs_index_purpose(rs_index index); /* for messages */

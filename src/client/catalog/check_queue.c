@@ -319,6 +319,29 @@ check_retention(rs_session *session, const ruststream_queue *queue)
 	return true;
 }
 
+/*
+ * A foreign key within the queue counts too, because it could delete waiting and dead tasks.  The
+ * retention 0 needs no consent, because it asks each settlement to delete its row.
+ */
+bool
+rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena, const char **reason)
+{
+	rs_rows referring = {.arena = arena};
+
+	*reason = NULL;
+	if (!plan->queue.has_retention || plan->table.deletes_ended || plan->queue.cascade)
+		return true;
+	if (!session->driver->find_cascade(session, &plan->table, &referring))
+		return false;
+	if (referring.count > 0)
+		*reason =
+			rs_print(arena,
+					 "ended tasks stay, because ON DELETE CASCADE would also delete rows of \"%s\""
+					 " (change the foreign key, or attach the queue with --cascade)",
+					 referring.row[0][0].text);
+	return rs_check_memory(session, arena);
+}
+
 static rs_table
 table_of(const ruststream_queue *queue)
 {

@@ -145,6 +145,18 @@ report_old_rows(ruststream *handle, rs_plan *plan)
 }
 
 static bool
+warn_about_cascade(ruststream *handle, rs_plan *plan)
+{
+	const char *reason;
+
+	if (!rs_explain_cascade(handle->session, plan, &plan->arena, &reason))
+		return false;
+	if (reason != NULL)
+		rs_notice(&handle->notices, "warning: %s", reason);
+	return true;
+}
+
+static bool
 attach(ruststream *handle, rs_plan *plan)
 {
 	rs_session *session = handle->session;
@@ -160,7 +172,7 @@ attach(ruststream *handle, rs_plan *plan)
 		!rs_check_order(session, plan) || !check_same_job(handle, plan))
 		return false;
 
-	if (!rs_warn_about_order(handle, plan))
+	if (!rs_warn_about_order(handle, plan) || !warn_about_cascade(handle, plan))
 		return false;
 	if (!create_or_suggest_indexes(handle, plan, plan->queue.create_index))
 		return false;

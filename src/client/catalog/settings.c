@@ -58,6 +58,7 @@ static const setting of_queue[MAX_SETTINGS] = {
 	{OF_QUEUE(outcome_column)},
 	{OF_QUEUE(unique_key_column)},
 	{OF_QUEUE(retention), RETENTION},
+	{OF_QUEUE(cascade), FLAG},
 };
 
 static const setting of_subscription[MAX_SETTINGS] = {

@@ -117,6 +117,15 @@ find_unreadable_time(rs_session *session, rs_plan *plan, ruststream_status *stat
 	return true;
 }
 
+/* Say why ended tasks do not expire, unless there is a more urgent explanation. */
+static bool
+explain_history(rs_session *session, rs_plan *plan, ruststream_status *status)
+{
+	if (status->explanation != NULL)
+		return true;
+	return rs_explain_cascade(session, plan, &plan->arena, &status->explanation);
+}
+
 /* Report one subscription.  If it is broken, this becomes its state, not an error of the call. */
 static bool
 report_status(rs_session *session, const rs_value *row, ruststream_status_callback callback,
@@ -141,7 +150,7 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 
 	if (!rs_load_subscription(session, &plan, status.subscription) ||
 		!rs_bind_subscription(session, &plan) || !count_rows(session, &plan, &status) ||
-		!find_unreadable_time(session, &plan, &status))
+		!find_unreadable_time(session, &plan, &status) || !explain_history(session, &plan, &status))
 	{
 		status.state = "broken";
 		status.explanation = rs_print(&plan.arena, "%s", session->error->message);

@@ -40,6 +40,22 @@ check_outcome_column(rs_session *session, const ruststream_queue *queue)
 	return done;
 }
 
+/*
+ * Refuse to delete further rows without consent.  A foreign key can be added at any time, so each
+ * step checks, after it has locked its rows against new references.
+ */
+static bool
+check_cascade(rs_session *session, ruststream_worker *worker)
+{
+	const char *reason;
+
+	if (!rs_explain_cascade(session, &worker->plan, &worker->arena, &reason))
+		return false;
+	if (reason != NULL)
+		return rs_refuse(session, NULL, "%s", reason);
+	return true;
+}
+
 /* Delete the rows one by one, so that a foreign key or a trigger keeps only its own row. */
 static bool
 delete_expired(rs_session *session, void *arg)
@@ -57,6 +73,8 @@ delete_expired(rs_session *session, void *arg)
 		return false;
 	if (expired.count > 0 && with.value[RS_PARAM_OUTCOME].kind == RS_NULL &&
 		!check_outcome_column(session, &worker->plan.queue))
+		return false;
+	if (expired.count > 0 && !check_cascade(session, worker))
 		return false;
 	step->result.found = expired.count;
 	for (int i = 0; i < expired.count; i++)

@@ -181,6 +181,19 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	return rs_query(base, indexes, of_indexes, RS_VALUES(rs_text(found[1].text)));
 }
 
+/* Search all databases.  The server hides the foreign keys for which we lack privileges. */
+static bool
+find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
+{
+	static const char query[] = "SELECT CONCAT(CONSTRAINT_SCHEMA, '.', TABLE_NAME)"
+								" FROM information_schema.REFERENTIAL_CONSTRAINTS"
+								" WHERE UNIQUE_CONSTRAINT_SCHEMA = ? AND REFERENCED_TABLE_NAME = ?"
+								" AND DELETE_RULE = 'CASCADE' ORDER BY 1 LIMIT 1";
+
+	return rs_query(base, referring, query,
+					RS_VALUES(rs_text(table->schema), rs_text(table->name)));
+}
+
 /*
  * From version 11.6 on, MariaDB by default refuses to write to a row that has changed since the
  * transaction's snapshot.  Such a transaction could not settle a row whose lease was extended in
@@ -277,6 +290,7 @@ const rs_driver rs_mysql_driver = {
 	.unlock_key = rs_mysql_unlock_key,
 	.key_is_held = rs_mysql_key_is_held,
 	.read_structure = read_structure,
+	.find_cascade = find_cascade,
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,

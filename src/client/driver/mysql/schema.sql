@@ -24,6 +24,7 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 	outcome_column VARCHAR(64),
 	unique_key_column VARCHAR(64),
 	retention_ms BIGINT CHECK (retention_ms >= 0), -- NULL keeps ended rows
+	`cascade` TINYINT NOT NULL DEFAULT 0 CHECK (`cascade` IN (0, 1)), -- pruning may cause ON DELETE CASCADE
 	fifo TINYINT NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
 	lock_key VARCHAR(700) COMMENT 'if set, the queue uses advisory locks with this key',
 	isolation VARCHAR(20)

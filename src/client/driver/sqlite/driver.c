@@ -234,6 +234,17 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 }
 
 static bool
+find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
+{
+	static const char query[] =
+		"SELECT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name, 'main') AS k"
+		" WHERE t.type = 'table' AND k.\"table\" = ? COLLATE NOCASE AND k.on_delete = 'CASCADE'"
+		" ORDER BY 1 LIMIT 1";
+
+	return rs_query(base, referring, query, RS_VALUES(rs_text(table->name)));
+}
+
+static bool
 find_version(rs_session *base)
 {
 	static const char exists[] =
@@ -292,6 +303,7 @@ const rs_driver rs_sqlite_driver = {
 	.unlock_key = rs_sqlite_unlock_key,
 	.key_is_held = rs_sqlite_key_is_held,
 	.read_structure = read_structure,
+	.find_cascade = find_cascade,
 	.check_handler = rs_sqlite_check_handler,
 	.call_handler = rs_sqlite_call_handler,
 	.forget_handler = rs_sqlite_forget_handler,

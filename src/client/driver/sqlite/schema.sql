@@ -26,6 +26,7 @@ CREATE TABLE ruststream_queue (
 	outcome_column TEXT,
 	unique_key_column TEXT,
 	retention_ms INTEGER CHECK (retention_ms >= 0), -- NULL keeps ended rows
+	"cascade" INTEGER NOT NULL DEFAULT 0 CHECK ("cascade" IN (0, 1)), -- pruning may cause ON DELETE CASCADE
 	fifo INTEGER NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
 	lock_key TEXT,            -- selects the advisory lock form
 	isolation TEXT CONSTRAINT "SQLite is always serializable: declare a mode instead"
