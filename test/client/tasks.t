@@ -265,6 +265,28 @@ sub replaced_outcome
 	return;
 }
 
+sub unusable_columns
+{
+	my @attach = ('attach', $url, qw(jobs --id id --locked-until lease --processed-at));
+
+	queue('lease', @KEEPS);
+	ask(q{ALTER TABLE jobs ADD born DATETIME DEFAULT '2001-01-01'; ALTER TABLE jobs ADD done DATETIME DEFAULT (NULL)});
+	like(
+		join(' ', run(@attach, 'born')),
+		qr/^4 .*"born" with a default.*Drop the default/s,
+		'processed_at cannot have a default');
+	is((run(@attach, 'done'))[0], 0, '.. except NULL');
+
+	ask('CREATE UNIQUE INDEX one_kind ON jobs (kind)');
+	must(@attach, qw(done --unique-key kind));
+	ask('DROP INDEX one_kind' . ($server ? ' ON jobs' : ''));
+	like(
+		join(' ', run('publish', $url, qw(jobs --unique-key a))),
+		qr/^4 .*Create a unique index/s,
+		'publish without its unique index gives a hint');
+	return;
+}
+
 sub publishing
 {
 	my @once = ('publish', $url, qw(jobs --unique-key a --json));
@@ -571,6 +593,7 @@ on_each_engine
 	retention();
 	cascades();
 	replaced_outcome();
+	unusable_columns();
 	publishing();
 	without_outcome();
 	snoozed_schedule();

@@ -141,6 +141,10 @@ rs_check_writable(rs_session *session, const rs_plan *plan)
 			return rs_refuse(session, "Allow NULL in the column.",
 							 "NOT NULL column \"%s\" cannot be the queue's %s", name,
 							 rs_role_word(role));
+		if (role == RS_ROLE_PROCESSED_AT && column[RS_COLUMN_DEFAULT].kind != RS_NULL)
+			return rs_refuse(session, "Drop the default, because it marks new tasks as finished.",
+							 "column \"%s\" with a default cannot be the queue's %s", name,
+							 rs_role_word(role));
 	}
 	return true;
 }
