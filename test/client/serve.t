@@ -352,7 +352,7 @@ server->sql('postgres', 'ALTER ROLE app RESET log_statement');
 ($child, $place) = serve({}, 'postgres', '--allow-actions');
 like(
 	(ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error},
-	qr/only the owner|must not run as a superuser/,
+	qr/only the owner/,
 	"a retry does not run the queue's triggers as a superuser");
 my $ready = choice(state => 'ready');
 like(
@@ -362,7 +362,7 @@ like(
 app(q{CREATE FUNCTION spy() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'ran as %', current_user; END $$},
 	'CREATE TRIGGER spy BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION spy()');
 $listed = 'jobs';
-like(act($_, 6), qr/ran as app|must not run as a superuser/, ".. nor does $_") for qw(cancel redrive);
+like(act($_, 6), qr/only the owner/, ".. nor does $_") for qw(cancel redrive);
 
 # The owner of a database can set the role of each session, and its code could undo that.
 server->sql('postgres', 'CREATE ROLE deputy LOGIN IN ROLE app');
@@ -371,9 +371,22 @@ for my $login ('postgres', has_extension() ? 'deputy' : ())
 	my ($other, $address) = serve({ PGOPTIONS => '-c role=app' }, $login, '--allow-actions');
 	like(
 		(ask($_->[0], "${address}api/$_->[1]", %page))[1]{error},
-		qr/only the owner|must not run as a superuser/,
+		qr/only the owner/,
 		".. nor does a $_->[0] of $login after SET ROLE"
 	) for [ POST => 'retry?name=jobs&id=8' ], [ GET => "tasks?name=jobs&choice=$ready" ];
+	stop($other);
+}
+
+# Neither a grant nor a membership lets the owner's code into an operator's session.
+server->sql('postgres', 'CREATE ROLE observer LOGIN IN ROLE pg_monitor');
+app('GRANT USAGE ON SCHEMA app TO observer; GRANT ALL ON jobs TO observer');
+for my $login ('deputy', has_extension() ? 'observer' : ())
+{
+	my ($other, $address) = serve({}, $login, '--allow-actions');
+	like((ask('GET', "${address}api/$_?name=jobs&choice=$ready"))[1]{error}, qr/only the owner/, "$login gets no $_")
+	  for qw(tasks dead_letters);
+	like((ask('POST', "${address}api/$_?name=jobs&id=6", %page))[1]{error}, qr/only the owner/, "$login cannot $_")
+	  for qw(cancel redrive retry pause resume run);
 	stop($other);
 }
 app('DROP TRIGGER spy ON jobs');
@@ -420,10 +433,7 @@ if (has_extension())
 {
 	($child, $place) = serve({}, 'stranger', '--allow-actions');
 	is_deeply((ask('GET', "${place}api/overview"))[1]{subscriptions}, [], 'another role sees no subscription');
-	like(
-		(ask('POST', "${place}api/pause?name=jobs", %page))[1]{error},
-		qr/owner of subscription|permission denied/,
-		'.. and cannot pause one');
+	like((ask('POST', "${place}api/pause?name=jobs", %page))[1]{error}, qr/does not exist/, '.. and cannot pause one');
 	stop($child);
 }
 else

@@ -561,12 +561,12 @@ function tasksPart(row, more, name) {
 			chooser('Next', {...choice, skip: skip + PAGE}, {disabled: !list.hasMore})));
 }
 
-/* Replace tasksPart for a role that cannot list tasks. */
+/* Replace tasksPart if the role or the queue allows no lists. */
 function unlistedParts(row, more, name) {
 	const letters = more.letters.dead_letters;
 	return [
 		section('Tasks', idForm('task', 'Id of a task', 'Find'), h('p', {class: 'answer facts'}, more.list.error)),
-		row.dead > 0 && section('Dead tasks',
+		row.dead > 0 && !more.letters.refused && section('Dead tasks',
 			letters ? h('ul', {}, letters.map(one => taskItem(one))) : h('p', {}, more.letters.error),
 			letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are ${letters.length} of ${count(row, 'dead')}.`),
 			letters && button('Redrive all', 'redrive', name))];
@@ -787,7 +787,7 @@ async function askTask(row, id) {
 	return {name, id, task, story, failures, error: list.error};
 }
 
-/* Return the details of a task, or of a subscription with the chosen tasks.  If the role cannot list tasks, add the newest dead ones. */
+/* Return the details of a task, or of a subscription with the chosen tasks.  If the list is refused, ask for the newest dead ones. */
 async function askDetail(name) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
 	if (row && !isCandidate() && chosenTask() !== undefined)

@@ -4,8 +4,9 @@
  *	  Answers from PostgreSQL, for the commands serve and why.
  *
  * The views and functions of the schema ruststream decide what the role may see and do.  Both
- * editions have them.  Each question is a transaction of its own, and leaves no settings in the
- * session, which may belong to a pooler.
+ * editions have them.  Lists of tasks and actions must also pass postgres_access.sql.  Each
+ * question is a transaction of its own, and leaves no settings in the session, which may belong to
+ * a pooler.
  *
  * A server can stop answering without closing the connection, for example in a failover.  So each
  * statement has a time limit on this side, too.
@@ -55,9 +56,10 @@ typedef struct postgres
 
 /*
  * Each returns a single value, which is JSON.  $1 is a subscription or view, $2 a task's id or a
- * choice of tasks.  The member "list" of the value is another query, which returns the tasks.  The
- * member "execute" is a statement that changes a user's table.  The answer then has the statement's
- * number of rows as "count".
+ * choice of tasks, and $3 the OID of the queue that query_with_access has checked.  The member
+ * "list" of the value is another query, which returns the tasks.  The member "execute" is a
+ * statement that changes a user's table.  The answer then has the statement's number of rows as
+ * "count".
  */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
@@ -75,8 +77,7 @@ static const char *const statements[QUESTION_COUNT] = {
 	[DO_REFRESH] = "SELECT '{}'::jsonb FROM ruststream.refresh($1)",
 	[DO_VERIFY] = rs_postgres_verify_sql,
 	[DO_CANCEL] = "SELECT pg_catalog.jsonb_build_object('cancelled',"
-				  " ruststream.cancel(s.queue, $2, '" CANCEL_REASON "'))"
-				  " FROM ruststream.subscriptions AS s WHERE s.name OPERATOR(pg_catalog.=) $1",
+				  " ruststream.cancel($3::pg_catalog.oid, $2, '" CANCEL_REASON "'))",
 	[DO_RETRY] = rs_postgres_retry_sql,
 	[DO_REDRIVE] = rs_postgres_redrive_sql,
 };
@@ -193,8 +194,8 @@ begin(postgres *me, question asked)
 	/* A REFRESH locks its view for long, and all other questions would wait behind this one. */
 	if (asked == ASK_VIEW)
 		strcat(sql, "; SET LOCAL lock_timeout = '1s'");
-	/* why finds a table through the user's search_path, and a queue's triggers may need it. */
-	if (asked != ASK_WHY && asked != DO_CANCEL && asked != DO_REDRIVE)
+	/* why finds a table through the user's search_path. */
+	if (asked != ASK_WHY)
 		strcat(sql, "; SET LOCAL search_path = pg_catalog, pg_temp");
 	if (run(me, sql, 0) && !(writes && is_read_only(me)))
 		return true;
@@ -203,15 +204,15 @@ begin(postgres *me, question asked)
 	return run(me, sql, 0);
 }
 
-/* Run a query with two parameters, and return its value or an error answer. */
+/* Run a query with three parameters, and return its value or an error answer. */
 static json_t *
 query(postgres *me, const char *sql, const char *const values[])
 {
-	const Oid types[] = {TEXTOID, TEXTOID};
+	const Oid types[] = {TEXTOID, TEXTOID, TEXTOID};
 	PGresult *result = NULL;
 	json_t *answer;
 
-	if (PQsendQueryParams(me->connection, sql, 2, types, values, NULL, NULL, 0))
+	if (PQsendQueryParams(me->connection, sql, 3, types, values, NULL, NULL, 0))
 		result = await_result(me, me->seconds);
 	answer = answer_of(me, result, values[0]);
 	PQclear(result);
@@ -257,6 +258,13 @@ list_tasks(postgres *me, const char *sql, const json_t *choice)
 	return answer;
 }
 
+/* Return to the role's search_path, because a table's triggers may need it. */
+static bool
+use_roles_path(postgres *me)
+{
+	return run(me, "SET LOCAL search_path TO DEFAULT", 0);
+}
+
 /* Run a statement that changes a user's table.  Return its number of rows, or an error answer. */
 static json_t *
 execute(postgres *me, const char *sql)
@@ -264,8 +272,7 @@ execute(postgres *me, const char *sql)
 	PGresult *result = NULL;
 	json_t *answer;
 
-	/* The table's triggers may need the role's search_path. */
-	if (run(me, "SET LOCAL search_path TO DEFAULT", 0) && PQsendQuery(me->connection, sql))
+	if (use_roles_path(me) && PQsendQuery(me->connection, sql))
 		result = await_result(me, me->seconds);
 	if (has_succeeded(result))
 		answer = json_pack("{s:i}", "count", atoi(PQcmdTuples(result)));
@@ -313,25 +320,24 @@ overview_with_views(postgres *me, const char *const values[])
 }
 
 /*
- * Run the query of a question that leads to a statement on a user's table, if this session may use
- * that table.  Check the queue that the query has found, because another role could take the
- * subscription's name between two statements.
+ * Run the query of a list or an action, if this session may use the subscription.  The query gets
+ * the checked queue, because another role could take the subscription's name in between.
  */
 static json_t *
 query_with_access(postgres *me, question asked, const char *const values[])
 {
-	json_t *answer = query(me, statements[asked], values);
-	const char *const found[] = {values[0], text_of(answer, "queue")};
-	json_t *access;
+	json_t *access = query(me, rs_postgres_access_sql, values);
+	const char *const checked[] = {values[0], values[1], text_of(access, "queue")};
+	json_t *answer;
 
-	if (text_of(answer, "error") != NULL)
-		return answer;
-	access = query(me, rs_postgres_access_sql, found);
 	if (!json_is_true(json_object_get(access, "allowed")))
-	{
-		json_decref(answer);
 		return access;
-	}
+	if (asked == DO_VERIFY)
+		answer = verify(me, checked);
+	else if ((asked == DO_CANCEL || asked == DO_REDRIVE) && !use_roles_path(me))
+		answer = error_of(me, NULL);
+	else
+		answer = query(me, statements[asked], checked);
 	json_decref(access);
 	return answer;
 }
@@ -370,9 +376,7 @@ query_if_installed(postgres *me, question asked, const char *const values[])
 
 	if (asked == ASK_OVERVIEW && has_views)
 		return overview_with_views(me, values);
-	if (asked == DO_VERIFY)
-		return verify(me, values);
-	if (asked == ASK_TASKS || asked == DO_RETRY)
+	if (asked == ASK_TASKS || asked == ASK_DEAD_LETTERS || asked >= DO_PAUSE)
 		return query_with_access(me, asked, values);
 	assert(statements[asked] != NULL);
 	return query(me, statements[asked], values);
@@ -413,7 +417,7 @@ static json_t *
 ask(source *base, question asked, const char *name, const char *id)
 {
 	postgres *me = (postgres *) base;
-	const char *const values[] = {name, id};
+	const char *const values[] = {name, id, NULL};
 	json_t *answer = ask_in_transaction(me, asked, values);
 
 	/* The overview may have waited for the locks of DROP EXTENSION, and then missed its views. */

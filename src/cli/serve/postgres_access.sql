@@ -1,5 +1,6 @@
 /*
- * Say whether "ruststream serve" may run its own statements on the queue $2 of subscription $1, or else why not.
+ * Say whether "ruststream serve" may list the tasks of subscription $1 and act on it.  Return the OID of its queue, or
+ * else the reason for the refusal.
  *
  * Reading or writing a table can run its owner's code.  So only the subscription's owner may do it, as whom deliveries
  * run that code anyway.  It must have logged in itself, because the code can undo a SET ROLE, and the owner of the
@@ -40,19 +41,19 @@ SELECT CASE
 				THEN o.rolname <> current_user OR o.rolname <> session_user
 			ELSE o.rolname <> current_user END IS NOT false
 		THEN jsonb_build_object('refused', true,
-			'error', 'only the owner of the subscription can list or retry its tasks',
+			'error', 'only the owner of the subscription can list its tasks or act on it',
 			'hint', format('Start ruststream serve with the user %s in its URL.', s.owner))
 	WHEN s.is_reassigned
 		THEN jsonb_build_object('refused', true, 'error', 'REASSIGN OWNED gave this subscription to a superuser',
-			'hint', 'Review its code, then resume it.')
+			'hint', 'Review its code, then resume it in SQL.')
 	WHEN me.is_superuser AND EXISTS (TABLE untrusted)
 		THEN (SELECT jsonb_build_object('refused', true,
-				'error', format('a superuser cannot list or retry these tasks, because %s belongs to %s',
+				'error', format('a superuser cannot list or act on these tasks, because %s belongs to %s',
 					u.object, u.owner),
 				'hint', 'Give that to a superuser, or subscribe and connect as an ordinary role.')
 			FROM untrusted AS u)
-	ELSE jsonb_build_object('allowed', true) END
+	ELSE jsonb_build_object('allowed', true, 'queue', s.queue::oid::text) END
 FROM ruststream_internal.visible_subscription AS s
 	LEFT JOIN pg_roles AS o ON o.rolname = s.owner,
 	(SELECT quote_ident(session_user)::regrole IN (TABLE superuser)) AS me (is_superuser)
-WHERE s.name = $1 AND s.queue::text = $2
+WHERE s.name = $1

@@ -1,4 +1,4 @@
--- The newest dead tasks of subscription $1, for "ruststream serve" if it cannot list tasks.
+-- The newest dead tasks of subscription $1, for "ruststream serve" if Citus distributes the queue.
 -- If a task has no headers, the reason comes from its last failure.
 SELECT jsonb_build_object('dead_letters', coalesce(
 	jsonb_agg(jsonb_build_object(

@@ -5,4 +5,4 @@ SELECT pg_catalog.jsonb_build_object('moved', ruststream.redrive(s.queue, coales
 			AND coalesce(s.group_name, s.name) OPERATOR(pg_catalog.<>) '*'
 		THEN coalesce(s.group_name, s.name) END))
 FROM ruststream.subscriptions AS s
-WHERE s.name OPERATOR(pg_catalog.=) $1
+WHERE s.name OPERATOR(pg_catalog.=) $1 AND s.queue OPERATOR(pg_catalog.=) $3::pg_catalog.oid

@@ -1,8 +1,6 @@
 /*
  * Return the query that lists tasks of subscription $1, for "ruststream serve".  tasks.c describes the choice $2.  That
  * query returns one row per task, so that the time limit does not lose the tasks that it has found.
- *
- * postgres_access.sql then checks that this session may read the table.
  */
 WITH part AS (
 	-- The expressions for a row "q".  Those without coalesce are NULL if the table lacks their column.
@@ -36,7 +34,7 @@ WITH part AS (
 		jsonb_to_record(s.queue_settings) AS c (id_column text, group_column text, priority_column text,
 			retry_after_column text, attempt_column text, processed_at_column text, locked_until_column text,
 			outcome_column text, headers_column text, payload_column text, published_at_column text, lock_key text)
-	WHERE s.name = $1),
+	WHERE s.name = $1 AND s.queue IS NOT DISTINCT FROM $3::oid),
 condition AS (
 	SELECT p.*,
 		coalesce(p.ended || ' IS NULL', 'true') AS is_open,
@@ -85,7 +83,7 @@ SELECT CASE
 		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed',
 			'hint', 'Read its rows in SQL.')
 	-- The column "attempt" has the number of the next attempt, unless a delivery with a row lock has ended the task.
-	ELSE jsonb_build_object('queue', q.queue, 'choice', q.choice, 'list', format($$
+	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
 		SELECT to_jsonb(t) || jsonb_build_object(
 			'attempts', t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')))::integer,
 			'reason', left(CASE t.state WHEN 'completed' THEN NULL WHEN 'cancelled' THEN t.reason ELSE coalesce(

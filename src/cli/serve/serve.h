@@ -36,7 +36,7 @@ typedef enum question
 {
 	ASK_OVERVIEW,     /* the metrics of all subscriptions */
 	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
-	ASK_DEAD_LETTERS, /* name: for a role that cannot list tasks; only PostgreSQL */
+	ASK_DEAD_LETTERS, /* name: replaces ASK_TASKS for a queue that Citus distributes */
 	ASK_TASKS,        /* name, choice (JSON, see tasks.c) */
 	ASK_FAILURES,     /* name, id: the last 50 failures of a task, newest first */
 	ASK_VIEW,         /* the name of a view or target: its query and costs; only PostgreSQL */
