@@ -12,6 +12,9 @@
 /*
  * The target of each subscription of derive.  A restored materialized view is at first known only by its name.  If
  * a target does not exist, its subscription has no row here, and so has its label as a name.
+ *
+ * Any role may create a view with that name.  So it counts only if its owner has the privileges of the subscription's
+ * owner, as a restoring superuser does.
  */
 CREATE OR REPLACE VIEW ruststream_internal.target WITH (security_barrier) AS
 SELECT d.subscription_id, d.target AS relation FROM ruststream_internal.derived AS d
@@ -19,9 +22,10 @@ WHERE pg_table_is_visible(d.target) IS NOT NULL -- the relation exists
 UNION ALL
 SELECT d.subscription_id, c.oid::regclass
 FROM ruststream_internal.derived AS d
+	JOIN ruststream_internal.subscription AS s ON s.id = d.subscription_id
 	JOIN pg_namespace AS n ON n.nspname = (parse_ident(d.dumped_name))[1]::name
 	JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = (parse_ident(d.dumped_name))[2]::name
-WHERE d.target IS NULL AND c.relkind = 'm'
+WHERE d.target IS NULL AND c.relkind = 'm' AND pg_has_role(c.relowner, s.owner, 'USAGE')
 	AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS o WHERE o.target = c.oid);
 
 /*

@@ -5,9 +5,11 @@
  */
 
 /*
- * Store those of these relations that are targets, and known only by name.  A restore ends with a REFRESH of each
- * populated materialized view, which calls this.  From then on, the subscription follows a rename, and another view
- * that takes the name does not get it.
+ * Store those of these relations that are targets, and known only by name.  From then on, the subscription follows a
+ * rename or a DROP.
+ *
+ * A restore calls this when it loads the subscription and when it creates the view, because either can come first.  A
+ * parallel restore can do both at the same time, so REFRESH and resume call this too.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.bind_matviews(relations oid[])
 RETURNS void
@@ -28,7 +30,7 @@ BEGIN
 END $$;
 
 /*
- * When a restored subscription is resumed, store its materialized view, if no REFRESH has.
+ * When a restored subscription is resumed, store its materialized view, if the restore has not.
  * Error: 42P01 there is none.
  *
  * Also add the materialized views that it reads as sources, so that wait_for follows the chain from now on.  The first
@@ -48,7 +50,8 @@ BEGIN
 		FROM ruststream_internal.target AS t WHERE t.subscription_id = new.id;
 		IF NOT FOUND THEN
 			RAISE undefined_table USING MESSAGE = format('materialized view %s was not restored', name),
-				HINT = format('Create it, or run SELECT ruststream.unsubscribe(%L).', new.name);
+				HINT = format('Create it as the subscription''s owner, or run SELECT ruststream.unsubscribe(%L).',
+					new.name);
 		END IF;
 	END IF;
 

@@ -28,6 +28,7 @@ SELECT pg_extension_config_dump('ruststream_internal.dumped_view', $filter$
 			'derived', ARRAY(SELECT to_jsonb(d) || CASE WHEN d.target = d.view
 				THEN jsonb_build_object('target', NULL, 'view', NULL, 'dumped_name', d.target::text) ELSE '{}' END
 				WHERE d.subscription_id IS NOT NULL),
+			'view_owner', (SELECT pg_get_userbyid(c.relowner) FROM pg_class AS c WHERE c.oid = d.view),
 			'source', ARRAY(SELECT s FROM ruststream_internal.source AS s JOIN pg_class AS c ON c.oid = s.relation
 				WHERE s.subscription_id = u.id AND (c.relkind <> 'm' OR NOT s.is_traced) ORDER BY s.id))
 		FROM ruststream_internal.subscription AS u
@@ -79,6 +80,24 @@ EXCEPTION
 		PERFORM ruststream_internal.request_refresh(id, 'some changes were not restored: ' || SQLERRM);
 END $$;
 
+-- Store the materialized view of a restored subscription, if the restore has already created it.
+CREATE OR REPLACE FUNCTION ruststream_internal.restore_target(id integer, view_owner text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream_internal.bind_matviews(
+		ARRAY(SELECT t.relation::oid FROM ruststream_internal.target AS t WHERE t.subscription_id = $1));
+	-- The view may have belonged to another role than its subscription.  Accept the owner that the dump names.  If this
+	-- server lacks that role, the restore had to choose another owner.
+	UPDATE ruststream_internal.derived AS d SET target = c.oid, view = c.oid, dumped_name = NULL
+	FROM pg_class AS c
+	WHERE d.subscription_id = $1 AND c.oid = to_regclass(d.dumped_name) AND c.relkind = 'm'
+		AND view_owner IS NOT NULL AND c.relowner = coalesce(to_regrole(quote_ident(view_owner))::oid, c.relowner)
+		AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS o WHERE o.target = c.oid);
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream_internal.restore_dumped_view()
 RETURNS trigger
 LANGUAGE plpgsql
@@ -90,7 +109,8 @@ BEGIN
 	IF work_of IS NOT NULL THEN
 		PERFORM ruststream_internal.restore_work((work_of ->> 'id')::integer, work_of ->> 'name', new.rows);
 	ELSIF ruststream_internal.restore_rows(new.rows, '{subscription, derived, source, pending}') THEN
-		PERFORM ruststream_internal.request_refresh((d ->> 'subscription_id')::integer, NULL)
+		PERFORM ruststream_internal.request_refresh((d ->> 'subscription_id')::integer, NULL),
+			ruststream_internal.restore_target((d ->> 'subscription_id')::integer, new.rows ->> 'view_owner')
 		FROM jsonb_array_elements(new.rows -> 'derived') AS d;
 	END IF;
 	RETURN NULL;

@@ -93,10 +93,12 @@ BEGIN
 	THEN
 		RETURN;
 	END IF;
-	IF TG_TAG = 'REFRESH MATERIALIZED VIEW' THEN
+	IF TG_TAG IN ('CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW') THEN
 		PERFORM ruststream_internal.bind_matviews(ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c));
 	END IF;
-	IF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source) THEN
+	IF TG_TAG = 'CREATE MATERIALIZED VIEW'
+		OR NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source)
+	THEN
 		RETURN;
 	END IF;
 	-- A view below that of a derived table may have been replaced.
@@ -140,7 +142,7 @@ CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN 
 CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
 	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER COLLATION',
 		'ALTER OPERATOR', 'ALTER TEXT SEARCH CONFIGURATION', 'ALTER TEXT SEARCH DICTIONARY',
-		'ALTER VIEW', 'ALTER MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW',
+		'ALTER VIEW', 'ALTER MATERIALIZED VIEW', 'CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW',
 		'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
 	EXECUTE FUNCTION ruststream_internal.follow_sources();
 CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream_internal.follow_sources();
@@ -210,7 +212,7 @@ BEGIN
 		RETURN;
 	ELSIF EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.relation = ANY (dropped))
 		OR EXISTS (SELECT FROM ruststream_internal.derived AS d
-			WHERE d.target = ANY (dropped) OR d.view = ANY (dropped) OR d.target IS NULL)
+			WHERE d.target = ANY (dropped) OR d.view = ANY (dropped))
 	THEN
 		PERFORM ruststream_internal.forget_targets();
 		PERFORM ruststream_internal.forget_sources();

@@ -233,7 +233,7 @@ DECLARE
 BEGIN
 	FOR gone IN SELECT d.subscription_id, o.object_type, o.object_identity
 		FROM pg_event_trigger_dropped_objects() AS o
-			JOIN ruststream_internal.derived AS d ON d.target = o.objid OR d.dumped_name = o.object_identity
+			JOIN ruststream_internal.derived AS d ON d.target = o.objid
 		WHERE o.object_type IN ('table', 'materialized view') ORDER BY d.subscription_id
 	LOOP
 		IF ruststream_internal.forget_subscription(gone.subscription_id) THEN

@@ -140,6 +140,30 @@ is( sql('leaver', 'migrated',
 	2,
 	'a view that is renamed before resume keeps its subscription');
 
+# A restore refreshes none of these views.  It creates "late" after the rows, because that needs the primary key.
+my @views = qw(absent early given late);
+create_database($_) foreach qw(unpopulated contested);
+sql($superuser, 'unpopulated', 'CREATE EXTENSION ruststream_derive CASCADE; GRANT CREATE ON SCHEMA public TO PUBLIC');
+sql('app',
+	'unpopulated',
+	'CREATE TABLE item (id int PRIMARY KEY, size int)',
+	'CREATE MATERIALIZED VIEW late AS SELECT id, size FROM item GROUP BY id',
+	(map { "CREATE MATERIALIZED VIEW $_ AS TABLE item" } qw(absent early given)),
+	map { ("SELECT ruststream.derive('$_')", "REFRESH MATERIALIZED VIEW $_ WITH NO DATA") } @views);
+sql($superuser, 'unpopulated', 'ALTER MATERIALIZED VIEW given OWNER TO friend');
+restore('pg_dump --exclude-table=absent unpopulated', 'contested');
+sql($superuser, 'contested', map { "ALTER MATERIALIZED VIEW $_ RENAME TO ${_}_2" } qw(early given late));
+sql('stranger', 'contested', 'CREATE TABLE own (id int PRIMARY KEY)',
+	map { "CREATE MATERIALIZED VIEW $_ AS TABLE own; REFRESH MATERIALIZED VIEW $_; SELECT ruststream.derive('$_')" }
+	  @views);
+is( names('contested', q{owner = 'app'}),
+	'absent early_2 given_2 late_2',
+	'a stranger gets no subscription by the name of an unpopulated or missing view');
+sql('stranger', 'contested', 'DROP TABLE own CASCADE; CREATE TABLE absent (); DROP TABLE absent');
+is(names('contested', 'true'), 'absent early_2 given_2 late_2', '.. and deletes none by a DROP');
+sql('app', 'contested', q{CREATE MATERIALIZED VIEW absent AS TABLE item; SELECT ruststream.resume('absent')});
+is(names('contested', 'NOT copied'), 'absent', 'the owner can create the missing view');
+
 sql('leaver', 'cloned', 'DROP MATERIALIZED VIEW total');
 create_database('dropped', 'cloned');
 sql('stranger', 'dropped',
