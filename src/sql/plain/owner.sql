@@ -96,6 +96,23 @@ BEGIN
 	END IF;
 END $$;
 
+-- Raise an error unless the caller may use the schema of a table.  The server does not check that for a given OID.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_schema_usage(relation regclass)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	schema_name pg_catalog.name := (
+		SELECT n.nspname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = relation);
+BEGIN
+	IF NOT has_schema_privilege(schema_name, 'USAGE') THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('role "%s" may not use schema "%s"', current_user, schema_name),
+			HINT = format('Run GRANT USAGE ON SCHEMA %I TO %I.', schema_name, current_user);
+	END IF;
+END $$;
+
 -- Give a function that a member has created to the owner, and revoke the privileges that other roles got by default.
 CREATE OR REPLACE FUNCTION ruststream_internal.adopt(function regprocedure)
 RETURNS void

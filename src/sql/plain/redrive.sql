@@ -22,6 +22,7 @@ BEGIN
 		RAISE null_value_not_allowed USING MESSAGE = 'id must not be null', HINT = 'Omit id to redrive all dead tasks.';
 	END IF;
 	queue := ruststream_internal.queue_found(relation);
+	PERFORM ruststream_internal.check_schema_usage(relation);
 	PERFORM ruststream_internal.check_queue(queue);
 	PERFORM ruststream_internal.check_caller(relation);
 	IF queue.lock_key IS NOT NULL THEN

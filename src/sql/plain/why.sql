@@ -454,6 +454,7 @@ BEGIN
 		RETURN;
 	END IF;
 	found_queue := ruststream_internal.queue_found(queue);
+	PERFORM ruststream_internal.check_schema_usage(queue);
 	BEGIN
 		PERFORM ruststream_internal.check_queue(found_queue);
 	EXCEPTION

@@ -177,4 +177,32 @@ for ([ 'app', qr/is broken: .*trigger/ ], [ 'monitor', qr/is broken: its owner c
 		$_->[1], "wait_for gives the reason only to members: $_->[0]");
 }
 
+# An OID does not replace USAGE on the schema.
+for (qw(plain postgres))
+{
+	$database = $_;
+	$node->safe_psql($database, 'CREATE SCHEMA private; GRANT ALL ON SCHEMA private TO app');
+	run_as('app', q{SELECT ruststream.subscribe('private', ruststream.create_queue('private.job'), NULL)});
+	my $queue = run_as('app', q{SELECT 'private.job'::regclass::oid});
+	$node->safe_psql($database, 'REVOKE ALL ON SCHEMA private FROM app');
+	like(
+		eval { run_as('app', "SELECT ruststream.$_($queue, 1)") } // $@,
+		qr/ERROR: +role "app" may not use schema "private"/,
+		"$database: $_ needs USAGE") for qw(why cancel redrive);
+	like(eval { run_as('app', "SELECT ruststream.$_") } // $@, qr/ERROR: .* schema "?private/, ".. and so does $_")
+	  for "publish(regclass '$queue', '{}')", q{dead_letters('private')};
+}
+
+$node->safe_psql($database, <<'SQL');
+CREATE ROLE reader LOGIN;
+CREATE TABLE private.item (id int PRIMARY KEY);
+CREATE MATERIALIZED VIEW private.total AS SELECT count(*) FROM private.item;
+SELECT ruststream.derive('private.total');
+GRANT SELECT ON private.total TO reader;
+SQL
+my $shown = q{SELECT count(*) FROM ruststream.stat_view WHERE target::text = 'private.total'};
+is(run_as('reader', $shown), 0, 'stat_view hides a target from a reader without USAGE');
+$node->safe_psql($database, 'GRANT USAGE ON SCHEMA private TO reader');
+is(run_as('reader', $shown), 1, '.. and shows it after the grant');
+
 done_testing();

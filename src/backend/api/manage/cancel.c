@@ -339,6 +339,7 @@ static void
 open_queue(Cancel *cancel, Oid relid)
 {
 	(void) rs_queue_row_of(relid);
+	rs_check_schema_usage(GetUserId(), relid);
 	if (pg_class_aclcheck(relid, GetUserId(), ACL_UPDATE | ACL_DELETE) != ACLCHECK_OK &&
 		pg_attribute_aclcheck_all(relid, GetUserId(), ACL_UPDATE, ACLMASK_ANY) != ACLCHECK_OK)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),

@@ -121,6 +121,7 @@ rs_sql_redrive(PG_FUNCTION_ARGS)
 	if (strcmp(id, "*") == 0)
 		id = NULL;
 	rs_queue_load(PG_GETARG_OID(0), &queue);
+	rs_check_schema_usage(GetUserId(), queue.relid);
 	/* The server would check this only after the planner has run the table's code. */
 	rs_check_right(GetUserId(), queue.relid, ACL_UPDATE, "UPDATE", "SELECT, UPDATE");
 	LockRelationOid(queue.relid, RowExclusiveLock);

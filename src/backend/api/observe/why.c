@@ -191,9 +191,9 @@ load_queue(void *arg)
 
 /*
  * ruststream.why(queue regclass, id) returns (explanation, cause, remedy).  Errors: 42704 not
- * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
- * subscription's owner; 22P02 the id is not valid for its type; 23505 two rows have the id.  With
- * (subscription, key) instead, the views answer.
+ * a queue; 42501 the caller may not use the schema, or may not read the table and is not a member
+ * of its owner or of a subscription's owner; 22P02 the id is not valid for its type; 23505 two rows
+ * have the id.  With (subscription, key) instead, the views answer.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
@@ -217,6 +217,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 		elog(ERROR, "return type must be a row type");
 	rs_refuse_internal_table(why.relid);
 	(void) rs_queue_row_of(why.relid);
+	rs_check_schema_usage(GetUserId(), why.relid);
 	why.label = rs_relation_label(why.relid);
 	why.sees_all = rs_why_reads_all(why.relid);
 	why.rows = known_subscriptions(&why);

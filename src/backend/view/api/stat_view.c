@@ -17,6 +17,7 @@
 #include "miscadmin.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
+#include "utils/lsyscache.h"
 #include "utils/timestamp.h"
 #include "utils/tuplestore.h"
 
@@ -91,11 +92,14 @@ rs_sql_view_metrics(PG_FUNCTION_ARGS)
 Datum
 rs_sql_state_for_reader(PG_FUNCTION_ARGS)
 {
+	Oid target = PG_GETARG_OID(0);
+	Oid schema = get_rel_namespace(target);
 	bool is_missing = false;
 	NullableDatum answer;
 
-	if (pg_class_aclcheck_ext(PG_GETARG_OID(0), GetUserId(), ACL_SELECT, &is_missing) !=
-		ACLCHECK_OK)
+	if (!OidIsValid(schema) ||
+		pg_class_aclcheck_ext(target, GetUserId(), ACL_SELECT, &is_missing) != ACLCHECK_OK ||
+		rs_namespace_aclcheck(schema, GetUserId(), ACL_USAGE) != ACLCHECK_OK)
 		PG_RETURN_NULL();
 	answer = rs_view_call_as_extension("state_of_target", 1, fcinfo->args);
 	fcinfo->isnull = answer.isnull;
