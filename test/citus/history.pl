@@ -35,18 +35,6 @@ ask(q{UPDATE jobs SET processed_at = now() - interval '2 days' WHERE outcome <> 
 	q{SELECT ruststream.alter_subscription('work', max_attempts => 1)});
 wait_for($coordinator, $outcomes, 'the nodes delete expired rows, but no dead or recent ones', '10 dead, 10 discarded');
 
-ask('ALTER TABLE jobs RENAME outcome TO result',
-	'ALTER TABLE jobs ADD outcome text',
-	q{SELECT ruststream.alter_subscription('work', max_attempts => 2)});
-wait_for(
-	$coordinator,
-	q{SELECT count(DISTINCT node) FROM ruststream.failure WHERE message LIKE '%was replaced%'},
-	'the nodes notice that the outcome column was replaced', '2');
-ask('ALTER TABLE jobs DROP outcome',
-	'ALTER TABLE jobs RENAME result TO outcome',
-	q{SELECT ruststream.alter_subscription('work', max_attempts => 1)});
-is(ask($outcomes), '10 dead, 10 discarded', 'and keep the dead tasks');
-
 ask(q{UPDATE jobs SET payload = '"ack"'}, 'BEGIN', q{SELECT ruststream.redrive('jobs')}, 'ROLLBACK');
 is(ask($outcomes), '10 dead, 10 discarded', 'a rollback undoes redrive on all nodes');
 my @dead = split /\n/, ask(q{SELECT id FROM jobs WHERE outcome = 'dead'});
@@ -97,5 +85,42 @@ is(ask('SELECT count(*) FROM invoice'), '10', 'and keep its rows');
 my $attach = ask(q{SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'attach_queue.*billed'});
 ask($attach =~ s/\);/, cascade => true)/r);
 wait_for($coordinator, 'SELECT count(*) FROM invoice', 'the consent reaches the nodes', '0');
+
+# The nodes leave out dropped columns.  So a new column there can have the number of the old one on the coordinator.
+my $index = 'CREATE INDEX ON moved (id) WHERE done IS NULL';
+$attach = q{SELECT ruststream.attach_queue('moved', 'id', payload_column => 'payload',
+	processed_at_column => 'done', outcome_column => 'outcome', retention => '1 day')};
+ask('CREATE TABLE moved (id bigserial PRIMARY KEY, payload jsonb, a int, b int, done timestamptz, outcome text)',
+	'ALTER TABLE moved DROP a, DROP b',
+	q{SELECT create_distributed_table('moved', 'id')},
+	q{INSERT INTO moved (done, outcome) SELECT '2000-01-01', 'dead' FROM generate_series(1, 10)},
+	$index,
+	$attach,
+	q{SELECT ruststream.subscribe('moved', 'moved', 'handle')});
+for my $case ([ done => 'timestamptz' ], [ outcome => 'text' ], [ done => 'timestamptz' ])
+{
+	my ($column, $type) = @$case;
+
+	wait_until($_, q{SELECT bool_and(column_numbers ? 'origin') FROM ruststream_internal.queue}) for @nodes;
+	ask('BEGIN', "ALTER TABLE moved RENAME $column TO former", "ALTER TABLE moved ADD $column $type", $index, 'COMMIT');
+	wait_for(
+		$_,
+		q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'moved'},
+		"a node notices that $column was replaced",
+		"broken|column $column of queue public.moved was replaced") for @nodes;
+	ask("UPDATE moved SET $column = former", 'ALTER TABLE moved DROP former');
+	ask($attach, q{INSERT INTO moved (payload) SELECT '1' FROM generate_series(1, 10)});
+	wait_for($coordinator, 'SELECT count(*) FROM moved WHERE done IS NULL', 'the remedy starts the nodes again', '0');
+}
+ask('BEGIN',
+	'ALTER TABLE moved RENAME outcome TO former',
+	'ALTER TABLE moved ADD outcome text',
+	'UPDATE moved SET outcome = former',
+	'ALTER TABLE moved DROP former',
+	$attach, 'COMMIT');
+wait_until($_, q{SELECT bool_and(column_numbers ? 'origin') FROM ruststream_internal.queue}) for @nodes;
+ask(q{INSERT INTO moved (payload) SELECT '1' FROM generate_series(1, 10)});
+wait_for($coordinator, 'SELECT count(*) FROM moved WHERE done IS NULL', 'a migration can be one transaction', '0');
+is(ask(q{SELECT count(*) FROM moved WHERE outcome = 'dead'}), '10', 'no dead task was repeated or pruned');
 
 done_testing();

@@ -385,25 +385,33 @@ contains_json(Datum jsonb, const char *part)
  * migration for which we have waited.
  */
 static void
-refuse_replaced_column(const RsQueue *queue, rs_role role)
+refuse_replaced_columns(const RsQueue *queue)
 {
+	static const rs_role roles[] = {RS_ROLE_PROCESSED_AT, RS_ROLE_OUTCOME, RS_ROLE_GROUP};
 	const RsRow *row = rs_queue_row_of(queue->relid);
 	char *origin = psprintf("{\"origin\": [" INT64_FORMAT ", %u]}", (int64) GetSystemIdentifier(),
 							queue->relid);
-	char *number = psprintf("{\"%s_column\": %d}", rs_role_word(role), queue->attnum[role]);
 	Datum stored;
 
-	if (queue->table.column[role] == NULL || rs_row_isnull(row, RS_QUEUE_COLUMN_NUMBERS))
+	if (rs_row_isnull(row, RS_QUEUE_COLUMN_NUMBERS))
 		return;
 	stored = rs_row_get(row, RS_QUEUE_COLUMN_NUMBERS);
-	if (contains_json(stored, origin) && !contains_json(stored, number))
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("column %s of queue %s was replaced",
-					   quote_identifier(queue->table.column[role]),
-					   rs_relation_label(queue->relid)),
-				errdetail("Without the old values, tasks would be repeated or missed."),
-				errhint("Copy the values, drop the old column, and attach the queue again. "
-						"Or attach it with the old column's new name."));
+	if (!contains_json(stored, origin))
+		return;
+	for (int i = 0; i < (int) lengthof(roles); i++)
+	{
+		rs_role role = roles[i];
+		char *number = psprintf("{\"%s_column\": %d}", rs_role_word(role), queue->attnum[role]);
+
+		if (queue->table.column[role] != NULL && !contains_json(stored, number))
+			ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+					errmsg("column %s of queue %s was replaced",
+						   quote_identifier(queue->table.column[role]),
+						   rs_relation_label(queue->relid)),
+					errdetail("Without the old values, tasks would be repeated, missed or pruned."),
+					errhint("Copy the values, drop the old column, and attach the queue again. "
+							"Or attach it with the old column's new name."));
+	}
 }
 
 static void
@@ -533,9 +541,8 @@ fill(const RsRow *row, RsSubscription *subscription)
 	subscription->poll_interval = rs_option_interval(row, "poll_interval");
 	if (!subscription->has_runs)
 	{
-		/* These come first, because a new column lacks the index too. */
-		refuse_replaced_column(&subscription->queue, RS_ROLE_PROCESSED_AT);
-		refuse_replaced_column(&subscription->queue, RS_ROLE_GROUP);
+		/* This comes first, because a new column lacks the index too. */
+		refuse_replaced_columns(&subscription->queue);
 		check_claim_index(subscription);
 	}
 	rs_nodes_check_queue(subscription, handler);

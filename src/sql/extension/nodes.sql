@@ -278,7 +278,11 @@ BEGIN
 				is_complete := false;
 			ELSIF d.name = '' THEN
 				queues := queues || d.shell;
-				wanted := d.definition || jsonb_build_object('relation', d.shell);
+				-- Keep the result of number_columns_on_node until the coordinator has attached other columns.
+				wanted := d.definition || jsonb_build_object('relation', d.shell, 'column_numbers', coalesce(
+					(SELECT q.column_numbers FROM ruststream_internal.queue AS q WHERE q.relation = d.shell
+						AND q.column_numbers -> 'coordinator' = d.definition -> 'column_numbers'),
+					jsonb_build_object('coordinator', d.definition -> 'column_numbers')));
 				IF NOT EXISTS (SELECT FROM ruststream_internal.queue AS q
 					WHERE q.relation = d.shell AND to_jsonb(q) = wanted)
 				THEN
@@ -321,6 +325,43 @@ BEGIN
 		DELETE FROM ruststream_internal.queue WHERE relation = d.relation;
 	END LOOP;
 	RETURN is_complete;
+END $$;
+
+/*
+ * Store this node's column numbers for the distributed queues that lack them, so that its workers notice a replaced
+ * column.  Return false if a table is locked.  Only the supervisor calls this, because the trigger would not see the
+ * columns that its own transaction has added.
+ *
+ * A node leaves out the columns that were dropped before it got the table, so its numbers can be lower than those of
+ * the coordinator.  A higher number belongs to a column that has already replaced the attached one, so do not store it.
+ */
+CREATE FUNCTION ruststream_internal.number_columns_on_node()
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET session_replication_role = replica
+AS $$
+DECLARE
+	q ruststream_internal.queue;
+	numbers pg_catalog.jsonb;
+BEGIN
+	FOR q IN SELECT * FROM ruststream_internal.queue AS o WHERE o.column_numbers ? 'coordinator'
+		AND o.column_numbers -> 'origin' IS DISTINCT FROM ruststream_internal.column_numbers(o) -> 'origin'
+	LOOP
+		-- Wait for the migration, whose connection may commit after that of the trigger.  LOCK would need all nodes.
+		PERFORM pg_relation_size(q.relation);
+		numbers := ruststream_internal.column_numbers(q);
+		-- While a column is missing, its number is unknown, and the subscriptions are broken anyway.
+		CONTINUE WHEN EXISTS (SELECT FROM jsonb_each(numbers) AS n
+			WHERE n.value = 'null' AND to_jsonb(q) ->> n.key IS NOT NULL);
+		SELECT numbers || jsonb_object_agg(n.key, least(n.value, q.column_numbers -> 'coordinator' -> n.key))
+			INTO numbers FROM jsonb_each(numbers - 'origin') AS n;
+		UPDATE ruststream_internal.queue SET column_numbers = column_numbers || numbers WHERE relation = q.relation;
+	END LOOP;
+	RETURN true;
+EXCEPTION
+	WHEN lock_not_available THEN
+		RETURN false;
 END $$;
 
 -- Reset a subscription's counts of crashes on this server.
@@ -383,6 +424,7 @@ AS $$
 DECLARE
 	definitions CONSTANT pg_catalog.regclass := 'ruststream_internal.node_definition';
 	shard pg_catalog.regclass;
+	is_complete boolean;
 BEGIN
 	IF NOT ruststream_internal.is_node() THEN
 		RETURN CASE WHEN NOT EXISTS (SELECT FROM pg_dist_node) THEN 10000 END;
@@ -394,7 +436,8 @@ BEGIN
 		SET LOCAL citus.enable_manual_changes_to_shards = on;
 		EXECUTE format('LOCK TABLE %s IN SHARE MODE', shard);
 	END IF;
-	RETURN CASE WHEN ruststream_internal.follow_coordinator(shard)
+	is_complete := ruststream_internal.follow_coordinator(shard);
+	RETURN CASE WHEN ruststream_internal.number_columns_on_node() AND is_complete
 			AND (shard IS NOT NULL OR ruststream_internal.citus_kind(definitions) IS NULL)
 		THEN 10000 ELSE 500 END;
 EXCEPTION

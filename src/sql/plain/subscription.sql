@@ -328,10 +328,8 @@ DECLARE
 	owner pg_catalog.name := ruststream_internal.owner();
 	rival pg_catalog.regprocedure := ruststream_internal.rival(s.handler_oid);
 	numbers pg_catalog.jsonb := ruststream_internal.column_numbers(queue);
-	replaced pg_catalog.name := CASE
-		WHEN numbers -> 'processed_at_column' <> queue.column_numbers -> 'processed_at_column'
-			THEN queue.processed_at_column
-		WHEN numbers -> 'group_column' <> queue.column_numbers -> 'group_column' THEN queue.group_column END;
+	replaced pg_catalog.name := (SELECT min(to_jsonb(queue) ->> n.key) FROM jsonb_each(numbers - 'origin') AS n
+		WHERE n.value <> queue.column_numbers -> n.key);
 	missing pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_queue(queue);
@@ -344,7 +342,7 @@ BEGIN
 	IF replaced IS NOT NULL AND numbers -> 'origin' = queue.column_numbers -> 'origin' THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('column %I of queue %s was replaced', replaced, s.queue),
-			DETAIL = 'Without the old values, tasks would be repeated or missed.',
+			DETAIL = 'Without the old values, tasks would be repeated, missed or pruned.',
 			HINT = 'Copy the values, drop the old column, and attach the queue again. '
 				'Or attach it with the old column''s new name.';
 	END IF;

@@ -156,10 +156,6 @@ END $$;
 /*
  * Refuse to prune if that would cascade without consent.  The caller has locked the table in ROW EXCLUSIVE mode, so no
  * session can add a foreign key before the DELETE.
- *
- * Also refuse if a migration has given the name of the outcome column to another column.  If that one is empty,
- * the dead tasks look completed.  A node of Citus may have lower numbers than the coordinator, because it leaves out
- * dropped columns.  So only a higher number reveals a new column there.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_prunable(relation regclass)
 RETURNS void
@@ -168,19 +164,10 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue := (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
-	present pg_catalog.jsonb := ruststream_internal.column_numbers(queue);
 	refusal pg_catalog.text := ruststream_internal.cascade_refusal(queue);
 BEGIN
 	IF refusal IS NOT NULL THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = refusal;
-	END IF;
-	IF present -> 'outcome_column' > queue.column_numbers -> 'outcome_column'
-		OR present -> 'origin' = queue.column_numbers -> 'origin'
-			AND present -> 'outcome_column' <> queue.column_numbers -> 'outcome_column'
-	THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('column %I was replaced: copy the outcomes, drop the old column, and attach %s again',
-				queue.outcome_column, relation);
 	END IF;
 END $$;
 

@@ -36,7 +36,7 @@ END $$;
 /*
  * Store valid numbers after a restore or pg_upgrade, so that the replacement of a column is noticed there too.  Call
  * this when a subscription starts.  Skip a locked row, because its holder is storing them or deleting the queue.
- * Skip a distributed queue, whose numbers are not valid on the nodes that deliver it.
+ * Skip a distributed queue, because the nodes that deliver it store their own numbers.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.renew_column_numbers(queue regclass)
 RETURNS void

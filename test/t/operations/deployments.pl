@@ -219,6 +219,7 @@ sub test_replaced_columns
 	for my $case (
 		[ processed_at => 'timestamptz' ],
 		[ group_name => 'text' ],
+		[ outcome => 'text' ],
 		[ processed_at => 'timestamptz', "SELECT ruststream.resume('moved')" ],
 		[ processed_at => 'timestamptz', $subscribe ])
 	{
