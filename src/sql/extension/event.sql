@@ -1,5 +1,5 @@
 /*
- * The event triggers that follow the DDL of users.  privileges.sql has the one for GRANT.
+ * The event triggers that follow the DDL of users.  privileges.sql and schemas.sql have those that protect us.
  */
 
 -- Delete subscriptions and their failures, because an object that they need was dropped.

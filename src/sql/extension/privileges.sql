@@ -11,6 +11,8 @@ ALTER TABLE ruststream_internal.failure_history ENABLE ROW LEVEL SECURITY;
 /*
  * After a GRANT, revoke the privileges to write our tables, or to attach code to them.  With TRIGGER or REFERENCES, a
  * role could make its triggers run as our owner.  REVOKE on a table also applies to its columns.
+ *
+ * Also revoke CREATE on our schemas.  schemas.sql says why.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.revoke_writing()
 RETURNS event_trigger
@@ -35,6 +37,18 @@ BEGIN
 		RAISE WARNING 'privileges to write % were not granted to %', unsafe.tables, unsafe.role
 			USING ERRCODE = '01007',
 				DETAIL = 'Such privileges would let a role run code as other roles. No call of ruststream needs them.';
+	END LOOP;
+	FOR unsafe IN SELECT n.nspname AS schema,
+			CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END AS role
+		FROM pg_namespace AS n, aclexplode(n.nspacl) AS g
+		WHERE n.nspname IN ('ruststream', 'ruststream_internal') AND g.grantee <> n.nspowner
+			AND g.privilege_type = 'CREATE'
+		ORDER BY n.nspname, g.grantee
+	LOOP
+		EXECUTE format('REVOKE CREATE ON SCHEMA %I FROM %s CASCADE', unsafe.schema, unsafe.role);
+		RAISE WARNING 'CREATE on schema % was not granted to %', unsafe.schema, unsafe.role
+			USING ERRCODE = '01007',
+				DETAIL = 'That privilege would let a role run code as a superuser. No call of ruststream needs it.';
 	END LOOP;
 END $$;
 

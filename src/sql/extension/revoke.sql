@@ -11,7 +11,7 @@ BEGIN
 			SELECT d.classid, d.objid
 			FROM pg_extension AS e JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid)
 			WHERE e.extname = '@EXTENSION@' AND d.deptype = 'e')
-		SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object,
+		SELECT DISTINCT format('REVOKE ALL ON %s FROM %s CASCADE', o.object,
 			CASE WHEN g.grantee = 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(g.grantee)) END)
 		FROM (
 			SELECT 'SCHEMA ' || nspname, nspowner, nspacl

@@ -13,12 +13,35 @@ DECLARE
 	schemas pg_catalog.oid[] := ARRAY[to_regnamespace('ruststream'), to_regnamespace('ruststream_internal')];
 	object pg_catalog.text;
 	follows boolean;
+	grantee pg_catalog.text;
 BEGIN
 	IF to_regclass('ruststream_internal.memo') IS NULL THEN
 		RAISE undefined_table USING
 			MESSAGE = 'this database does not have the plain SQL edition of ruststream',
 			HINT = 'Use CREATE EXTENSION ruststream, without a version.';
 	END IF;
+
+	-- Do not adopt the object of a role that was granted CREATE.  A table or a view is found by its row type.
+	SELECT pg_describe_object(o.class, o.id, 0) INTO object
+	FROM (SELECT tableoid, oid, pronamespace, proowner FROM pg_proc
+			UNION ALL SELECT tableoid, oid, typnamespace, typowner FROM pg_type WHERE typelem = 0)
+			AS o (class, id, schema, owner)
+		JOIN pg_namespace AS n ON n.oid = o.schema
+	WHERE n.oid = ANY (schemas) AND NOT pg_has_role(o.owner, n.nspowner, 'USAGE')
+	ORDER BY o.id LIMIT 1;
+	IF FOUND THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('%s belongs to another role than its schema', object),
+			DETAIL = 'The code of the extension could use it by mistake, with the privileges of a superuser.',
+			HINT = 'Drop it, or move it to another schema.';
+	END IF;
+
+	-- Such a role must not create one before the second step either.
+	FOR grantee IN SELECT DISTINCT CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END
+		FROM pg_namespace AS n, aclexplode(n.nspacl) AS g WHERE n.oid = ANY (schemas) AND g.grantee <> n.nspowner
+	LOOP
+		EXECUTE format('REVOKE CREATE ON SCHEMA ruststream, ruststream_internal FROM %s CASCADE', grantee);
+	END LOOP;
 
 	-- The extension runs each subscription as its own owner.
 	UPDATE ruststream_internal.subscription SET owner = n.nspowner

@@ -70,7 +70,7 @@ CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle'), ruststream.schedule('yearly', '0 0 1 1 *', 'tick');
 SQL
 queue_works('one extension');
-is(admin('SELECT count(*) FROM pg_event_trigger'), 3, 'the queue needs three event triggers');
+is(admin('SELECT count(*) FROM pg_event_trigger'), 4, 'the queue needs four event triggers');
 is(messages('CALL ruststream.wait_for()'), '', 'wait_for exists, and has nothing to wait for');
 like(messages(q{SELECT ruststream.unsubscribe('jobs', 'done')}), qr/ERROR:  42809/, 'unsubscribe refuses a source');
 like(messages(q{CALL ruststream.wait_for('unknown')}), qr/ERROR:  42704/, 'wait_for refuses an unknown name');
@@ -94,15 +94,6 @@ check_restore('--clean with one extension', \&queue_works, '--clean');
 
 # ------------------------------------------------------------- adding the views
 
-for my $object ('FUNCTION ruststream_internal.follower(name) RETURNS int RETURN 1', 'DOMAIN ruststream.verify AS int')
-{
-	like(
-		messages(
-			"BEGIN; GRANT CREATE ON SCHEMA ruststream, ruststream_internal TO app; SET ROLE app; CREATE $object;
-		RESET ROLE; CREATE EXTENSION ruststream_derive"),
-		qr/ERROR:  55000: .* belongs to another role/,
-		"it refuses a user's $object");
-}
 like(
 	messages(q{BEGIN; UPDATE pg_extension SET extversion = '0.2'; CREATE EXTENSION ruststream_derive}),
 	qr/ERROR:  55000: .*HINT:  Run ALTER EXTENSION ruststream UPDATE/s,
@@ -164,7 +155,7 @@ is( messages(
 	'',
 	'queues and the writers of sources accept it');
 my $function = 'FUNCTION ruststream_internal.end_backoffs';
-like(messages("BEGIN; ALTER $function OWNER TO app; SELECT ruststream.resume('see')"),
+like(messages("BEGIN; ALTER $function OWNER TO other_admin; SELECT ruststream.resume('see')"),
 	$asks_for_update, 'the library calls no function of another role');
 like(
 	messages(

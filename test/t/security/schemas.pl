@@ -1,0 +1,103 @@
+# Only superusers can put objects into our schemas, and a script that gives everything to an ordinary role succeeds.
+# The library is not preloaded, because the protection must not depend on it.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('schemas', extension => 0, preload => 0);
+$node->safe_psql('postgres', <<'SQL');
+CREATE ROLE admin SUPERUSER;
+CREATE ROLE app;
+CREATE ROLE guest;
+CREATE DATABASE extension OWNER app;
+CREATE DATABASE plain OWNER app;
+SQL
+
+my $database = 'extension';
+my $overload = 'FUNCTION ruststream_internal.tree(regclass)';
+my $plant = "CREATE $overload RETURNS int RETURN 1";
+my $creators = <<'SQL';
+SELECT count(*) FROM pg_namespace, unnest('{app, guest}'::name[]) AS role
+WHERE nspname ~ '^ruststream' AND has_schema_privilege(role, oid, 'CREATE')
+SQL
+
+# Run statements in a transaction that is rolled back.  Return their rows, followed by their messages.
+sub outcome
+{
+	my (undef, $rows, $messages) = $node->psql($database, "BEGIN; $_[0]; ROLLBACK");
+	return "$rows\n$messages";
+}
+
+$node->safe_psql($database, <<'SQL');
+SET ROLE admin;
+ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO app;
+CREATE SCHEMA ruststream AUTHORIZATION app;
+CREATE EXTENSION ruststream_derive CASCADE;
+SQL
+is(outcome($creators), "0\n", 'nothing remains of default privileges and an earlier schema');
+
+for my $grantee ('app', 'PUBLIC', 'pg_database_owner', 'app WITH GRANT OPTION')
+{
+	like(
+		outcome(
+			"SET session_replication_role = replica;
+			GRANT ALL ON SCHEMA public, ruststream, ruststream_internal TO $grantee; $creators"),
+		qr/\A0\n.*WARNING: .* was not granted/,
+		"GRANT ALL TO $grantee succeeds without CREATE");
+}
+
+like(outcome(<<'SQL'), qr/\A0\n.*WARNING: .* was not given to app/, 'a script cannot give our objects away');
+SELECT format('ALTER %s %s OWNER TO app', o.type, o.identity)
+FROM pg_depend, pg_identify_object(classid, objid, 0) AS o
+WHERE deptype = 'e' AND o.identity ~ '^ruststream' AND o.type IN ('schema', 'table', 'view', 'function', 'procedure')
+\gexec
+ALTER TYPE ruststream.outcome OWNER TO app;
+ALTER TYPE ruststream.form OWNER TO app;
+ALTER TABLE ruststream_internal.subscription_id OWNER TO app;
+SELECT count(*) FROM pg_shdepend WHERE deptype = 'o' AND dbid <> 0 AND refobjid <> 'admin'::regrole
+SQL
+
+my $table = 'CREATE TABLE own (); ALTER TABLE own OWNER TO app';
+for my $case (
+	[ "GRANT admin TO app; SET ROLE app; $plant", 'only superusers' ],
+	[ "ALTER ROLE admin NOSUPERUSER; SET ROLE admin; $plant", 'only superusers' ],
+	[ "$table; GRANT admin TO app; SET ROLE app; ALTER TABLE own SET SCHEMA ruststream", 'only superusers' ],
+	[ 'SET ROLE app; CREATE EXTENSION tcn SCHEMA ruststream', 'only superusers' ],
+	[ "$table; ALTER TABLE own SET SCHEMA ruststream_internal", 'must belong to a superuser' ],
+	[ "$plant; ALTER $overload OWNER TO app", 'must belong to a superuser' ],
+	[ 'CREATE DOMAIN ruststream.why AS int; ALTER DOMAIN ruststream.why OWNER TO app', 'must belong to a superuser' ],
+	[ 'ALTER SCHEMA ruststream RENAME TO former', 'cannot rename' ],
+	[ 'ALTER SCHEMA ruststream_internal RENAME TO former', 'cannot rename' ],
+	[ 'REASSIGN OWNED BY admin TO app', 'owner of event trigger' ])
+{
+	my ($statements, $error) = @$case;
+	like(outcome($statements), qr/ERROR: .*$error/, "refused: $statements");
+}
+is(outcome("$plant; SET ROLE app; CREATE SCHEMA a; ALTER SCHEMA a RENAME TO b; CREATE EXTENSION tcn SCHEMA b"),
+	"\n", 'superusers and other schemas are not affected');
+
+# ------------------------------------------------- the move from the plain edition
+
+$database = 'plain';
+$node->safe_psql($database, 'SET ROLE app;' . slurp_file(plain_script()) . <<'SQL');
+GRANT ALL ON SCHEMA ruststream, ruststream_internal TO guest WITH GRANT OPTION;
+SET ROLE guest;
+GRANT ALL ON SCHEMA ruststream, ruststream_internal TO PUBLIC;
+SQL
+my $adopt = "CREATE EXTENSION ruststream VERSION 'plain'";
+for my $statement ($plant, 'CREATE TABLE ruststream_internal.derived ()', 'CREATE DOMAIN ruststream.why AS int')
+{
+	like(
+		outcome("SET ROLE guest; $statement; RESET ROLE; $adopt"),
+		qr/ERROR: .* belongs to another role/,
+		"the move refuses a stranger's $statement");
+}
+like(outcome("$adopt; $creators; ALTER EXTENSION ruststream UPDATE; $creators"),
+	qr/\A0\n0\n/, 'its first step already revokes CREATE');
+
+done_testing();
