@@ -180,7 +180,8 @@ BEGIN
 		PERFORM ruststream_internal.record_prune_failure(s.id, step.problem);
 		RAISE WARNING USING
 			MESSAGE = format('subscription "%s" could not delete expired rows: %s', s.name, step.problem),
-			HINT = 'Fix that cause, or attach the queue without a retention.';
+			HINT = 'Fix that cause, or attach the queue without a retention. '
+				'Copy the whole call of attach_queue from ruststream.definitions().';
 	END IF;
 	PERFORM ruststream_internal.remember(s.id, 'pruning', ruststream_internal.utc_json(p)::text),
 		ruststream_internal.citus_fence();

@@ -291,7 +291,8 @@ BEGIN
 		at, subscription_id, subscription, queue, sqlstate, message, hint, context)
 	SELECT clock_timestamp(), s.id, s.name, s.queue, '01000',
 		'could not delete expired rows: ' || ruststream_internal.left(cause, 1024),
-		'Fix that cause, or attach the queue without a retention.', 'pruning'
+		'Fix that cause, or attach the queue without a retention. '
+			'Copy the whole call of attach_queue from ruststream.definitions().', 'pruning'
 	FROM ruststream_internal.subscription AS s WHERE s.id = $1;
 EXCEPTION
 	WHEN serialization_failure THEN
