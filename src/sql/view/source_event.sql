@@ -96,9 +96,7 @@ BEGIN
 	IF TG_TAG IN ('CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW') THEN
 		PERFORM ruststream_internal.bind_matviews(ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c));
 	END IF;
-	IF TG_TAG = 'CREATE MATERIALIZED VIEW'
-		OR NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source)
-	THEN
+	IF TG_TAG = 'CREATE MATERIALIZED VIEW' OR NOT is_doubtful AND NOT EXISTS (TABLE ruststream_internal.source) THEN
 		RETURN;
 	END IF;
 	-- A view below that of a derived table may have been replaced.
