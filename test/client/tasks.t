@@ -284,6 +284,13 @@ sub unusable_columns
 		join(' ', run('publish', $url, qw(jobs --unique-key a))),
 		qr/^4 .*Create a unique index/s,
 		'publish without its unique index gives a hint');
+
+	# SQLite cannot alter a default, so the migration replaces the column.
+	must(@attach, 'done');
+	subscribe('--handler', $EFFECT);
+	ask('ALTER TABLE jobs RENAME COLUMN done TO old; ALTER TABLE jobs RENAME COLUMN born TO done');
+	like(join(' ', run('publish', $url, 'jobs')), qr/^4 .*"done" with a default/s, 'publish notices a later default');
+	like((run('status', $url, '--json'))[1], qr/"broken".*with a default/, '.. and so does status');
 	return;
 }
 

@@ -71,6 +71,11 @@ check_role_column(rs_session *session, const rs_plan *plan, rs_role role)
 
 	if (type == NULL)
 		return false;
+	if (role == RS_ROLE_PROCESSED_AT &&
+		rs_find_column(&plan->columns, name)[RS_COLUMN_DEFAULT].kind != RS_NULL)
+		return rs_refuse(session, "Drop the default, because it marks new tasks as finished.",
+						 "column \"%s\" with a default cannot be the queue's %s", name,
+						 rs_role_word(role));
 	hint = rs_role_refuses_type(session->driver->dialect, role, type);
 	if (hint == NULL)
 		return true;
@@ -140,10 +145,6 @@ rs_check_writable(rs_session *session, const rs_plan *plan)
 		if (rs_role_needs_null(role) && column[RS_COLUMN_IS_NULLABLE].integer == 0)
 			return rs_refuse(session, "Allow NULL in the column.",
 							 "NOT NULL column \"%s\" cannot be the queue's %s", name,
-							 rs_role_word(role));
-		if (role == RS_ROLE_PROCESSED_AT && column[RS_COLUMN_DEFAULT].kind != RS_NULL)
-			return rs_refuse(session, "Drop the default, because it marks new tasks as finished.",
-							 "column \"%s\" with a default cannot be the queue's %s", name,
 							 rs_role_word(role));
 	}
 	return true;
