@@ -465,6 +465,12 @@ extern void rs_check_schema_usage(Oid owner, Oid relid);
 extern void rs_check_right(Oid owner, Oid relid, AclMode right, const char *word,
 						   const char *needed);
 
+/*
+ * Raise 42501 unless the caller has the privileges of the function's owner.  An internal function
+ * that trusts its arguments needs this, because GRANT ON ALL FUNCTIONS lets other roles call it.
+ */
+extern void rs_require_own_call(FunctionCallInfo fcinfo);
+
 /* Raise an error if the owner of a subscription lacks a privilege that deliveries need. */
 extern void rs_check_owner(const RsSubscription *subscription);
 

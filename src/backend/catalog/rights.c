@@ -16,6 +16,7 @@
 #include "catalog/pg_authid.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
+#include "catalog/pg_proc.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/catcache.h"
@@ -129,6 +130,18 @@ rs_check_superuser_handler(const RsSubscription *subscription)
 			"Subscribe as a role that cannot become a superuser. Or read the function, and then "
 			"run ALTER FUNCTION %s OWNER TO %s.",
 			handler->name, quote_identifier(GetUserNameFromId(subscription->owner, false))));
+}
+
+void
+rs_require_own_call(FunctionCallInfo fcinfo)
+{
+	Oid function = fcinfo->flinfo->fn_oid;
+	Oid owner = GetSysCacheOid1(PROCOID, Anum_pg_proc_proowner, ObjectIdGetDatum(function));
+
+	if (!has_privs_of_role(GetUserId(), owner))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("only ruststream itself can call function %s", get_func_name(function)),
+				errhint("Use the functions of the schema ruststream."));
 }
 
 void

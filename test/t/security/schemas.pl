@@ -62,6 +62,20 @@ ALTER TABLE ruststream_internal.subscription_id OWNER TO app;
 SELECT count(*) FROM pg_shdepend WHERE deptype = 'o' AND dbid <> 0 AND refobjid <> 'admin'::regrole
 SQL
 
+for my $call (
+	q{create_trigger('other', 'a', 'a', false, false)},
+	q{drop_trigger('other', max(oid)) FROM pg_trigger},
+	q{lock_tree('other', 'AccessExclusiveLock', NULL)},
+	map { "$_(1)" } qw(check_view derived_fingerprint reset_crashes stop_runs wake_runs))
+{
+	like(outcome(<<"SQL"), qr/ERROR: +only ruststream itself/, "GRANT ON ALL FUNCTIONS does not allow $call");
+CREATE TABLE other (id int PRIMARY KEY REFERENCES other);
+GRANT ALL ON ALL FUNCTIONS IN SCHEMA ruststream_internal TO app;
+SET ROLE app;
+SELECT ruststream_internal.$call
+SQL
+}
+
 my $table = 'CREATE TABLE own (); ALTER TABLE own OWNER TO app';
 for my $case (
 	[ "GRANT admin TO app; SET ROLE app; $plant", 'only superusers' ],

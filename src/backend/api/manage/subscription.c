@@ -697,6 +697,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 Datum
 rs_sql_reset_crashes(PG_FUNCTION_ARGS)
 {
+	rs_require_own_call(fcinfo);
 	rs_crashes_reset_all(PG_GETARG_INT32(0));
 	PG_RETURN_VOID();
 }

@@ -572,6 +572,7 @@ rs_sql_check_view(PG_FUNCTION_ARGS)
 	const RsRow *row = rs_subscription_row_by_id(PG_GETARG_INT32(0));
 	const RsDefinition *stored = rs_definition_read(PG_GETARG_INT32(0));
 
+	rs_require_own_call(fcinfo);
 	if (row == NULL || stored == NULL)
 		PG_RETURN_VOID();
 	rs_view_check(rs_view_read(stored->view), stored, rs_subscription_owner(row));
@@ -586,6 +587,7 @@ rs_sql_derived_fingerprint(PG_FUNCTION_ARGS)
 	const RsDefinition *stored = rs_definition_read(PG_GETARG_INT32(0));
 	const RsView *view;
 
+	rs_require_own_call(fcinfo);
 	if (stored == NULL)
 		PG_RETURN_NULL();
 	view = rs_view_read(stored->view);

@@ -158,6 +158,7 @@ rs_sql_alter_table(PG_FUNCTION_ARGS)
 Datum
 rs_sql_wake_runs(PG_FUNCTION_ARGS)
 {
+	rs_require_own_call(fcinfo);
 	rs_wake_subscription_at_commit(InvalidOid, PG_GETARG_INT32(0));
 	PG_RETURN_VOID();
 }
@@ -166,6 +167,7 @@ rs_sql_wake_runs(PG_FUNCTION_ARGS)
 Datum
 rs_sql_stop_runs(PG_FUNCTION_ARGS)
 {
+	rs_require_own_call(fcinfo);
 	rs_stop_runs(PG_GETARG_INT32(0));
 	PG_RETURN_VOID();
 }

@@ -90,6 +90,7 @@ rs_sql_lock_tree(PG_FUNCTION_ARGS)
 	LOCKMODE mode = ShareRowExclusiveLock;
 	Oid root;
 
+	rs_require_own_call(fcinfo);
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
 		PG_RETURN_NULL();
 	root = PG_GETARG_OID(0);

@@ -90,6 +90,7 @@ rs_sql_create_trigger(PG_FUNCTION_ARGS)
 	List *opened = NIL;
 	ListCell *cell;
 
+	rs_require_own_call(fcinfo);
 	create->trigname = NameStr(*PG_GETARG_NAME(1));
 	create->funcname =
 		list_make2(makeString(pstrdup(RS_INTERNAL_SCHEMA)), makeString(pstrdup("record_change")));
@@ -123,6 +124,7 @@ rs_sql_drop_trigger(PG_FUNCTION_ARGS)
 {
 	ObjectAddress trigger;
 
+	rs_require_own_call(fcinfo);
 	ObjectAddressSet(trigger, TriggerRelationId, PG_GETARG_OID(1));
 	enter_table(PG_GETARG_OID(0), AccessExclusiveLock);
 	performDeletion(&trigger, DROP_RESTRICT, PERFORM_DELETION_INTERNAL);
