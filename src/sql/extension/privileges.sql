@@ -52,6 +52,7 @@ BEGIN
 	END LOOP;
 END $$;
 
-CREATE EVENT TRIGGER ruststream_revoke_writing ON ddl_command_end WHEN TAG IN ('GRANT')
+-- CREATE SCHEMA can contain a GRANT on any object.
+CREATE EVENT TRIGGER ruststream_revoke_writing ON ddl_command_end WHEN TAG IN ('GRANT', 'CREATE SCHEMA')
 	EXECUTE FUNCTION ruststream_internal.revoke_writing();
 ALTER EVENT TRIGGER ruststream_revoke_writing ENABLE ALWAYS;

@@ -51,6 +51,11 @@ for my $grantee ('app', 'PUBLIC', 'pg_database_owner', 'app WITH GRANT OPTION')
 		"GRANT ALL TO $grantee succeeds without CREATE");
 }
 
+like(outcome(<<'SQL'), qr/\Af\n.*WARNING: .* not granted/, 'a GRANT inside CREATE SCHEMA is noticed too');
+CREATE SCHEMA other GRANT ALL ON ALL TABLES IN SCHEMA ruststream_internal TO app;
+SELECT has_table_privilege('app', 'ruststream_internal.subscription', 'TRIGGER')
+SQL
+
 like(outcome(<<'SQL'), qr/\A0\n.*WARNING: .* was not given to app/, 'a script cannot give our objects away');
 SELECT format('ALTER %s %s OWNER TO app', o.type, o.identity)
 FROM pg_depend, pg_identify_object(classid, objid, 0) AS o
