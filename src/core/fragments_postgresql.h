@@ -78,6 +78,10 @@
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]" STILL_TAKEN
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
+/* Subtract the attempt that a claim has counted. */
+#define TAKE_BACK_ATTEMPT                                                                          \
+	"{attempt} = GREATEST(ruststream_row.{attempt}, 2) OPERATOR(pg_catalog.-) 1"
+
 /*
  * The order of the indexes from rs_index_render, without the columns that are compared for
  * equality.

@@ -522,12 +522,11 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * With leases and advisory locks, it also subtracts the attempt that the claim has counted.
 	 */
-	[RS_OP_SNOOZE] =
-		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
-						"[!row_lock:[attempt:, {attempt} = GREATEST(ruststream_row.{attempt}, 2)"
-						" OPERATOR(pg_catalog.-) 1]][locked_until:, " END_LEASE
-						"]" THIS_ROW UNPROCESSED OWNS_ROW},
-		 .needs = RS_ROLE_RETRY_AFTER},
+	[RS_OP_SNOOZE] = {.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
+									 "[!row_lock:[attempt:, " TAKE_BACK_ATTEMPT
+									 "]][locked_until:, " END_LEASE
+									 "]" THIS_ROW UNPROCESSED OWNS_ROW},
+					  .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
 	 * The other rows of a run get the same time.  They cannot be parked as after a failure, because
@@ -557,6 +556,18 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW
 										  OWNS_ROW},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
+
+	/*
+	 * UPDATE "schema"."table" AS ruststream_row
+	 * SET "locked_until" = :until, "attempt" = .. the attempt before the claim ..
+	 * WHERE .. as for an ack ..
+	 *
+	 * :until is NULL, unless the row must wait.
+	 */
+	[RS_OP_HAND_BACK] =
+		{.statements = {"UPDATE {table} AS ruststream_row SET {locked_until} = :until"
+						"[attempt:, " TAKE_BACK_ATTEMPT "]" THIS_ROW UNPROCESSED OWNS_ROW},
+		 .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row

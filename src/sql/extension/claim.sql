@@ -53,6 +53,15 @@ RETURNS text
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_extend';
 
+/*
+ * release: hand a leased row back, as if it had not been claimed.  It keeps its attempt and its place.  With a delay,
+ * the row stays leased to no worker for that long.  Errors: those of extend, 22023 the delay is out of range.
+ */
+CREATE OR REPLACE FUNCTION ruststream.release(subscription text, id text, lease text, delay interval DEFAULT '0')
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_release';
+
 -- wait: return when a row may be due, or when the timeout has passed.  Errors: 25001 inside a transaction block.
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c

@@ -116,6 +116,7 @@ SQL
 	test_retries($run, $_) for qw(row_lock lease);
 	test_unserved($run);
 	test_revoked_leases($run);
+	test_release($run);
 	test_refusals($run);
 	test_bad_rows($run);
 	test_sessions($run);
@@ -295,6 +296,65 @@ SQL
 			'55R01',
 			"$name: its row cannot be settled");
 	}
+	return;
+}
+
+sub test_release
+{
+	my ($run) = @_;
+	my $state = q{SELECT :'LAST_ERROR_SQLSTATE'};
+
+	$run->('app', 'SET search_path = app', <<'SQL');
+SELECT ruststream.create_queue('back', 'lease'),
+	ruststream.create_queue('back_key', 'lease', partition_key => true, isolation => 'read_committed'),
+	ruststream.create_queue('back_group', 'lease', groups => true, fifo => true);
+CREATE TABLE back_bare (id bigint PRIMARY KEY, payload jsonb, locked_until timestamptz);
+SELECT ruststream.attach_queue('back_bare', 'id', delete_finished => true, locked_until_column => 'locked_until');
+SELECT ruststream.subscribe(q, q::regclass, NULL, lease => '1 h', poll_interval => '1 h',
+		group_name => CASE q WHEN 'back_group' THEN '*' END, max_attempts => CASE q WHEN 'back' THEN 1 END)
+	FROM unnest('{back,back_key,back_group,back_bare}'::text[]) AS q;
+INSERT INTO back (id) VALUES (1), (2);
+INSERT INTO back_bare (id) VALUES (1), (2);
+INSERT INTO back_key (id, partition_key) VALUES (1, 'a'), (2, 'a');
+INSERT INTO back_group (id, group_name) VALUES (1, 'a'), (2, 'a');
+SQL
+	foreach my $name (qw(back back_key back_group back_bare))
+	{
+		my $rows = "SELECT * FROM app.$name ORDER BY id";
+		my $before = $run->('app', $rows);
+		my $lease = $run->('app', "SELECT lease FROM ruststream.claim('$name')");
+		my $release = "SELECT count(*) FROM ruststream.release('$name', '1', '$lease')";
+		my $cycle = "SELECT id, attempt FROM ruststream.claim('$name'), ruststream.release('$name', id, lease, '%s')";
+
+		is($run->('app', $release, $rows), "1\n$before", "$name: a release restores the row");
+		is($run->('app', $release, $state), '55R01', "$name: its lease is lost afterwards");
+		is($run->('app', 'BEGIN', (sprintf $cycle, '0') x 2, 'COMMIT', $rows),
+			"1|1\n1|1\n$before", "$name: a transaction releases its own claim, and finds the row again");
+		is( $run->(
+				'app',
+				"SELECT ready, running FROM ruststream.status WHERE subscription = '$name'",
+				"SELECT deliveries FROM ruststream.stat_subscription WHERE subscription = '$name'",
+				"SELECT count(*) FROM ruststream.failure WHERE subscription = '$name'"),
+			"2|0\n0\n0",
+			"$name: a released row is not running, delivered or failed");
+		next unless $name =~ /key|group/;
+		is( $run->(
+				'app',
+				sprintf($cycle, '20 ms'),
+				"SELECT count(*) FROM app.$name, pg_sleep_until(locked_until) WHERE locked_until < now() + '20 ms'",
+				sprintf($cycle, '1 h'),
+				"SELECT count(*) FROM ruststream.claim('$name')"),
+			"1|1\n1\n1|1\n0",
+			"$name: a row holds its place during a delay");
+	}
+	is( $run->(
+			'app',
+			map { ("SELECT ruststream.release($_)", $state) } q{'back', '1', '1', '-1 s'},
+			q{'back', '1', '1', NULL},
+			q{'outside', '1', '1'},
+			q{'back', '9', '1'}),
+		"22023\n22004\n22023\n55R01",
+		'release refuses bad delays, queues without leases, and missing rows');
 	return;
 }
 

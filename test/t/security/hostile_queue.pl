@@ -100,6 +100,7 @@ my @calls = (
 	[ 'ack_many', 'lease', "SELECT ruststream.ack_many('target', ARRAY[id], ARRAY[lease]) $claim", @writes ],
 	[ 'cancel', 'lease', q{SELECT ruststream.cancel('target', 'a')}, @writes ],
 	[ 'extend', 'lease', "SELECT ruststream.extend('target', id, lease) $claim", 'cast', @writes ],
+	[ 'release', 'lease', "SELECT ruststream.release('target', id, lease) $claim", 'cast', @writes ],
 	[ 'wait', 'lease', q{CALL ruststream.wait('target', '0')}, qw(planner policy) ],
 	[ 'why', 'row_lock', q{SELECT ruststream.why('target', 'a')}, qw(planner policy) ],
 	[ 'dead_letters', 'row_lock', q{SELECT ruststream.dead_letters('target')}, qw(planner policy) ],

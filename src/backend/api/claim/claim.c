@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claim.c
- *	  ruststream.claim, settle, ack_many and extend: deliveries by workers outside the server.
+ *	  ruststream.claim, settle, ack_many, extend and release, for workers outside the server.
  *
  * A worker in any language claims rows, handles them and settles them through its own connection.
  * These functions reuse parts of the delivery loop, but the worker controls the transactions:
@@ -28,6 +28,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/relation.h"
 #include "access/xact.h"
@@ -47,6 +48,7 @@ PG_FUNCTION_INFO_V1(rs_sql_claim);
 PG_FUNCTION_INFO_V1(rs_sql_settle);
 PG_FUNCTION_INFO_V1(rs_sql_ack_many);
 PG_FUNCTION_INFO_V1(rs_sql_extend);
+PG_FUNCTION_INFO_V1(rs_sql_release);
 
 /* ------------------------------------------------------------------- the engines */
 
@@ -164,7 +166,7 @@ find_subscription(const char *name)
 	return row;
 }
 
-/* Return true if a claim or an extension may defer a trigger.  A row lock is no write. */
+/* Return true if the write of a lease may defer a trigger.  A row lock is no write. */
 static bool
 lease_may_defer(const RsEngine *engine)
 {
@@ -662,6 +664,16 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	PG_RETURN_ARRAYTYPE_P(construct_array(ids, acked, TEXTOID, -1, false, TYPALIGN_INT));
 }
 
+/* Read the lease for a function that only queues with leases have. */
+static TimestampTz
+required_lease(const RsEngine *engine, FunctionCallInfo fcinfo, int number)
+{
+	/* Refuse a queue without leases even if the argument is NULL. */
+	check_lease(engine, /* is_given */ true);
+	check_lease(engine, !PG_ARGISNULL(number));
+	return lease_argument(fcinfo, number);
+}
+
 /*
  * ruststream.extend(subscription text, id text, lease text) returns the new lease.  Errors: those
  * of settle.
@@ -678,10 +690,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	TimestampTz token;
 	TimestampTz until;
 
-	/* Refuse a queue without leases even if the argument is NULL. */
-	check_lease(engine, /* is_given */ true);
-	check_lease(engine, !PG_ARGISNULL(2));
-	token = lease_argument(fcinfo, 2);
+	token = required_lease(engine, fcinfo, 2);
 	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
 	id = rs_task_id(queue, id_text);
 	if (!extend(engine, id, token, until))
@@ -691,6 +700,52 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	ForceSyncCommit();
 	end(&call);
 	PG_RETURN_DATUM(rs_lease_text(until));
+}
+
+/* Undo the claim of a leased row.  Return false if the lease is lost. */
+static bool
+hand_back(RsDelivery *delivery, int64 delay)
+{
+	RsEngine *engine = delivery->engine;
+	RsValues values;
+
+	rs_delivery_values(engine, delivery, &values);
+	if (rs_ordering_group_is_lost(engine, delivery, &values))
+		return false;
+	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(GetCurrentTimestamp() + delay));
+	values.isnull[RS_PARAM_UNTIL] = delay == 0;
+	return rs_execute(engine->plans, RS_OP_HAND_BACK, &values) == 1;
+}
+
+/*
+ * ruststream.release(subscription text, id text, lease text, delay interval) hands a task back.
+ * Errors: those of extend, 22023 the delay is out of range.
+ */
+Datum
+rs_sql_release(PG_FUNCTION_ARGS)
+{
+	char *name = text_argument(fcinfo, 0, "subscription");
+	char *id_text = text_argument(fcinfo, 1, "id");
+	Call call;
+	RsEngine *engine = begin(name, /* settles */ false, &call);
+	const RsQueue *queue = &engine->subscription->queue;
+	TimestampTz token = required_lease(engine, fcinfo, 2);
+	RsDelivery delivery = {.engine = engine};
+	int64 delay;
+
+	if (PG_ARGISNULL(3))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null", "delay"));
+	delay = rs_interval_microseconds(PG_GETARG_INTERVAL_P(3), "delay", 0, RS_MAX_INTERVAL);
+	if (!await_leased(&delivery, rs_task_id(queue, id_text), token) || !hand_back(&delivery, delay))
+		raise_lost(id_text);
+	rs_claimed_add(&delivery, GetCurrentSubTransactionId())->is_released = true;
+	/* The row may be in front of the cursor. */
+	engine->claims.cursor.is_set = false;
+	/* Wake a worker even after a delay, because it may sleep until the end of the old lease. */
+	rs_wake_subscription_at_commit(queue->relid, engine->subscription_id);
+	end(&call);
+	PG_RETURN_VOID();
 }
 
 /* ----------------------------------------------------------------------- waiting */

@@ -26,7 +26,7 @@ rs_has_leases(const RsEngine *engine)
 
 /* --------------------------------------------------------------- claimed.c */
 
-/* A row that this transaction has claimed, or, in the lease form, has settled. */
+/* A row that this transaction has claimed, or, in the lease form, has settled or released. */
 typedef struct RsClaimed
 {
 	RsDelivery delivery;      /* its pointers refer to the engine's claim_context */
@@ -35,6 +35,7 @@ typedef struct RsClaimed
 	SubTransactionId claimed_by;
 	SubTransactionId settled_by; /* InvalidSubTransactionId: not settled yet */
 	TimestampTz settled_at;
+	bool is_released; /* by ruststream.release, so it counts as no delivery */
 } RsClaimed;
 
 /*
@@ -44,8 +45,8 @@ typedef struct RsClaimed
 extern void rs_claimed_enter(void);
 extern void rs_claimed_leave(void);
 
-/* Add a row to the list of this transaction.  settled_by is as above. */
-extern void rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by);
+/* Add a row to the list of this transaction, and return its entry.  settled_by is as above. */
+extern RsClaimed *rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by);
 extern int rs_claimed_count(const RsEngine *engine);
 
 /* Find the row that a settlement in the row lock form is for.  Raises 55000 if there is none. */

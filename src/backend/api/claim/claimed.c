@@ -30,7 +30,7 @@ static List *claimed = NIL;
 /* The subtransaction that uses an engine right now, if any. */
 static SubTransactionId entered_by = InvalidSubTransactionId;
 
-void
+RsClaimed *
 rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by)
 {
 	MemoryContext save = MemoryContextSwitchTo(TopTransactionContext);
@@ -49,6 +49,7 @@ rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by)
 		entry->settled_at = GetCurrentTimestamp();
 	claimed = lappend(claimed, entry);
 	MemoryContextSwitchTo(save);
+	return entry;
 }
 
 int
@@ -68,7 +69,7 @@ is_skipped(const RsClaimed *entry, RsClaimedSet set)
 {
 	const RsDelivery *delivery = &entry->delivery;
 
-	if (set == RS_CLAIMED_UNSETTLED || !rs_comes_back(delivery))
+	if (set == RS_CLAIMED_UNSETTLED || entry->is_released || !rs_comes_back(delivery))
 		return false;
 	if (delivery->error == NULL)
 		return set == RS_CLAIMED_RETRIED;
@@ -231,9 +232,10 @@ review_all(void)
 
 	foreach (cell, claimed)
 	{
-		RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
+		RsClaimed *entry = lfirst(cell);
+		RsDelivery *delivery = &entry->delivery;
 
-		if (delivery->engine->subscription == NULL)
+		if (entry->is_released || delivery->engine->subscription == NULL)
 			continue;
 		rs_stats_count_for(delivery->engine->subscription_id);
 		rs_review_delivery(delivery);
@@ -248,9 +250,10 @@ count_all(void)
 
 	foreach (cell, claimed)
 	{
-		RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
+		RsClaimed *entry = lfirst(cell);
+		RsDelivery *delivery = &entry->delivery;
 
-		if (delivery->engine->subscription == NULL)
+		if (entry->is_released || delivery->engine->subscription == NULL)
 			continue;
 		rs_stats_count_for(delivery->engine->subscription_id);
 		/* A leased row was claimed by an earlier transaction, at an unknown time. */
