@@ -4,7 +4,7 @@
  *	  ruststream work postgres://..: a worker for the extension or the plain SQL edition.
  *
  * If the handler is an SQL function, the worker only keeps calling ruststream.work or drain.  If
- * it is a program or a URL, the worker calls the SQL routines claim, extend, settle and wait.
+ * it is a program or a URL, the worker calls claim, extend, settle, release and wait.
  *
  * An error that does not concern a single task closes the session, because a failed CALL may leave
  * settings and locks behind.  work.c then starts the worker again.
@@ -603,18 +603,15 @@ settle(worker *me, task *one)
 	return is_settled || (is_leased(one) && me->error.code == RUSTSTREAM_DATABASE);
 }
 
-/*
- * Release a task whose handler was interrupted, by settling it as a retry.  At the last attempt,
- * let the lease expire instead, because a retry would make the task a dead letter.  In the row
- * lock form, the caller's rollback releases the task.
- */
+/* Hand back an interrupted task.  With row locks, the caller's rollback does it. */
 static void
-release(worker *me, task *one)
+release(worker *me, const task *one)
 {
-	one->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
-	if (is_leased(one) && (me->max_attempts == 0 || one->delivery.attempt < me->max_attempts))
-		(void) write_answer(me, one);
-	report(me, one, "was released", "the worker stops");
+	if (is_leased(one) && !run_for_task(me, one, "SELECT ruststream.release($1, $2, $3)",
+										PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
+		report(me, one, "could not be released", me->error.message);
+	else
+		report(me, one, "was released", "the worker stops");
 }
 
 /* Return false if the type json surely refuses a text.  Asking the server would log an error. */

@@ -517,7 +517,7 @@ RUSTSTREAM_API void ruststream_worker_stop(ruststream_worker *worker);
 /*
  * Stop the worker, and interrupt the running handler if possible: SQL is cancelled, a program gets
  * a SIGTERM, and a callback must check ruststream_is_cancelled.  Its writes are undone, its row is
- * released, and a notice reports this.  May be called from any thread.
+ * released at the same attempt, and a notice reports this.  May be called from any thread.
  *
  * A rollback does not undo the work of programs, and of callbacks that are not transactional.  If
  * such a handler finishes anyway, its outcome counts.  To give up, a callback should return

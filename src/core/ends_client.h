@@ -20,6 +20,9 @@
 /* Keep a settlement from changing a cancelled row.  In the other forms, its lock or token does. */
 #define NOT_CANCELLED "[advisory_lock:[processed_at: AND {processed_at} IS NULL]]"
 
+/* Subtract the attempt that a claim has counted.  A schedule that was since replaced has 1. */
+#define TAKE_BACK_ATTEMPT "{attempt} = CASE WHEN {attempt} > 1 THEN {attempt} - 1 ELSE 1 END"
+
 /* Delay a row, and take back the attempt if the claim has counted it. */
 #define SET_SNOOZED                                                                                \
 	" SET {retry_after} = {retry_after:until}"                                                     \

@@ -229,6 +229,19 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status stat
 	return result;
 }
 
+rs_settlement
+rs_hand_back(const rs_table *table, const rs_policy *policy)
+{
+	rs_form form = rs_table_form(table);
+
+	return (rs_settlement){
+		.outcome = RS_OUTCOME_RETRY,
+		.operation = form == RS_FORM_LEASE ? RS_OP_HAND_BACK : RS_OP_UNCOUNT,
+		.hands_back = true,
+		.steps = steps_of_form[form][policy->transactional].endings[RS_OUTCOME_RETRY],
+	};
+}
+
 /* The same number as in the plain SQL edition's drain. */
 #define CYCLE_TIMES 5
 

@@ -58,6 +58,7 @@ typedef struct rs_settlement
 	bool lacks_retry_after; /* a delay was requested, but there is no retry_after column */
 	bool lacks_dead_letter; /* error: dead_letter was returned, but no destination is set */
 	bool cannot_snooze;     /* error: snooze was returned, but there is no retry_after column */
+	bool hands_back;        /* only undo the claim, and leave the older rows of a run unchanged */
 	bool delay_is_given;    /* use the handler's delay, not the backoff */
 	const rs_step *steps;   /* the steps after the handler, ended by RS_STEP_END */
 } rs_settlement;
@@ -69,6 +70,12 @@ typedef struct rs_settlement
 extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy,
 							   rs_attempt_status status, rs_outcome answer, bool has_answer_delay,
 							   int64_t attempt);
+
+/*
+ * Return the settlement for a row whose worker stops.  It is a retry that costs the row neither an
+ * attempt nor its place, whatever max_attempts says.
+ */
+extern rs_settlement rs_hand_back(const rs_table *table, const rs_policy *policy);
 
 /* Test whether an outcome delays the task, and whether it ends the task for its subscription. */
 extern bool rs_outcome_delays(rs_outcome outcome);

@@ -498,6 +498,17 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW OWNS_ROW},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
+	/* The same as RS_OP_RELEASE, but also subtract the attempt that the claim has counted. */
+	[RS_OP_HAND_BACK] = {.statements = {"UPDATE {table} SET " END_LEASE
+										"[attempt:, " TAKE_BACK_ATTEMPT "]" THIS_ROW OWNS_ROW},
+						 .needs = RS_ROLE_LOCKED_UNTIL},
+
+	/* The same for the advisory lock form, in which a claim has only counted the attempt. */
+	[RS_OP_UNCOUNT] = {.statements = {"UPDATE {table} SET " TAKE_BACK_ATTEMPT THIS_ROW OWNS_ROW
+										  NOT_CANCELLED},
+					   .needs = RS_ROLE_ATTEMPT,
+					   .forms = RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
+
 	/*
 	 * UPDATE `db`.`table`
 	 * SET `retry_after` = :until, `attempt` = GREATEST(IFNULL(`attempt`, 1), 1) + 1

@@ -429,6 +429,17 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 										  OWNS_ROW},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
+	/* The same as RS_OP_RELEASE, but also subtract the attempt that the claim has counted. */
+	[RS_OP_HAND_BACK] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE
+										"[attempt:, " TAKE_BACK_ATTEMPT "]" THIS_ROW OWNS_ROW},
+						 .needs = RS_ROLE_LOCKED_UNTIL},
+
+	/* The same for the advisory lock form, in which a claim has only counted the attempt. */
+	[RS_OP_UNCOUNT] = {.statements = {"UPDATE {table} AS ruststream_row SET " TAKE_BACK_ATTEMPT
+										  THIS_ROW OWNS_ROW NOT_CANCELLED},
+					   .needs = RS_ROLE_ATTEMPT,
+					   .forms = RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
+
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "retry_after" = :until, "locked_until" = NULL
 	 * WHERE ruststream_row."id" = :id AND ruststream_row."locked_until" IN (:token, :announced)

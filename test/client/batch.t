@@ -339,7 +339,7 @@ sub cancelled
 	(my $code, undef, $err) = finish($child);
 	is($code, 0, 'a worker exits after its grace period');
 	like($err, qr/released a batch of 2 rows, starting with row 1/, '.. reports the interrupted batch');
-	is(rows(), $form eq 'row_lock' ? 'a 1, b 1' : 'a 2, b 2', '.. and releases its rows');
+	is(rows(), 'a 1, b 1', '.. and releases its rows at the same attempt');
 	return;
 }
 
@@ -500,6 +500,7 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 		subtest "$name: $form" => sub {
 			my $log = tempdir(CLEANUP => 1) . '/log';
 			crashes($log);
+			cancelled($log);
 			leases() if $form eq 'lease';
 			# The short run has the others in one form.  The conformance suite has batches in each form.
 			return unless long_run() || $form eq ($name eq 'sqlite' ? 'lease' : 'row_lock');
@@ -512,7 +513,6 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 			session_lost($KILL{$name}) if $KILL{$name};
 			busy() if $name eq 'sqlite';
 			programs($log);
-			cancelled($log);
 			statements($name);
 			transient() if $name eq 'mariadb';
 		};

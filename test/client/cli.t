@@ -504,7 +504,7 @@ kill 'INT', $worker->{pid};
 ($code, $out, $err) = finish($worker);
 like($err, qr/released row \d \(attempt 1\)/, 'after the grace period, the worker releases the row and reports it');
 is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'),
-	'20', '.. the lease is cleared, and the attempt is counted');
+	'10', '.. the lease is cleared, and the attempt is taken back');
 is(sql('SELECT count(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 
 # If a program succeeds after SIGTERM, its task is acked, no matter who sent the signal.

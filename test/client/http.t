@@ -211,6 +211,7 @@ sub parallel
 	is( ask(q{SELECT COUNT(*), COUNT(locked_until), COUNT(CASE WHEN retry_after > '2001-01-01' THEN 1 END) FROM jobs}),
 		'3 0 1',
 		'.. which settles the answered tasks, and releases the others');
+	is(ask('SELECT COUNT(*) FROM jobs WHERE attempt = 1'), 2, '.. at the same attempt');
 	return;
 }
 

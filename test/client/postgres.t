@@ -121,6 +121,18 @@ for my $case ([ '1h', '1|2', 'the running function finishes, and no other starts
 	is(app('SELECT count(*), (SELECT count(*) FROM jobs) FROM effect'), $case->[1], ".. $case->[2]");
 }
 
+for my $form (qw(lease advisory_lock))
+{
+	fresh($form, "'handle'");
+	$gate->do('SELECT pg_advisory_lock(1)');
+	publish(1);
+	my $row = app('TABLE jobs');
+	$worker = start({}, 'work', $url, qw(--drain --grace 0));
+	wait_until("SELECT wait_event $OURS", 'advisory');
+	stop($worker);
+	is(app('TABLE jobs') . failures(), $row, "$form: a cancelled function leaves its task as it was");
+}
+
 fresh('row_lock', "'handle'", 'workers => 1');
 $gate->do('SELECT pg_advisory_unlock_all(), pg_advisory_lock(0)');
 app(q{CREATE FUNCTION slow() RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(0)'},
@@ -248,8 +260,8 @@ for my $form (qw(row_lock lease))
 	$worker = start({}, 'work', $url, 's', '--exec', $WAITS, '--grace', 0);
 	appears("$place/1");
 	is(stop($worker), 0, 'a program is interrupted after the grace period');
-	is(app('BEGIN', "SELECT id FROM ruststream.claim('s')", 'ROLLBACK') . failures(),
-		1, '.. and its task is released without a failure');
+	is(app('BEGIN', "SELECT id, attempt FROM ruststream.claim('s')", 'ROLLBACK') . failures(),
+		'1|1', '.. and its task is released without a failure, at the same attempt');
 
 	fresh($form, 'NULL', "lease => '1 s'");
 	publish(1);

@@ -101,6 +101,21 @@ rs_release_row(RsDelivery *delivery)
 	rs_unlock_key(delivery->engine, delivery);
 }
 
+/* Release a row after the caller's cancel, and take back the attempt of its committed claim. */
+static void
+hand_back(RsDelivery *delivery)
+{
+	const RsSubscription *subscription = delivery->engine->subscription;
+
+	if (delivery->lease.is_leased || delivery->lock.set.count > 0)
+	{
+		delivery->settlement = rs_hand_back(&subscription->queue.table, &subscription->policy);
+		(void) try_to_settle(delivery, /* settles */ true, /* records */ false);
+		delivery->lease.is_leased = false;
+	}
+	rs_unlock_key(delivery->engine, delivery);
+}
+
 /*
  * Settle a delivery whose transaction has been rolled back.
  *
@@ -223,7 +238,7 @@ rs_recover_row(RsDelivery *delivery)
 
 	if (rs_is_callers_cancel(delivery->engine, delivery->error))
 	{
-		rs_release_row(delivery);
+		hand_back(delivery);
 		rethrow_cancel(delivery->engine, delivery->error);
 	}
 	if (!rs_is_transient_in_settlement(delivery->error))
@@ -240,6 +255,23 @@ release_all(RsClaim *claim)
 	/* A search that has failed may hold keys of rows that it has not counted yet. */
 	for (int i = 0; i < claim->capacity; i++)
 		rs_release_row(&claim->deliveries[i]);
+}
+
+/* Hand back the rows of a claim.  Release their keys even if a second cancel interrupts that. */
+static void
+hand_back_all(RsClaim *claim)
+{
+	PG_TRY();
+	{
+		for (int i = 0; i < claim->count; i++)
+			hand_back(&claim->deliveries[i]);
+	}
+	PG_FINALLY();
+	{
+		for (int i = 0; i < claim->count; i++)
+			rs_unlock_key(claim->engine, &claim->deliveries[i]);
+	}
+	PG_END_TRY();
 }
 
 /* Count a transient failure of the call.  Return true if one of its rows has had too many. */
@@ -333,7 +365,10 @@ rs_recover(RsClaim *claim)
 	rs_lease_unreserve();
 	if (rs_is_callers_cancel(engine, claim->error))
 	{
-		release_all(claim);
+		if (claim->stage == RS_STAGE_CLAIM)
+			release_all(claim);
+		else
+			hand_back_all(claim);
 		rethrow_cancel(engine, claim->error);
 	}
 	/* No row is at fault.  If the cancel does not commit, its task runs again like the others. */

@@ -38,7 +38,7 @@ typedef struct rs_row
 	rs_answer answer;
 	bool is_answered; /* a row of a batch with an answer of its own */
 	bool is_refused;  /* it did not decode, so the handler does not get it */
-	bool is_released; /* its HTTP request was interrupted: retry it, ignoring max_attempts */
+	bool is_released; /* its HTTP request was interrupted: hand it back */
 	bool has_error;
 	bool is_reported;  /* the error was already reported for the whole batch */
 	bool is_still_due; /* its backoff has not delayed it, for example because of a trigger */

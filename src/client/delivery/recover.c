@@ -168,19 +168,26 @@ settle_by_policy(rs_claim *claim, rs_row *row, rs_attempt_status status)
 		rs_conclude(row, result == SETTLED);
 }
 
-/* Release the remaining rows, without recording a failure. */
+/* Release the remaining rows, without recording a failure.  An interrupt costs them no attempt. */
 static void
 release_rows(rs_claim *claim)
 {
+	const rs_plan *plan = &claim->worker->plan;
+	bool must_write = plan->form == RS_FORM_LEASE ||
+					  (plan->form == RS_FORM_ADVISORY_LOCK && claim->is_interrupted);
+
 	for (int i = 0; i < claim->count; i++)
 	{
 		rs_row *row = &claim->rows[i];
 
-		if (!row->is_over && claim->worker->plan.form == RS_FORM_LEASE)
+		if (!row->is_over && must_write)
 		{
 			row->has_error = false;
 			row->answer.reason[0] = '\0';
-			decide_to_release(row, RS_OUTCOME_RETRY);
+			if (claim->is_interrupted)
+				row->settlement = rs_hand_back(&plan->table, &plan->policy);
+			else
+				decide_to_release(row, RS_OUTCOME_RETRY);
 			(void) settle_separately(claim, row, true);
 		}
 		rs_unlock_keys(row);

@@ -43,11 +43,13 @@ rs_decide(rs_row *row)
 {
 	const rs_plan *plan = &row->worker->plan;
 	const rs_answer *answer = &row->answer;
-	rs_policy policy = plan->policy;
 
 	if (row->is_released)
-		policy.max_attempts = 0;
-	row->settlement = rs_settle(&plan->table, &policy, status_of(row), answer->outcome,
+	{
+		row->settlement = rs_hand_back(&plan->table, &plan->policy);
+		return;
+	}
+	row->settlement = rs_settle(&plan->table, &plan->policy, status_of(row), answer->outcome,
 								answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
 		rs_fail_row(row, "55000", "Attach the queue with --outcome, or set dead_letter to a group.",
@@ -257,7 +259,7 @@ operation_of(const rs_row *row)
 	if (is_schedule && outcome == RS_OUTCOME_SNOOZE)
 		return RS_OP_RETRY_AFTER;
 	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
-	if (row->others.count > 0 && outcome == RS_OUTCOME_RETRY)
+	if (row->others.count > 0 && outcome == RS_OUTCOME_RETRY && !row->settlement.hands_back)
 		return RS_OP_RETRY_AFTER;
 	return row->settlement.operation;
 }
@@ -295,6 +297,8 @@ rs_write_settlement(rs_row *row)
 		return false;
 	if (with.plan->subscription.schedule != NULL)
 		return rs_move_schedule(with.session, with.plan, &row->worker->arena, event_of(outcome));
+	if (row->settlement.hands_back)
+		return true;
 	if (outcome == RS_OUTCOME_RETRY_AFTER && row->has_error)
 	{
 		if (!rs_run(&with, RS_OP_CLAIMABLE, NULL))

@@ -91,11 +91,14 @@ END $$;
 -- Let the next steps release the leases or keys of the state's deliveries, without a failure.
 CREATE OR REPLACE FUNCTION ruststream_internal.release(state ruststream_internal.state)
 RETURNS ruststream_internal.state
-LANGUAGE plpgsql IMMUTABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	has_keys boolean := state.reserved_until IS NOT NULL AND (state.deliveries[1]).id IS NOT NULL;
 BEGIN
-	IF (state.deliveries[1]).lease IS NULL THEN
+	-- Rows with keys need a settlement only after a cancel, which takes back their attempts.
+	IF (state.deliveries[1]).lease IS NULL AND NOT (has_keys AND ruststream_internal.is_cancel(state.error)) THEN
 		state.step := CASE WHEN state.reserved_until IS NULL THEN 'claim' ELSE 'unlock' END;
 		RETURN state;
 	END IF;

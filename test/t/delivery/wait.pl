@@ -98,6 +98,11 @@ SQL
 
 	$session->do(q{UPDATE later SET retry_after = now() + interval '200 ms'});
 	is(due('empty,later', '1 h'), '{later}', 'a due time ends the wait');
+	queue('returned', '', q{, lease => '1 h'});
+	publish('returned');
+	my $lease = sql(q{SELECT lease FROM ruststream.claim('returned')});
+	is(due_after('empty,returned', sub { $session->do("SELECT ruststream.release('returned', '1', '$lease')") }),
+		'{returned}', 'a release ends the wait');
 	for my $name (qw(leased keyed))
 	{
 		$session->do("UPDATE $name SET locked_until = now() + interval '200 ms' WHERE locked_until IS NOT NULL");

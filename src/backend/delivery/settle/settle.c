@@ -169,6 +169,7 @@ rs_write_settlement(RsDelivery *delivery)
 	RsEngine *engine = delivery->engine;
 	rs_outcome outcome = delivery->settlement.outcome;
 	rs_operation operation = delivery->settlement.operation;
+	bool settles_others = delivery->row.has_others && !delivery->settlement.hands_back;
 	TimestampTz now;
 	TimestampTz due = DT_NOEND; /* when the row is due again */
 	RsValues values;
@@ -196,10 +197,11 @@ rs_write_settlement(RsDelivery *delivery)
 	{
 		due = now;
 		/* The newest row of a run may still have a delay. */
-		if (delivery->row.has_others)
+		if (settles_others)
 			operation = RS_OP_RETRY_AFTER;
 	}
 	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(due));
+	values.isnull[RS_PARAM_UNTIL] = delivery->settlement.hands_back; /* NULL clears its lease */
 	if (operation == RS_OP_END)
 		rs_end_values(delivery, &values);
 	else if (outcome == RS_OUTCOME_DEAD_LETTER)
@@ -226,7 +228,7 @@ rs_write_settlement(RsDelivery *delivery)
 		if (delivery->lock.key != NULL && engine->subscription->kind == RS_FOR_QUEUE)
 			return engine->handler_apart || RS_DEFECT("ack_after_cancel");
 	}
-	if (delivery->row.has_others)
+	if (settles_others)
 		settle_others(delivery, due, &values);
 	if (engine->subscription->queue.may_undo && due > now)
 		check_not_undone(delivery, &values);
