@@ -123,4 +123,17 @@ ask(q{INSERT INTO moved (payload) SELECT '1' FROM generate_series(1, 10)});
 wait_for($coordinator, 'SELECT count(*) FROM moved WHERE done IS NULL', 'a migration can be one transaction', '0');
 is(ask(q{SELECT count(*) FROM moved WHERE outcome = 'dead'}), '10', 'no dead task was repeated or pruned');
 
+# If the supervisor waited for a table, it could deadlock with DROP TABLE.
+my $migration = $coordinator->open_session('postgres');
+$migration->do($_) for 'BEGIN', 'ALTER TABLE moved ADD note text';
+is($nodes[0]->safe_psql('postgres', <<"SQL"), 'f', 'a node does not wait for a locked table to number its columns');
+BEGIN;
+SET LOCAL statement_timeout = '$PostgreSQL::Test::Utils::timeout_default s';
+SET LOCAL session_replication_role = replica;
+UPDATE ruststream_internal.queue SET column_numbers = column_numbers - 'origin' WHERE relation = 'moved'::regclass;
+SELECT ruststream_internal.number_columns_on_node();
+ROLLBACK;
+SQL
+$migration->do('ROLLBACK');
+
 done_testing();

@@ -344,12 +344,20 @@ AS $$
 DECLARE
 	q ruststream_internal.queue;
 	numbers pg_catalog.jsonb;
+	is_complete boolean := true;
 BEGIN
 	FOR q IN SELECT * FROM ruststream_internal.queue AS o WHERE o.column_numbers ? 'coordinator'
 		AND o.column_numbers -> 'origin' IS DISTINCT FROM ruststream_internal.column_numbers(o) -> 'origin'
 	LOOP
-		-- Wait for the migration, whose connection may commit after that of the trigger.  LOCK would need all nodes.
-		PERFORM pg_relation_size(q.relation);
+		-- The connection of a migration may commit after that of the trigger.  Do not wait for it: DDL may need the
+		-- shard that our caller has locked, and Citus would cancel it as a deadlock.  LOCK NOWAIT would need all nodes.
+		IF EXISTS (SELECT FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+			WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.relation = q.relation
+				AND l.mode = 'AccessExclusiveLock' AND l.granted)
+		THEN
+			is_complete := false;
+			CONTINUE;
+		END IF;
 		numbers := ruststream_internal.column_numbers(q);
 		-- While a column is missing, its number is unknown, and the subscriptions are broken anyway.
 		CONTINUE WHEN EXISTS (SELECT FROM jsonb_each(numbers) AS n
@@ -358,10 +366,7 @@ BEGIN
 			INTO numbers FROM jsonb_each(numbers - 'origin') AS n;
 		UPDATE ruststream_internal.queue SET column_numbers = column_numbers || numbers WHERE relation = q.relation;
 	END LOOP;
-	RETURN true;
-EXCEPTION
-	WHEN lock_not_available THEN
-		RETURN false;
+	RETURN is_complete;
 END $$;
 
 -- Reset a subscription's counts of crashes on this server.
