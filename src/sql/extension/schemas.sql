@@ -30,6 +30,13 @@ BEGIN
 	FOR command IN SELECT c.classid, c.objid, c.object_type, c.object_identity
 		FROM pg_event_trigger_ddl_commands() AS c
 		WHERE c.schema_name = ANY (schemas) OR c.command_tag IN ('ALTER SCHEMA', 'CREATE EXTENSION')
+		UNION ALL
+		-- The multirange of a range is not reported, and can be in another schema.
+		SELECT c.classid, r.rngmultitypid, m.type, m.identity
+		FROM pg_event_trigger_ddl_commands() AS c
+			JOIN pg_range AS r ON c.object_type = 'type' AND r.rngtypid = c.objid,
+			pg_identify_object('pg_type'::regclass, r.rngmultitypid, 0) AS m
+		WHERE m.schema = ANY (schemas)
 	LOOP
 		is_member := EXISTS (
 			SELECT FROM pg_depend AS d JOIN pg_extension AS e ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid)

@@ -82,7 +82,9 @@ SQL
 }
 
 my $table = 'CREATE TABLE own (); ALTER TABLE own OWNER TO app';
+my $range = 'CREATE TYPE span AS RANGE (subtype = int, multirange_type_name = ruststream.why)';
 for my $case (
+	[ "GRANT admin TO app; SET ROLE app; $range", 'only superusers' ],
 	[ "GRANT admin TO app; SET ROLE app; $plant", 'only superusers' ],
 	[ "ALTER ROLE admin NOSUPERUSER; SET ROLE admin; $plant", 'only superusers' ],
 	[ "$table; GRANT admin TO app; SET ROLE app; ALTER TABLE own SET SCHEMA ruststream", 'only superusers' ],
