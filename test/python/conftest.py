@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 import pg_ruststream
-from pg_ruststream import definitions, hooks, tasks
+from pg_ruststream.api import definitions, hooks, tasks
 
 PATIENCE = float(os.environ.get("PG_TEST_TIMEOUT_DEFAULT", 20))
 

@@ -25,8 +25,8 @@ from shop.models import Invoice, Message, Order, Product, Sales
 from shop.tasks import task
 
 import pg_ruststream
-from pg_ruststream import definitions, tasks
-from pg_ruststream.deliveries import TransactionEnded
+from pg_ruststream.api import definitions, tasks
+from pg_ruststream.api.outcomes import TransactionEnded
 from pg_ruststream.django import Backend, Derive, Underive, each, on_change, run_pending
 from pg_ruststream.django.adapter import Django
 

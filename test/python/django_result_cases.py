@@ -13,7 +13,7 @@ from django_cases import migrate, query, texts, write
 from shop.tasks import task
 
 import pg_ruststream
-from pg_ruststream import definitions
+from pg_ruststream.api import definitions
 from pg_ruststream.django import Backend, run_pending
 from pg_ruststream.django.adapter import Django
 from pg_ruststream.django.backend import exceptions
@@ -134,7 +134,7 @@ class Results(TestCase):
         deliver_once()
         self.assertEqual(state(result), ("READY", 0, []))
 
-    @patch("pg_ruststream.hooks.registered", [])
+    @patch("pg_ruststream.api.hooks.registered", [])
     def test_middleware(self):
         calls = []
         pg_ruststream.middleware(lambda c: (yield calls.append((c.kind, c.name, c.id))))
@@ -165,7 +165,9 @@ class Commits(TransactionTestCase):
 
     def test_crashes(self):
         result = echo.enqueue(1)
-        with patch("pg_ruststream.attempts.Attempt.run", side_effect=SystemExit):
+        with patch(
+            "pg_ruststream.execution.attempts.Attempt.run", side_effect=SystemExit
+        ):
             for attempt in range(1, 10):
                 self.assertRaises(SystemExit, run_pending)
                 query(f"UPDATE {TASKS} SET locked_until = now()")

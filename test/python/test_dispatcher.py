@@ -365,13 +365,13 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
 
     def execute(connection, query, values):
         statements.append(query)
-        return pg_ruststream.adapters.execute(connection, query, values)
+        return pg_ruststream.database.adapters.execute(connection, query, values)
 
     def count(function):
         return sum(f"ruststream.{function}(" in each for each in statements)
 
-    monkeypatch.setattr("pg_ruststream.sessions.execute", execute)
-    monkeypatch.setattr("pg_ruststream.dispatcher._WAIT", 0.3)
+    monkeypatch.setattr("pg_ruststream.worker.sessions.execute", execute)
+    monkeypatch.setattr("pg_ruststream.worker.dispatcher._WAIT", 0.3)
     for number in range(10):
         pg_ruststream.queue(f"queue{number}")
     work()

@@ -8,7 +8,8 @@ import psycopg
 import pytest
 
 import pg_ruststream
-from pg_ruststream import cancel, cancel_async, definitions
+from pg_ruststream import cancel, cancel_async
+from pg_ruststream.api import definitions
 
 # The markers of each driver must stay as they are in a value.
 TEXT = "%s $1 :v1 {} ' \\"

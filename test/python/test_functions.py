@@ -4,7 +4,7 @@ import psycopg
 import pytest
 
 import pg_ruststream
-from pg_ruststream import tasks
+from pg_ruststream.api import tasks
 
 TASKS = "ruststream_tasks.task"
 

@@ -269,4 +269,4 @@ def test_apply_upgrades_only_an_older_edition(db, connection):
 def test_a_queue_refuses_unsuitable_settings(setting):
     with pytest.raises(TypeError, match=next(iter(setting))):
         pg_ruststream.queue("refused", **setting)
-    assert "refused" not in pg_ruststream.definitions.queues
+    assert "refused" not in pg_ruststream.api.definitions.queues

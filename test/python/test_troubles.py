@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 import pg_ruststream
-from pg_ruststream import network
+from pg_ruststream.database import network
 
 # The editions do not differ here.
 pytestmark = [

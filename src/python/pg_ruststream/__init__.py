@@ -1,20 +1,22 @@
 """Tasks whose writes commit together with the end of the task.  See docs/python/python.md.
 
-Each module uses only those before it.  To define and enqueue: adapters, callers, hooks,
-extension, definitions, tasks.  To run one task: results, deliveries, network, pool,
-attempts, locked, testing.  To run many: children, executor, sessions, leases,
-dispatcher, worker.
+    api/          the calls of an application: define, apply and enqueue tasks
+    testing.py    run_pending
+    worker/       claims many tasks, and runs them in processes, threads or a loop
+    execution/    one attempt of one task: its transaction and its outcome
+    database/     connections, drivers and pools
+    django/, sqlalchemy.py, alembic.py    the frameworks
 """
 
-from .adapters import Adapter, AsyncAdapter
-from .attempts import begin, begin_async, delivery
-from .definitions import apply, queue, retention
-from .deliveries import DeadLetter, Discard, Retry, Snooze
-from .extension import MissingExtension
-from .hooks import Call, middleware
-from .tasks import Delivery, Task, cancel, cancel_async, cron, handler, task
+from .api.definitions import apply, queue, retention
+from .api.extension import MissingExtension
+from .api.hooks import Call, middleware
+from .api.outcomes import DeadLetter, Discard, Retry, Snooze
+from .api.running import Delivery, begin, begin_async, delivery
+from .api.tasks import Task, cancel, cancel_async, cron, handler, task
+from .database.adapters import Adapter, AsyncAdapter
 from .testing import run_pending, run_pending_async
-from .worker import Worker
+from .worker.worker import Worker
 
 __all__ = [
     "Adapter",

@@ -7,7 +7,7 @@ import os
 import pkgutil
 
 from . import MissingExtension, Worker, apply
-from .worker import CONCURRENCY, POOL_SIZE
+from .worker.worker import CONCURRENCY, POOL_SIZE
 
 
 def main() -> None:

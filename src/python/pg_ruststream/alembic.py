@@ -3,7 +3,7 @@
 from functools import cache
 from typing import Any
 
-from .definitions import SCHEMA
+from .api.definitions import SCHEMA
 
 _SCHEMAS = {"ruststream", "ruststream_internal", SCHEMA}
 

@@ -18,10 +18,11 @@ from sqlalchemy.dialects.postgresql.psycopg import dialect as psycopg_dialect
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import greenlet_spawn
 
-from . import attempts
-from .adapters import Adapter, AsyncAdapter, sqlstate
-from .deliveries import TransactionEnded, log
-from .network import keep_alive, with_connect_timeout
+from .api import running
+from .api.outcomes import TransactionEnded
+from .database.adapters import Adapter, AsyncAdapter, sqlstate
+from .database.network import keep_alive, with_connect_timeout
+from .logs import log
 
 _NO_SUCH_SAVEPOINT = "25P01", "3B001"
 
@@ -45,7 +46,7 @@ def _watch(engine: Engine) -> None:
             if not record.info.get("ruststream_keep_alive"):
                 keep_alive(_fileno(record.driver_connection))
                 record.info["ruststream_keep_alive"] = True
-            if attempts.running():
+            if running.current.get():
                 dialect.do_ping(connection)
         except Exception as error:
             raise exc.InvalidatePoolError from error  # The pool connects again.

@@ -10,15 +10,23 @@ from typing import Any
 import psycopg
 from psycopg.sql import quote
 
-from . import deliveries, results
-from .adapters import AsyncAdapter, AsyncGiven, Blocking, adapt, run_blocking, sqlstate
-from .attempts import Attempt
-from .definitions import MAX_ATTEMPTS
-from .deliveries import Discard, Snooze, Subscription
-from .extension import HAS_VIEWS
-from .locked import LockedQueue
-from .pool import Permits
-from .tasks import Delivery
+from .api.definitions import MAX_ATTEMPTS
+from .api.extension import HAS_VIEWS
+from .api.outcomes import Discard, Snooze
+from .api.running import Delivery
+from .database.adapters import (
+    AsyncAdapter,
+    AsyncGiven,
+    Blocking,
+    run_blocking,
+    sqlstate,
+)
+from .database.pool import Permits
+from .execution import deliveries, results
+from .execution.attempts import Attempt
+from .execution.deliveries import Subscription
+from .execution.locked import LockedQueue
+from .frameworks import adapt
 
 
 def run_pending(connection: Any, *, raise_errors: bool = True) -> int:

@@ -8,15 +8,17 @@ from typing import Any
 import psycopg
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS
 from django.db import connection as wrapper
+from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 
-from .. import attempts, testing
-from ..adapters import Adapter, execute
-from ..deliveries import log
-from ..network import keep_alive, with_connect_timeout
-from ..tasks import Function
+from .. import testing
+from ..api.tasks import Function
+from ..database.adapters import Adapter, execute
+from ..database.network import keep_alive, with_connect_timeout
+from ..execution import attempts
+from ..logs import log
 from .pool import Borrower, Pool
 
 
@@ -120,7 +122,7 @@ def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
         attempt = attempts.running()
         assert attempt
         try:
-            with attempt.hosting(sync_to_async(attempts.begin)):
+            with attempt.hosting(sync_to_async(attempt.begin_blocking)):
                 return await function(*args, **kwargs)
         except Exception as error:  # A Future ignores an error that is false.
             raise error or RuntimeError(repr(error))

@@ -10,7 +10,7 @@ from django.db import DEFAULT_DB_ALIAS, connection, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from .. import definitions
+from ..api import definitions
 from . import backend, databases, notices, rederive
 from .adapter import Django
 

@@ -13,9 +13,10 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from .. import definitions, results, tasks
-from ..attempts import begin, delivery
-from ..deliveries import DeadLetter
+from ..api import definitions, tasks
+from ..api.outcomes import DeadLetter
+from ..api.running import begin, delivery
+from ..execution import results
 from .adapter import call
 
 try:

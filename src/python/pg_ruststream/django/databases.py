@@ -9,8 +9,8 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from django.db import DatabaseError, connection, transaction
 
-from .. import definitions
-from ..extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
+from ..api import definitions
+from ..api.extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
 from .adapter import Django
 from .operations import Derive
 from .views import query

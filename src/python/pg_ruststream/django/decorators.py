@@ -7,14 +7,16 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import DEFAULT_DB_ALIAS, models, router
+from django.db import DEFAULT_DB_ALIAS
 from django.db import connection as wrapper
+from django.db import models, router
 from django.utils import timezone
 
-from .. import definitions, tasks
-from ..adapters import execute
-from ..deliveries import Discard, log
-from ..tasks import Function
+from ..api import definitions, tasks
+from ..api.outcomes import Discard
+from ..api.tasks import Function
+from ..database.adapters import execute
+from ..logs import log
 from .adapter import call
 
 _INTEGERS = {"smallint", "integer", "bigint"}

@@ -15,10 +15,10 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg.pq import TransactionStatus
 
-from .. import attempts
-from ..adapters import execute
-from ..network import with_connect_timeout
-from ..pool import Permits
+from ..database.adapters import execute
+from ..database.network import with_connect_timeout
+from ..database.pool import Permits
+from ..execution import attempts
 
 
 class Pool:

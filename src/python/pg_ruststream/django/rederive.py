@@ -11,7 +11,7 @@ from django.db.migrations import AlterField, RemoveField
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from ..adapters import sqlstate
+from ..database.adapters import sqlstate
 from . import views
 from .views import query
 

@@ -5,7 +5,7 @@ from typing import Any
 from django.core.management.base import BaseCommand
 from django.db import connection, transaction
 
-from .... import definitions
+from ....api import definitions
 from ...adapter import Django
 from ...apps import prune
 

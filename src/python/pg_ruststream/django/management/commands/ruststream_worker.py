@@ -6,8 +6,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import ProgrammingError, connection, connections
 
-from ....deliveries import log
-from ....worker import CONCURRENCY, POOL_SIZE, Worker
+from ....logs import log
+from ....worker.worker import CONCURRENCY, POOL_SIZE, Worker
 from ...adapter import Django
 from ...apps import missing
 

@@ -9,7 +9,8 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
-from .adapters import adapt, check_url, execute
+from ..database.adapters import check_url, execute
+from ..frameworks import adapt
 from .extension import create as create_extension
 
 # Migration tools propose to drop unknown tables in the schema "public".

@@ -5,7 +5,7 @@ from typing import Any
 
 from psycopg import errors
 
-from .adapters import execute
+from ..database.adapters import execute
 
 QUEUES = "ruststream"
 VIEWS = "ruststream_derive"

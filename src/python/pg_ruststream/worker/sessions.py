@@ -14,9 +14,10 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.sql import quote
 
-from .adapters import OPTIONS, Adapter, execute
-from .deliveries import READ_ONLY, log
-from .network import keep_alive
+from ..database.adapters import OPTIONS, Adapter, execute
+from ..database.network import keep_alive
+from ..execution.deliveries import READ_ONLY
+from ..logs import log
 
 RETRY_DELAY = 0.5  # seconds after an error
 

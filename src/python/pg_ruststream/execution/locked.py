@@ -10,10 +10,10 @@ from typing import Any
 
 from psycopg.pq import TransactionStatus
 
-from .adapters import AsyncAdapter, sqlstate
+from ..database.adapters import AsyncAdapter, sqlstate
+from ..database.pool import Permits, wait
 from .attempts import Attempt
 from .deliveries import READ_ONLY, Subscription, fail, log_failure
-from .pool import Permits, wait
 
 
 class LockedQueue:

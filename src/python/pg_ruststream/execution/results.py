@@ -10,9 +10,9 @@ from typing import Any
 
 from psycopg.sql import quote
 
-from . import definitions
-from .definitions import TABLE
-from .tasks import Delivery
+from ..api import definitions
+from ..api.definitions import TABLE
+from ..api.running import Delivery
 
 # A redrive or a snooze sets the attempts back, and the result follows.  After a claim,
 # the column attempt has the number of the next attempt.

@@ -18,14 +18,15 @@ from typing import Any
 
 import psycopg
 
-from . import results
-from .adapters import AsyncAdapter, sqlstate
-from .attempts import Attempt
-from .deliveries import LOCKED, Subscription, label, log
+from ..database.adapters import AsyncAdapter, sqlstate
+from ..database.pool import Permits
+from ..execution import results
+from ..execution.attempts import Attempt
+from ..execution.deliveries import LOCKED, Subscription, label
+from ..execution.locked import LockedQueue
+from ..logs import log
 from .executor import Executor, Job
 from .leases import Lease, Leases
-from .locked import LockedQueue
-from .pool import Permits
 from .sessions import RETRY_DELAY, Session, Waiter
 
 # In seconds:

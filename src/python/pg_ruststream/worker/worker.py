@@ -9,12 +9,14 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, Self
 
-from . import children, deliveries
-from .adapters import Blocking, adapt, run_blocking
-from .deliveries import log
+from ..database.adapters import Blocking, run_blocking
+from ..database.pool import Pooled
+from ..execution import deliveries
+from ..frameworks import adapt
+from ..logs import log
+from . import forks
 from .dispatcher import Dispatcher
 from .executor import Executor
-from .pool import Pooled
 from .sessions import Session, work_in_server
 
 # They are equal, so that by default no claimed task waits for a connection.
@@ -122,7 +124,7 @@ class Worker:
                 )
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
-        with closing(self.session), children.terminable(), ExitStack() as stack:
+        with closing(self.session), forks.terminable(), ExitStack() as stack:
             concurrency = self.dispatcher.concurrency
             executor = Executor(self.adapter, self.pool_size, concurrency, loop)
             stack.callback(executor.close)

@@ -13,19 +13,19 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.sql import Identifier, quote
 
-from .adapters import Blocking, run_blocking, sqlstate
-from .attempts import Attempt
-from .deliveries import (
+from ..database.adapters import Blocking, run_blocking, sqlstate
+from ..execution.attempts import Attempt
+from ..execution.deliveries import (
     CONFLICTS,
     LEASE_LOST,
     LOCKED,
     Subscription,
     fail,
     label,
-    log,
     log_failure,
     settlement,
 )
+from ..logs import log
 from .sessions import RETRY_DELAY, Session
 
 _CANCEL_INTERVAL = 1  # seconds between two searches for cancelled tasks

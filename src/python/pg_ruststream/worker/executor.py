@@ -7,8 +7,8 @@ from contextvars import Context
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
-from .adapters import Adapter, AsyncAdapter, Blocking, run_blocking
-from .pool import Permits
+from ..database.adapters import Adapter, AsyncAdapter, Blocking, run_blocking
+from ..database.pool import Permits
 
 _GRACE = 5  # seconds for cancelled coroutines to clean up when the worker ends
 

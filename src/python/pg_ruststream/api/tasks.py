@@ -14,9 +14,11 @@ from typing import Any, NoReturn, Self, overload
 
 from psycopg import sql
 
-from . import callers, definitions, hooks
-from .adapters import execute, sqlstate
+from ..database import callers
+from ..database.adapters import execute, sqlstate
+from . import definitions, hooks
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
+from .running import Delivery
 
 Function = Callable[..., Any]
 
@@ -38,17 +40,6 @@ _PUBLISH = f"""SELECT ruststream.publish(
 _CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
 
 _NO_SUCH_TABLE_OR_SCHEMA = "42P01", "3F000"
-
-
-@dataclass(eq=False)
-class Delivery:
-    """One attempt to handle a row.  The row has its columns as JSON values."""
-
-    subscription: str
-    id: str
-    attempt: int
-    row: dict[str, Any]
-    lease: str | None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,60 +8,26 @@ import os
 import traceback
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import timedelta
 from types import TracebackType
 from typing import Any
 
 from psycopg.sql import quote
 
-from . import definitions, results, tasks
-from .adapters import AsyncAdapter, sqlstate
-from .definitions import APPLY
-from .tasks import Delivery, Handler
-
-log = logging.getLogger("ruststream")
+from ..api import definitions, tasks
+from ..api.definitions import APPLY
+from ..api.outcomes import DeadLetter, Discard, Retry, Snooze, TransactionEnded
+from ..api.running import Delivery
+from ..api.tasks import Handler
+from ..database.adapters import AsyncAdapter, sqlstate
+from ..logs import log
+from . import results
 
 LEASE_LOST = "55R01"
 LOCKED = "55P03"
 READ_ONLY = "25006"
 CONFLICTS = LOCKED, "40001", "40P01"  # with other sessions, so no fault of the task
 
-_DIRECTORY = os.path.dirname(__file__) + os.sep
-
-
-def _interval(delay: float | timedelta | None) -> timedelta | None:
-    return timedelta(seconds=delay) if isinstance(delay, int | float) else delay
-
-
-class Retry(Exception):
-    """Undo the handler's writes, and run it again after the delay or the backoff."""
-
-    def __init__(self, reason: str = "", delay: float | timedelta | None = None):
-        super().__init__(reason)
-        self.delay = _interval(delay)
-
-
-class Snooze(Exception):
-    """Undo the handler's writes, and run it again after the delay.  No attempt counts."""
-
-    def __init__(self, delay: float | timedelta):
-        super().__init__(delay)
-        self.delay = _interval(delay)
-
-
-class Discard(Exception):
-    """Undo the handler's writes, and end the task."""
-
-
-class DeadLetter(Exception):
-    """Undo the handler's writes, and make the task a dead letter."""
-
-
-class TransactionEnded(Exception):
-    """The handler has ended its transaction, or has tried to.  A retry would not help."""
-
-    def __init__(self) -> None:
-        super().__init__("a handler must not commit or roll back its transaction")
+_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 @dataclass(frozen=True)

@@ -13,18 +13,20 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from contextvars import ContextVar
-from typing import Any
+from typing import Any, cast
 
 from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 from psycopg.transaction import OutOfOrderTransactionNesting
 
-from . import hooks, results
-from .adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
-from .deliveries import Subscription, TransactionEnded, settlement
-from .pool import Permits, wait
-from .tasks import Delivery, Handler, Task
+from ..api import hooks
+from ..api.outcomes import TransactionEnded
+from ..api.running import current
+from ..api.tasks import Handler, Task
+from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
+from ..database.pool import Permits, wait
+from . import results
+from .deliveries import Subscription, settlement
 
 # COMMIT evaluates an open cursor WITH HOLD.  This one then fails, so a handler cannot
 # commit.  The ack closes the cursor, which fails if the handler has rolled back.
@@ -40,45 +42,10 @@ _MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
 
 _EXTENSION_WAIT = 2  # seconds
 
-_current: ContextVar["Attempt"] = ContextVar("the running task")
-
 
 def running() -> "Attempt | None":
     """Return the attempt of the running handler, or None outside a handler."""
-    return _current.get(None)
-
-
-def _required() -> "Attempt":
-    if attempt := running():
-        return attempt
-    raise LookupError("no task is running here: enqueue it, and test with run_pending")
-
-
-def delivery() -> Delivery:
-    """Return the delivery of the running handler.  Raise LookupError outside a handler."""
-    return _required().delivery
-
-
-def begin() -> Any:
-    """Return the task's connection, whose transaction commits when the task returns.
-
-    The first call waits for the pool.  Raise LookupError outside a task, and TypeError
-    in an async task.
-    """
-    attempt = _required()
-    if not attempt.is_blocking:
-        raise TypeError("on an event loop, use an async def and await begin_async()")
-    return run_blocking(attempt.begin())
-
-
-async def begin_async() -> Any:
-    """Do the same as begin, in an async task.  Its subtasks get the same connection."""
-    attempt = _required()
-    if attempt.begin_in_thread:
-        return await attempt.begin_in_thread()
-    if attempt.is_blocking:
-        raise TypeError("this task runs in a thread, so call begin()")
-    return await attempt.begin()
+    return cast("Attempt | None", current.get())
 
 
 class Attempt:
@@ -123,14 +90,14 @@ class Attempt:
         self.adapter, self.permits, self.locking = adapter, permits, locking
         self.is_blocking = isinstance(adapter, Blocking)
         self.beginning: Any = threading.Lock() if self.is_blocking else asyncio.Lock()
-        token = _current.set(self)
+        token = current.set(self)
         try:
             await self.transact()
         except BaseException as error:
             if self.close():
                 self.error = error
         finally:
-            _current.reset(token)
+            current.reset(token)
 
     async def transact(self) -> None:
         """Call the handler, and end its transaction.  Raise the first error."""
@@ -223,6 +190,20 @@ class Attempt:
         if inspect.isgenerator(value) or inspect.isasyncgen(value):
             raise TypeError("a handler must not be a generator")
         return value
+
+    def begin_blocking(self) -> Any:
+        if not self.is_blocking:
+            raise TypeError(
+                "on an event loop, use an async def and await begin_async()"
+            )
+        return run_blocking(self.begin())
+
+    async def begin_async(self) -> Any:
+        if self.begin_in_thread:
+            return await self.begin_in_thread()
+        if self.is_blocking:
+            raise TypeError("this task runs in a thread, so call begin()")
+        return await self.begin()
 
     async def begin(self) -> Any:
         """Begin the transaction unless it exists, and return the handler's connection."""

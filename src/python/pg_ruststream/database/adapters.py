@@ -231,16 +231,3 @@ def is_sqlalchemy(value: object) -> bool:
 def is_django(value: object) -> bool:
     """Return true for an object of Django, without importing that package."""
     return any(c.__module__.startswith("django.") for c in type(value).__mro__)
-
-
-def adapt(database: Any) -> Adapter:
-    """Return the adapter for a psycopg connection, or for an object of SQLAlchemy."""
-    if isinstance(database, Adapter):
-        return database
-    if isinstance(database, psycopg.Connection):
-        return Given(database)
-    if is_sqlalchemy(database):
-        from . import sqlalchemy
-
-        return sqlalchemy.adapt(database)
-    raise TypeError(f"{database!r} is not a synchronous connection")

@@ -1,0 +1,1 @@
+"""Connections, drivers and pools.  This package knows nothing about tasks."""

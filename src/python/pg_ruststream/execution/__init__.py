@@ -1,0 +1,1 @@
+"""One attempt of one task, in a worker or in a test."""

@@ -1,0 +1,5 @@
+"""The logger."""
+
+import logging
+
+log = logging.getLogger("ruststream")
