@@ -200,18 +200,21 @@ class Worker(TransactionTestCase):
             query(f"SELECT pg_terminate_backend(pid, 30000) {SESSIONS}")
 
     def test_a_task_that_hangs_loses_its_connection(self):
-        gate = threading.Event()
+        has_connection, gate = threading.Semaphore(0), threading.Semaphore(0)
 
         def hang():
             query("SELECT")
-            gate.wait()
+            has_connection.release()
+            gate.acquire(timeout=30)
 
-        self.work(timeout=1)
-        self.addCleanup(gate.set)
+        self.work(concurrency=2, timeout=1)
         for run.get_backend().options["atomic"] in True, False:
-            with self.assertLogs("ruststream"):
-                self.finish(self.start(hang), status="FAILED")
+            with self.assertLogs("ruststream", "ERROR"):
+                result = self.start(hang)
+                self.assertTrue(has_connection.acquire(timeout=30))
                 self.finish(write.enqueue("next"))
+                gate.release()
+                self.finish(result, status="FAILED")
 
     def test_a_task_cannot_cancel_itself(self):
         def cancel():

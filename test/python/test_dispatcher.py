@@ -54,7 +54,7 @@ def test_waiting_tasks_need_no_connection_or_thread(db, work, url, gate):
     assert len(set(db.tasks("xmin::text"))) < 60
 
 
-def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate):
+def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate, caplog):
     db.execute("SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL)")
     note = "INSERT INTO done SELECT pg_backend_pid() FROM pg_sleep(0.01)"
     pg_ruststream.handler("q")(lambda row: begin().execute(note))
@@ -72,7 +72,7 @@ def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate):
 
     work(f"{url} application_name=worker", concurrency=30, pool_size=2)
     hang.enqueue_many(db.connection, [()] * 3)
-    db.until(EMPTY)
+    db.until(lambda: caplog.text.count("cannot be stopped") == 3)
     # The threads still hang in the first pass, and return before the second.
     for total in 30, 60:
         with db.connection.transaction():
@@ -83,7 +83,7 @@ def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate):
         gate.set()
     assert len(set(db.done())) == 2
     assert db.column(f"SELECT count(*) {SESSIONS}")[0] <= 2 + 3
-    assert len(db.failures()) == 3
+    db.until(lambda: len(db.failures()) == 3)
 
 
 def test_waiting_for_the_pool_does_not_count_for_the_timeout(db, work, gate):
@@ -302,6 +302,27 @@ def test_a_stopping_worker_extends_and_acks_but_does_not_claim(db, url, gate):
     assert db.tasks("outcome") == ["completed", "completed", None]
     assert db.tasks("attempt", "outcome IS NULL") == [1]
     db.until(f"count(*) = 0 {SESSIONS}")
+
+
+def test_after_the_grace_an_embedded_worker_hands_its_tasks_back(db, url, gate):
+    @task
+    def stuck():
+        gate.arrived.append(None)
+        gate.wait()
+
+    waiting = task(gate.enter)
+    pg_ruststream.apply(url)
+    for each in waiting, stuck:
+        each.enqueue(db.connection)
+    worker = pg_ruststream.Worker(url, grace=0)
+    thread = threading.Thread(target=worker.run, daemon=True)
+    thread.start()
+    db.until(lambda: len(gate.arrived) == 2)
+    worker.stop()
+    thread.join(PATIENCE)
+    assert db.tasks("attempt") == [1, 1]
+    # The thread still runs, so no other worker may start its task yet.
+    assert db.tasks("locked_until > now()") == [None, True]
 
 
 @pytest.fixture

@@ -136,10 +136,17 @@ def test_misbehaving_tasks_leave_nothing(db, stack, work):
 @pytest.mark.parametrize("stack", ["Session-psycopg"], indirect=True)
 def test_a_thread_that_hangs_frees_its_place_in_the_pool(db, stack, work):
     gate = threading.Event()
-    hang = pg_ruststream.task(timeout=0.2, max_attempts=1)(lambda session: gate.wait())
+    has_session = threading.Event()
+
+    @pg_ruststream.task(timeout=0.2, max_attempts=1)
+    def hang(session):
+        has_session.set()
+        gate.wait()
+
     insert = stack.inserter()
-    work(stack.database(pool_size=1, max_overflow=0))
+    work(stack.database(pool_size=1, max_overflow=0), concurrency=2, pool_size=1)
     hang.enqueue(db.connection)
+    db.until(has_session.is_set)
     insert.enqueue(db.connection, 1)
     try:
         db.until(db.done)

@@ -52,7 +52,7 @@ def test_each_failure_is_recorded(db, work, form):
 
 
 def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
-    monkeypatch.setattr(pg_ruststream.api.tasks, "finders", [sys.exit])
+    monkeypatch.setattr(pg_ruststream.api.tasks, "finders", [lambda *_: sys.exit()])
 
     async def leave():
         sys.exit()

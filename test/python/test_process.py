@@ -31,7 +31,9 @@ SESSION_STATE = """
 
 # A task waits for the advisory lock with its number, which a test may hold.
 APP = """
-import os, pg_ruststream
+import os, signal, pg_ruststream
+
+WORKER = os.getpid()
 
 pg_ruststream.queue(lease="1 s")
 
@@ -40,7 +42,8 @@ def insert(connection, n):
     connection.execute("INSERT INTO done VALUES (%s)", [n])
     connection.execute("SELECT pg_advisory_xact_lock(%s)", [n])
     if n == 0:
-        os._exit(9)
+        os.kill(WORKER, 9)  # as if its container had run out of memory
+        signal.pause()
 
 # With short leases, the threads of a busy machine would take over each other's tasks.
 pg_ruststream.task(name="app.patient", queue="patient")(insert.function)
@@ -90,7 +93,7 @@ def test_only_the_task_that_crashes_its_worker_becomes_dead(db, worker, concurre
     # The later tasks cannot finish before a crash.
     db.execute("SELECT pg_advisory_lock(n) FROM generate_series(4, 20) AS n")
     for _ in range(2):
-        assert worker("--concurrency", concurrency).wait(PATIENCE) == 9
+        assert worker("--concurrency", concurrency).wait(PATIENCE) == -9
         db.until(lambda: not db.tasks("id", "locked_until > now()"))
     db.execute("SELECT pg_advisory_unlock_all()")
     worker()
@@ -211,8 +214,9 @@ def test_the_library_behind_pgbouncer(db, pooler, work):
         for n in range(24):
             (plain if n % 2 else awaited).enqueue(connection, n)
     work(pooler, concurrency=2)
-    db.until(EMPTY)
+    db.until("count(*) = 24 FROM done")
     gate.set()
+    db.until(EMPTY)
     assert db.done() == list(range(24))
     assert [message[:12] for message in db.failures()] == ["TimeoutError"]
 

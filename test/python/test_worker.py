@@ -192,7 +192,7 @@ def test_the_lease_is_committed_and_extended(db, work):
 
 
 @pytest.mark.long
-def test_timeouts(db, work):
+def test_timeouts(db, work, caplog):
     gate = threading.Event()
     limited = pg_ruststream.task(timeout=0.2, max_attempts=1)
 
@@ -213,11 +213,14 @@ def test_timeouts(db, work):
         await asyncio.sleep(1000)
 
     after = pg_ruststream.task(lambda connection: connection.execute(INSERT, [2]))
-    work()
+    work(concurrency=2)
     for task in in_python, in_sql, in_loop, after:
         task.enqueue(db.connection)
-    db.until(EMPTY)
+    # A thread that hangs loses its transaction, but keeps its slot and its task.
+    db.until(lambda: db.tasks("outcome") == [None, "dead", "dead", "completed"])
+    db.until(lambda: "cannot be stopped" in caplog.text)
     gate.set()
+    db.until(EMPTY)
     assert db.done() == [2]
     assert [message[:12] for message in db.failures()] == ["TimeoutError"] * 3
 

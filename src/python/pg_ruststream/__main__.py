@@ -6,8 +6,8 @@ import logging
 import os
 import pkgutil
 
-from . import MissingExtension, Worker, apply
-from .worker.worker import CONCURRENCY, POOL_SIZE
+from . import MissingExtension, apply
+from .worker.command import LOG_FORMAT, Command, add_arguments
 
 
 def main() -> None:
@@ -35,25 +35,11 @@ def main() -> None:
         const="ruststream_derive",
         help="let apply also create the extension ruststream_derive",
     )
-    parser.add_argument(
-        "--concurrency",
-        type=int,
-        default=CONCURRENCY,
-        help="the number of tasks at a time",
-    )
-    parser.add_argument(
-        "--pool-size",
-        type=int,
-        default=POOL_SIZE,
-        help="the number of connections that the tasks share",
-    )
-    parser.add_argument(
-        "--queue", action="append", help="serve only this queue; may be repeated"
-    )
+    add_arguments(parser)
     options = parser.parse_args()
     for module in options.module:
         importlib.import_module(module)
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.basicConfig(format=LOG_FORMAT)
     logging.getLogger("ruststream").setLevel(logging.INFO)
     database = options.database
     if options.engine:
@@ -64,12 +50,7 @@ def main() -> None:
         except MissingExtension as error:
             raise SystemExit(error) from None
     else:
-        Worker(
-            database,
-            concurrency=options.concurrency,
-            pool_size=options.pool_size,
-            queues=options.queue,
-        ).run()
+        Command(database, vars(options)).run()
 
 
 if __name__ == "__main__":

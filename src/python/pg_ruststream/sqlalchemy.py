@@ -21,7 +21,7 @@ from sqlalchemy.util import greenlet_spawn
 from .api import running
 from .api.outcomes import TransactionEnded
 from .database.adapters import Adapter, AsyncAdapter, sqlstate
-from .database.network import keep_alive, with_connect_timeout
+from .database.network import check_client_statement, keep_alive, with_connect_timeout
 from .logs import log
 
 _NO_SUCH_SAVEPOINT = "25P01", "3B001"
@@ -46,8 +46,15 @@ def _watch(engine: Engine) -> None:
             if not record.info.get("ruststream_keep_alive"):
                 keep_alive(_fileno(record.driver_connection))
                 record.info["ruststream_keep_alive"] = True
-            if running.current.get():
+            if not running.current.get():
+                return
+            if record.info.get("ruststream_check_client"):
                 dialect.do_ping(connection)
+            else:
+                pid = _backend_pid(record.driver_connection)
+                connection.cursor().execute(check_client_statement(pid))
+                connection.commit()
+                record.info["ruststream_check_client"] = True
         except Exception as error:
             raise exc.InvalidatePoolError from error  # The pool connects again.
 
@@ -63,6 +70,12 @@ def _fileno(connection: Any) -> int:
         return connection.fileno()
     # asyncpg has neither options for keepalives nor a public way to its socket.
     return connection._transport.get_extra_info("socket").fileno()
+
+
+def _backend_pid(connection: Any) -> int:
+    if isinstance(connection, psycopg.BaseConnection):
+        return connection.info.backend_pid
+    return connection.get_server_pid()
 
 
 def _check_driver(bind: Any) -> None:
@@ -128,7 +141,7 @@ class SQLAlchemy(Adapter):
         _check_driver(self.bind)
         # A copy of the pool has the engine's connect_args and events, but is never full.
         proxy = self.bind.pool.recreate().connect()
-        connection = proxy.driver_connection
+        connection: Any = proxy.driver_connection
         proxy.detach()
         connection.commit()  # An event may have begun a transaction.
         for name, value in options.items():
@@ -168,7 +181,7 @@ class SQLAlchemy(Adapter):
     def lend(self, outer: Connection) -> Iterator[Any]:
         """Provide the psycopg connection inside a Connection."""
         _check_driver(outer)
-        inner = outer.connection.driver_connection
+        inner: Any = outer.connection.driver_connection
         if not outer.in_transaction():
             outer.begin()
         self.lent[inner] = outer

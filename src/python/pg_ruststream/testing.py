@@ -23,8 +23,9 @@ from .database.adapters import (
 )
 from .database.pool import Permits
 from .execution import deliveries, results
-from .execution.attempts import Attempt
+from .execution.attempts import Attempt, Observer
 from .execution.deliveries import Subscription
+from .execution.failures import Failure, fail, log_failure
 from .execution.locked import LockedQueue
 from .frameworks import adapt
 
@@ -85,24 +86,25 @@ class _Run:
     async def deliver(self, subscription: Subscription) -> tuple[Attempt, bool] | None:
         """Deliver a row if one is due.  Return its attempt, and whether its task has ended."""
         if queue := self.locked.get(subscription.name):
-            return await queue.deliver(self.adapter, self.permits, lambda: None)
+            return await queue.deliver(self.adapter, self.permits, Observer())
         rows = await self.query(subscription.claim(1))
         if not rows:
             return None
-        attempt = Attempt(subscription, rows[0])
-        if attempt.handler and (records := results.begin([attempt.delivery])):
+        attempt = Attempt(subscription, rows[0], self.adapter, self.permits, Observer())
+        if attempt.error is None and (records := results.begin([attempt.delivery])):
             await self.query(*records)
-        await attempt.run(self.adapter, self.permits)
+        await attempt.run()
         delivery, error = attempt.delivery, attempt.error
         if error is None:
             if not attempt.is_acked:
                 await self.query(deliveries.settlement(delivery), *attempt.records)
             return attempt, True
-        deliveries.log_failure(delivery, error)
+        log_failure(delivery, error, attempt.seconds())
+        task = subscription, delivery, attempt.policy
         async with self.adapter.connection() as connection:
             try:
-                return attempt, await deliveries.fail(
-                    self.adapter, connection, subscription, delivery, error
+                return attempt, await fail(
+                    self.adapter, connection, *task, Failure.of(error)
                 )
             except Exception as second:
                 if sqlstate(second) != deliveries.LEASE_LOST:
@@ -124,7 +126,7 @@ class _Run:
         key = delivery.subscription, delivery.id
         self.repeats[key] += 1
         is_snoozed = isinstance(error, Snooze)
-        is_endless = is_snoozed or attempt.subscription.limit(delivery) == math.inf
+        is_endless = is_snoozed or attempt.policy.max_attempts == math.inf
         if is_endless and self.repeats[key] > MAX_ATTEMPTS:
             raise error  # The row is due again without our help, so it would never end.
         if is_snoozed:

@@ -6,10 +6,12 @@ use warnings;
 
 use Exporter 'import';
 use Fcntl qw(LOCK_EX);
+use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
+use Test::More;
 
-our @EXPORT = qw(adapt_to_plain django_requirements python_with);
+our @EXPORT = qw(adapt_to_plain django_requirements python_with run_pytest);
 
 sub django_requirements { return ('django>=5.2,<6', 'django-tasks>=0.12,<0.13'); }
 
@@ -38,6 +40,41 @@ sub python_with
 	# Python would import the extension's ruststream.so from the source tree.
 	chdir $directory or die $!;
 	return $python;
+}
+
+# Run files of test/python on a new server, and report each of their tests.
+sub run_pytest
+{
+	my @files = @_;
+	my @integrations = (
+		'sqlalchemy[asyncio]>=2,<3', 'alembic>=1.13,<2', 'asyncpg', 'fastapi',
+		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4');
+	my $python = python_with(long_run() ? @integrations : ());
+	my $node = new_node('python', extension => 0);
+	local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
+
+	# Another file installs pytest-django, which has fixtures with the names of ours.
+	local $ENV{PYTEST_DISABLE_PLUGIN_AUTOLOAD} = 1;
+
+	# The long run does not repeat the tests of the short one.
+	my @selection = ('-m', long_run() ? 'long' : 'not long');
+	my $passed = IPC::Run::run(
+		[
+			$python, qw(-m pytest -v --tb=short -p no:cacheprovider),
+			@selection, @files
+		],
+		'<',
+		\undef,
+		'>&',
+		\my $output);
+
+	while ($output =~ /^\S*?(test_\w+\.py::\S+) ([A-Z]+)/mg)
+	{
+		my ($name, $result) = ($1, $2);
+		is($result, 'PASSED', $name);
+	}
+	ok($passed, 'pytest succeeds') or diag($output);
+	return;
 }
 
 # Remove the parts that need the extension from a copy of examples/django, as its comments say.

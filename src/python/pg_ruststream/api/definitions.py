@@ -47,7 +47,14 @@ steps: dict[str, Callable[..., object]] = {}
 
 
 def queue(name: str = "default", **settings: Any) -> None:
-    """Define a queue, with settings of ruststream.subscribe such as lease="10 s"."""
+    """Define a queue, with settings of ruststream.subscribe such as lease="10 s".
+
+    `workers` limits the queue's running tasks in each worker.  Raise TypeError or
+    ValueError for a setting that a queue of tasks cannot have.
+    """
+    workers = settings.get("workers")
+    if workers is not None and not (isinstance(workers, int) and workers > 0):
+        raise ValueError("workers takes a positive number: omit it for no limit")
     if "timeout" in settings:
         raise TypeError("timeout is an option of a task")
     if settings.get("coalescing"):
@@ -75,8 +82,10 @@ def retention(period: str | float | timedelta | None) -> None:
     The period is an interval such as "7 days", or seconds.  "0" keeps only dead tasks,
     and None keeps all forever.  Raise ValueError if the code has set another period.
     """
-    if period == "0" or isinstance(period, int | float):
-        period = timedelta(seconds=float(period))
+    if period == "0":
+        period = 0
+    if isinstance(period, int | float):
+        period = timedelta(seconds=period)
     if table.setdefault("retention", period) != period:
         raise ValueError(f"all queues share one retention: {table['retention']}")
 

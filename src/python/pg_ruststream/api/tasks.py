@@ -49,6 +49,7 @@ class Handler:
     function: Function
     max_attempts: int | None = None
     timeout: float | None = None
+    wraps_coroutine: bool = False  # as in Django, whose queries need a thread
 
     def __post_init__(self) -> None:
         # Otherwise only the worker would notice, and each attempt would fail.
@@ -58,6 +59,11 @@ class Handler:
     @cached_property
     def is_async(self) -> bool:
         return inspect.iscoroutinefunction(self.function)
+
+    @property
+    def has_coroutine(self) -> bool:
+        """Return true if the user's code is an async def, even if a def wraps it."""
+        return self.is_async or self.wraps_coroutine
 
     @cached_property
     def first_parameter(self) -> str | None:
@@ -371,8 +377,9 @@ class Cron(InTurn):
 tasks: dict[str, Task] = {}
 handlers: dict[str, Handler] = {}
 
-#: Functions that return the task for a name that is not registered, or None.
-finders: list[Callable[[str], Task | None]] = []
+#: Functions that return the task for a name that is not registered, or None.  The second
+#: argument says whether they may import a module.
+finders: list[Callable[[str, bool], Task | None]] = []
 
 
 def name_of(function: Function) -> str:
@@ -401,10 +408,11 @@ def register(new: Task) -> Task:
     return new
 
 
-def find(name: str) -> Task:
+def find(name: str, may_import: bool = True) -> Task:
     """Return the task with this name, or raise LookupError."""
     try:
-        found = tasks.get(name) or next(filter(None, (f(name) for f in finders)), None)
+        answers = (finder(name, may_import) for finder in finders)
+        found = tasks.get(name) or next(filter(None, answers), None)
     except SystemExit as error:  # It would end the worker's thread.
         raise LookupError(f"the import of the task {name} called exit") from error
     if not found:

@@ -1,13 +1,52 @@
-"""Notice a server that has vanished without closing its sockets."""
+"""Notice that the other end of a connection is gone, or cannot be reached."""
 
 import os
+import re
 import socket
 from contextlib import suppress
 from typing import Any
 
+import psycopg
+
 # In seconds, as for the command line:
 SILENCE = 60  # The kernel's default is over two hours.
 _CONNECT_TIMEOUT = 10
+
+#: With this setting, the server ends the query of a killed process, and frees its locks.
+CHECK_CLIENT = "client_connection_check_interval"
+CHECK_CLIENT_EVERY = "'500ms'"
+#: Servers on Windows refuse the setting.
+CAN_CHECK_CLIENT = (
+    "pg_catalog.version() OPERATOR(pg_catalog.!~*) 'windows|visual c|mingw|cygwin'"
+)
+
+# libpq gives a failed connection no SQLSTATE, and its ping cannot tell a wrong password
+# from a full server.  So only the text remains.  With a text that we do not know, as in
+# another language, the worker waits and logs it, which is the safe mistake.
+_LASTING = re.compile(
+    "authentication failed|no password supplied|pg_hba.conf|does not exist"
+    "|not permitted to log in|permission denied for database|no such (database|user)"
+    r"|invalid \S+ value|certificate verify failed|server does not support SSL"
+)
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Return true if an error, which a framework may have wrapped, can pass with time."""
+    if isinstance(error, psycopg.OperationalError):
+        return not _LASTING.search(str(error))
+    return error is not None and is_outage(error.__cause__)
+
+
+def check_client_statement(backend_pid: int) -> str:
+    """Return the statement that sets CHECK_CLIENT for a session, unless a pooler has it.
+
+    A pooler invents the pid that the driver knows.
+    """
+    return (
+        f"SELECT pg_catalog.set_config('{CHECK_CLIENT}', {CHECK_CLIENT_EVERY}, false)"
+        f" WHERE pg_catalog.pg_backend_pid() OPERATOR(pg_catalog.=) {backend_pid}"
+        f" AND {CAN_CHECK_CLIENT}"
+    )
 
 
 def keep_alive(fileno: int) -> None:

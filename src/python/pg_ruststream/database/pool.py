@@ -22,21 +22,16 @@ _CONNECT_TRIES = 15
 _CONNECT_SECONDS = 2
 
 # libpq refuses this string before it opens a socket.
-_CLOSED = PGconn.connect_start(b"closed")
-_CLOSED.finish()
+CLOSED = PGconn.connect_start(b"closed")
+CLOSED.finish()
 
 
-async def wait(
-    adapter: AsyncAdapter, future: Future[None], seconds: float | None = None
-) -> None:
-    """Wait for another thread, in the way that suits the adapter's coroutines.
-
-    Raise TimeoutError after so many seconds.
-    """
+async def wait(adapter: AsyncAdapter, future: Future[Any]) -> None:
+    """Wait for another thread, in the way that suits the adapter's coroutines."""
     if isinstance(adapter, Blocking):
-        future.result(seconds)
+        future.result()
     elif not future.done():
-        await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(future)), seconds)
+        await asyncio.shield(asyncio.wrap_future(future))
 
 
 class Permits:
@@ -89,7 +84,7 @@ def _lend(pgconn: Any, kind: type) -> Iterator[Any]:
     try:
         yield loan
     finally:
-        loan.pgconn = _CLOSED
+        loan.pgconn = CLOSED
         pgconn.notice_handler, pgconn.notify_handler = handlers
 
 
@@ -103,6 +98,7 @@ class Pooled(Adapter):
         check_url(url)
         self.url = make_conninfo(**with_connect_timeout(conninfo_to_dict(url)))
         self.interrupted: set[Any] = set()
+        self.pool: Any = None  # from open to close
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
         return psycopg.connect(self.url, **options)
@@ -115,6 +111,7 @@ class Pooled(Adapter):
             min_size=0,
             max_size=pool_size,
             reconnect_timeout=_CONNECT_SECONDS,
+            num_workers=min(pool_size, 3),
             open=True,
         )
 

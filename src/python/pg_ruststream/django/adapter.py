@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakSet
 
 import psycopg
 from asgiref.sync import async_to_sync, sync_to_async
@@ -16,10 +17,13 @@ from django.db.backends.signals import connection_created
 from .. import testing
 from ..api.tasks import Function
 from ..database.adapters import Adapter, execute
-from ..database.network import keep_alive, with_connect_timeout
+from ..database.network import check_client_statement, keep_alive, with_connect_timeout
 from ..execution import attempts
 from ..logs import log
 from .pool import Borrower, Pool
+
+# Django reports each loan from a pool as a new connection.
+_watched: WeakSet[Any] = WeakSet()
 
 
 class Django(Adapter):
@@ -40,7 +44,7 @@ class Django(Adapter):
 
     def open(self, pool_size: int) -> None:
         self.pool = Pool(pool_size, super().interrupt)
-        connection_created.connect(_keep_alive)
+        connection_created.connect(_watch)
         # Another alias may have a pool of Django, whose connections outlive a task.
         for settings in connections.settings.values():
             settings["CONN_HEALTH_CHECKS"] = True
@@ -110,9 +114,16 @@ class Django(Adapter):
         return is_refused or super().is_refused_commit(error)
 
 
-def _keep_alive(connection: Any, **kwargs: Any) -> None:
-    if connection.vendor == "postgresql":
-        keep_alive(connection.connection.fileno())
+def _watch(connection: Any, **kwargs: Any) -> None:
+    """Let each end of a connection notice if the other vanishes."""
+    inner = connection.connection
+    if not isinstance(inner, psycopg.Connection) or inner in _watched:
+        return
+    _watched.add(inner)
+    keep_alive(inner.fileno())
+    # Another alias may lead to an older server, which lacks the setting.
+    if attempts.running() and inner.autocommit and inner.info.server_version >= 140000:
+        execute(inner, check_client_statement(inner.info.backend_pid))
 
 
 def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:

@@ -39,7 +39,7 @@ def before_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
         databases.install(plan)
         rederive.explain_refusals(plan)
         if verbosity:
-            notices.print_during(plan, kwargs.get("stdout", sys.stdout))
+            notices.print_during(plan, kwargs.get("stdout") or sys.stdout)
         # A copied subscription would not follow the migrations.
         with connection.cursor() as cursor:
             cursor.execute("SELECT ruststream.resume()")
@@ -67,7 +67,7 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
         for name in sorted(applied().keys() - defined())
     ]
     for line in lines if verbosity else []:
-        kwargs.get("stdout", sys.stdout).write(f"ruststream: {line}\n")
+        (kwargs.get("stdout") or sys.stdout).write(f"ruststream: {line}\n")
     rederive.check(sorted(defined() - set(missing())))
 
 

@@ -1,7 +1,9 @@
 """The backend for Django's task interface."""
 
+import inspect
 import json
 import re
+import sys
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Self
@@ -212,8 +214,10 @@ def _import(name: str) -> Any:
     return task if isinstance(task, base.Task) else None
 
 
-def find(name: str) -> tasks.Task | None:
+def find(name: str, may_import: bool = True) -> tasks.Task | None:
     """Return the library's task that runs the task of Django with this name, or None."""
+    if not may_import and name.rpartition(".")[0] not in sys.modules:
+        return None
     task = _import(name)
     if not task:
         return None
@@ -234,6 +238,7 @@ def find(name: str) -> tasks.Task | None:
     options = task.get_backend().options
     return tasks.Task(
         function=run,
+        wraps_coroutine=inspect.iscoroutinefunction(task.func),
         name=name,
         queue=task.queue_name,
         max_attempts=options.get("max_attempts", definitions.MAX_ATTEMPTS),

@@ -3,6 +3,7 @@
 They need ruststream_derive.  On the plain SQL edition, migrate fails with 0A000.
 """
 
+import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -40,8 +41,7 @@ def on_change(
         def run(connection: Any, pk: Any) -> Any:
             return call(function, model._meta.pk.to_python(pk))
 
-        named = {"name": tasks.name_of(function), **options}
-        _follow(model, columns, tasks.InTurn(function=run, **named), backfill, "true")
+        _follow(model, columns, _task(function, run, options), backfill, "true")
         return function
 
     return decorate
@@ -83,12 +83,18 @@ def each(
                         raise Discard(f"another transaction has set {done}")
                 return result
 
-        named = {"name": tasks.name_of(function), **options}
-        task = tasks.InTurn(function=run, **named)
+        task = _task(function, run, options)
         _follow(model, [field.column], task, True, is_pending)
         return function
 
     return decorate
+
+
+def _task(function: Function, run: Function, options: dict[str, Any]) -> tasks.Task:
+    """Return the task whose function `run` calls the user's function."""
+    named = {"name": tasks.name_of(function), **options}
+    is_async = inspect.iscoroutinefunction(function)
+    return tasks.InTurn(function=run, wraps_coroutine=is_async, **named)
 
 
 def _is_from_another(connection: Any, table: str, key: str, instance: Any) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from ..database.adapters import execute
@@ -54,7 +55,7 @@ class Pool:
             self.idle.pop().close()
 
 
-class Borrower:
+class Borrower(BaseDatabaseWrapper):
     """Lets the DatabaseWrapper of the project's ENGINE borrow its connection."""
 
     lender: Pool
@@ -62,7 +63,7 @@ class Borrower:
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        # The lock protects the loan and its permit against the dispatcher's thread.
+        # The lock protects the loan and its permit against the thread that stops a task.
         self.loan_lock = threading.Lock()
         self.loan: Any = None
         self.permit = ExitStack()
@@ -78,11 +79,14 @@ class Borrower:
         self.revoke()  # A task may call connect without close.
         attempt = attempts.running()
         with ExitStack() as stack, attempt.untimed() if attempt else nullcontext():
-            stack.enter_context(self.lender.permits.request()).result()
+            permit = stack.enter_context(self.lender.permits.request())
+            if attempt:
+                attempt.call_on_stop(lambda: self.lender.permits.release(permit))
+            permit.result()
             loan = self.lender.take_idle() or connect(with_connect_timeout(parameters))
             with self.loan_lock:
                 self.loan, self.permit = loan, stack.pop_all()
-        if attempt and not attempt.call_on_abort(self.revoke):
+        if attempt and not attempt.call_on_stop(self.revoke):
             self.revoke()
             loan.close()
             raise RuntimeError("the task has already ended")

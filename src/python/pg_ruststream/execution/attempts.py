@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any, cast
 
 from psycopg.errors import ReadOnlySqlTransaction
@@ -20,10 +20,11 @@ from psycopg.pq import TransactionStatus
 from psycopg.transaction import OutOfOrderTransactionNesting
 
 from ..api import hooks
-from ..api.outcomes import TransactionEnded
+from ..api.outcomes import DeadLetter, TransactionEnded
 from ..api.running import current
 from ..api.tasks import Handler, Task
 from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
+from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY
 from ..database.pool import Permits, wait
 from . import results
 from .deliveries import Subscription, settlement
@@ -40,7 +41,7 @@ _NO_SUCH_CURSOR = "34000"
 # A task may wait for another service in its transaction.  Its own timeout limits that.
 _MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
 
-_EXTENSION_WAIT = 2  # seconds
+_CHECK_CLIENT = f"SET LOCAL {CHECK_CLIENT} = {CHECK_CLIENT_EVERY}"
 
 
 def running() -> "Attempt | None":
@@ -48,54 +49,91 @@ def running() -> "Attempt | None":
     return cast("Attempt | None", current.get())
 
 
+class Observer:
+    """Learns about the steps of an attempt.  run_pending uses these defaults."""
+
+    def on_start(self, attempt: "Attempt") -> None:
+        """Precede the handler.  This may stop the attempt, or set its error."""
+
+    def on_deadline(self, at: float) -> None:
+        """Note when the timeout is over, in time.monotonic."""
+
+    async def may_ack(self, attempt: "Attempt") -> bool:
+        """Update the lease of the attempt's delivery, or return false to undo the task."""
+        return True
+
+
 class Attempt:
     """Runs the handler of one claimed row.
 
-    The task and the dispatcher compete to close an attempt, and the first decides its
-    outcome.  So a task cannot commit after its timeout, and cannot time out in its commit.
+    If the connection `locking` holds the row's lock, the handler gets a savepoint.
+
+    The task and the worker compete to close an attempt.  So a task cannot commit after
+    it was stopped, and gets no exception in its commit.
     """
 
-    def __init__(self, subscription: Subscription, claimed: Any) -> None:
+    def __init__(
+        self,
+        subscription: Subscription,
+        claimed: Any,
+        adapter: AsyncAdapter,
+        permits: Permits,
+        observer: Observer,
+        locking: Any = None,
+    ) -> None:
         self.subscription = subscription
-        self.delivery, found = subscription.read(claimed)
-        self.handler = found if isinstance(found, Handler) else None
-        self.is_async = bool(self.handler and self.handler.is_async)
-        self.error: BaseException | None = None
-        if isinstance(found, Exception):
-            self.error = found
+        self.adapter = adapter
+        self.permits = permits
+        self.observer = observer
+        self.locking = locking
+        self.is_blocking = isinstance(adapter, Blocking)
+        self.started_at = time.monotonic()
+        self.deadline = math.inf
+
+        self.error: BaseException | None
+        self.delivery, self.error = subscription.decode(claimed)
+        self.handler: Handler | None = None
+        try:
+            self.handler = subscription.handler(self.delivery)
+        except Exception as error:
+            self.error = self.error or error
+        self.policy = subscription.policy(self.handler)
+        if subscription.is_spent(self.delivery, self.policy):
+            self.error = DeadLetter("the worker was lost during the last attempt")
         self.is_acked = False
         self.records: list[str] = []  # statements for the transaction of the ack
 
-        # The lock protects these fields against the dispatcher's thread.
-        self.lock = threading.Lock()
-        self.is_open = True
-        self.is_aborted = False
-        self.extension: Future[None] | None = None  # pending while the lease changes
-        self.connection: Any = None
-        self.task: asyncio.Task[Any] | None = None
-        self.on_abort: Callable[[], None] | None = None
-
+        self.beginning: Any = threading.Lock() if self.is_blocking else asyncio.Lock()
+        self.transaction = AsyncExitStack()  # ends after the ack
+        self.session = AsyncExitStack()  # ends before the ack
+        self.argument: Any = None  # the result of begin
         self.begin_in_thread: Callable[[], Awaitable[Any]] | None = None  # see hosting
-        self.deadline = math.inf  # of the timeout, in time.monotonic
 
-    async def run(
-        self, adapter: AsyncAdapter, permits: Permits, locking: Any = None
-    ) -> None:
-        """Call the handler, and set `error` if it fails.
+        # The lock protects these fields against the thread that calls stop.
+        self.lock = threading.RLock()
+        self.is_open = True
+        self.is_stopped = False
+        self.is_in_pool = False
+        self.permit: Future[None] | None = None
+        self.connection: Any = None
+        self.task: asyncio.Task[Any] | None = None  # while it runs the handler
+        self.thread: threading.Thread | None = None  # likewise
+        self.on_stop: Callable[[], None] | None = None
 
-        If the connection `locking` holds the row's lock, the handler gets a savepoint.
-        """
+    def seconds(self) -> float:
+        return time.monotonic() - self.started_at
+
+    async def run(self) -> None:
+        """Call the handler, and set `error` if it fails or is stopped."""
+        self.observer.on_start(self)
         if self.error is not None:
             return
-        self.adapter, self.permits, self.locking = adapter, permits, locking
-        self.is_blocking = isinstance(adapter, Blocking)
-        self.beginning: Any = threading.Lock() if self.is_blocking else asyncio.Lock()
         token = current.set(self)
         try:
             await self.transact()
         except BaseException as error:
-            if self.close():
-                self.error = error
+            self.close()
+            self.error = error
         finally:
             current.reset(token)
 
@@ -103,7 +141,7 @@ class Attempt:
         """Call the handler, and end its transaction.  Raise the first error."""
         failure: BaseException | None = None
         try:
-            async with AsyncExitStack() as self.transaction:
+            async with self.transaction:
                 try:
                     value = await self.call_guarded()
                     self.records = results.succeed(self.delivery, value)
@@ -124,20 +162,20 @@ class Attempt:
     async def call_guarded(self) -> Any:
         """Call the handler, and close the attempt.  Raise an error if it may not commit."""
         try:
-            async with AsyncExitStack() as self.session:
+            async with self.session:
                 if hooks.registered:
                     # It ends after a session's flush, and while its error can still undo the task.
                     self.session.enter_context(hooks.around(self.describe()))
                 try:
                     value = await self.call()
                 except BaseException as error:
-                    if self.has_ended_transaction(error):
+                    if not self.is_stopped and self.has_ended_transaction(error):
                         raise TransactionEnded from error
                     raise
         finally:
-            is_mine = self.close()
-        if not is_mine:
-            raise RuntimeError("the task has timed out, or has lost its lease")
+            self.close()
+        if self.is_stopped:
+            raise RuntimeError("the worker has stopped the task")
         return value
 
     def describe(self) -> hooks.Call:
@@ -159,11 +197,13 @@ class Attempt:
         handler = self.handler
         assert handler
         with self.lock:
-            self.check_open()
-            if not self.is_blocking:
+            if self.is_blocking:
+                self.thread = threading.current_thread()
+            else:
                 self.task = asyncio.current_task()
+            self.check_open()
         if handler.timeout:
-            self.deadline = time.monotonic() + handler.timeout
+            self.set_deadline(time.monotonic() + handler.timeout)
         opening = [each.as_string(None) for each in handler.opening(self.delivery)]
         if opening or self.locking is not None:
             await self.begin()
@@ -219,17 +259,26 @@ class Attempt:
     @contextmanager
     def untimed(self) -> Iterator[None]:
         """Pause the timeout, because waiting for a pool is not the task's fault."""
-        left, self.deadline = self.deadline - time.monotonic(), math.inf
+        left, was_in_pool = self.deadline - time.monotonic(), self.is_in_pool
+        with self.lock:
+            self.is_in_pool = True
+        self.set_deadline(math.inf)
         try:
             yield
         finally:
-            self.deadline = time.monotonic() + left
+            self.set_deadline(time.monotonic() + left)
+            self.is_in_pool = was_in_pool
+
+    def set_deadline(self, at: float) -> None:
+        if at != self.deadline:
+            self.deadline = at
+            self.observer.on_deadline(at)
 
     @contextmanager
     def hosting(self, begin_in_thread: Callable[[], Awaitable[Any]]) -> Iterator[None]:
         """Surround a coroutine whose queries run in the task's thread, as in Django.
 
-        An abort cancels the coroutine, and begin_async calls the given function.
+        A stop cancels the coroutine, and begin_async calls the given function.
         """
         with self.lock:
             self.check_open()
@@ -282,7 +331,9 @@ class Attempt:
         try:
             async with self.adapter.transaction(connection):
                 show = "SHOW transaction_read_only"
-                statements = _MAY_IDLE, _OPEN_GUARD, show
+                statements = [_MAY_IDLE, _OPEN_GUARD, show]
+                if self.subscription.can_check_client:
+                    statements.insert(0, _CHECK_CLIENT)
                 [(read_only,)] = await self.adapter.run(connection, *statements)
                 if read_only == "on":
                     # After a failover, only a new connection can reach the new primary.
@@ -299,12 +350,9 @@ class Attempt:
 
     async def ack(self) -> None:
         """End the task, or raise TransactionEnded if its transaction is gone."""
-        # The attempt is closed, so no further extension can change the lease's token.
-        if self.extension:
-            # In a full pooler, the extension waits for our connection, and so the old
-            # token is still valid.  If it is not, the ack fails, and the task is retried.
-            with suppress(TimeoutError):
-                await wait(self.adapter, self.extension, _EXTENSION_WAIT)
+        if not await self.observer.may_ack(self):
+            self.is_stopped = True
+            raise RuntimeError("the worker has stopped the task")
         statements = _CLOSE_GUARD, settlement(self.delivery), *self.records
         try:
             await self.adapter.run(self.connection, *statements)
@@ -313,49 +361,55 @@ class Attempt:
                 raise TransactionEnded from error
             raise
 
-    @property
-    def can_stop(self) -> bool:
-        """Return true if the handler is a coroutine, which abort can cancel."""
-        return self.is_async or self.task is not None
-
     def check_open(self) -> None:
-        if not self.is_open:
+        if not self.is_open or self.is_stopped:
             raise RuntimeError("the task has already ended")
 
-    def close(self) -> bool:
-        """Close the attempt for the task.  Return false if the dispatcher was first."""
+    def close(self) -> None:
+        """Note that the handler has ended, so that nothing interrupts it any more."""
         with self.lock:
             self.is_open = False
-            self.task = None
-            return not self.is_aborted
+            self.task = self.thread = None
 
-    def reserve_lease(self, extension: Future[None]) -> bool:
-        """Delay the ack until an extension is done.  Return false if it is too late."""
+    def call_on_stop(self, function: Callable[[], None]) -> bool:
+        """Choose the function that stop calls.  Return false if it is too late."""
         with self.lock:
-            if self.is_open:
-                self.extension = extension
-            return self.is_open
+            self.on_stop = function
+            return self.is_open or not self.is_stopped
 
-    def call_on_abort(self, function: Callable[[], None]) -> bool:
-        """Choose the function that abort calls.  Return false if it is too late."""
-        with self.lock:
-            self.on_abort = function
-            return not self.is_aborted
+    def stop(self, interrupt: Callable[[threading.Thread], None] | None = None) -> None:
+        """Cancel the handler's coroutine, or end the session of its thread.
 
-    def abort(self, error: BaseException) -> bool:
-        """Close the attempt for the dispatcher.  Return false if the task was first."""
+        Any thread may call this.  It has no effect if the handler has ended.
+        """
         with self.lock:
             if not self.is_open:
-                return False
-            self.is_open, self.is_aborted, self.error = False, True, error
+                return
+            self.is_open, self.is_stopped = False, True
             if self.task:
                 self.task.get_loop().call_soon_threadsafe(self.task.cancel)
-            if self.on_abort:
-                self.on_abort()
-            if self.connection is not None and self.is_blocking:
-                # Python cannot end a thread, so end its session.  Our lock keeps the
-                # thread from returning the connection to the pool meanwhile.
-                assert isinstance(self.adapter, Blocking)
-                self.adapter.inner.interrupt(self.connection)
-                self.permits.release(self.permit)
-            return True
+            elif interrupt and self.thread and not self.is_in_pool:
+                # An exception inside the pool could lose a connection of other tasks.
+                interrupt(self.thread)
+            if self.on_stop:
+                self.on_stop()
+            if isinstance(self.adapter, Blocking):
+                # The thread may never return.  Our lock keeps it from returning the
+                # connection to the pool meanwhile.
+                if self.connection is not None:
+                    self.adapter.inner.interrupt(self.connection)
+                if self.permit:
+                    self.permits.release(self.permit)
+
+    def stop_here(self, error: BaseException) -> None:
+        """Raise an error in the handler, from a signal handler in the handler's thread.
+
+        The task keeps its connection, so that its "finally" can still use the database.
+        """
+        if not self.is_open:
+            return
+        self.is_stopped = True
+        if task := self.task:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+        elif self.thread:
+            raise error

@@ -1,33 +1,32 @@
-"""Subscriptions, outcomes, and the statements that claim and settle their rows."""
+"""Subscriptions, and the statements that claim and settle their rows."""
 
 import codecs
 import json
-import logging
 import math
-import os
-import traceback
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
-from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 from psycopg.sql import quote
 
 from ..api import definitions, tasks
 from ..api.definitions import APPLY
-from ..api.outcomes import DeadLetter, Discard, Retry, Snooze, TransactionEnded
 from ..api.running import Delivery
 from ..api.tasks import Handler
-from ..database.adapters import AsyncAdapter, sqlstate
-from ..logs import log
-from . import results
+from ..database.adapters import AsyncAdapter
+from ..database.network import CAN_CHECK_CLIENT
 
 LEASE_LOST = "55R01"
 LOCKED = "55P03"
 READ_ONLY = "25006"
 CONFLICTS = LOCKED, "40001", "40P01"  # with other sessions, so no fault of the task
 
-_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+class Policy(NamedTuple):
+    """The options of a task that the worker applies, even if the task's process is gone."""
+
+    max_attempts: float  # infinite without a limit
+    timeout: float | None
 
 
 @dataclass(frozen=True)
@@ -44,11 +43,23 @@ class Subscription:
     table: str  # quoted
     id_column: str
     encoding: str  # reaches the database without loss, in PostgreSQL's spelling
+    is_fifo: bool
+    group_column: str | None
+    key_column: str | None
+    workers_per_key: int
+    can_check_client: bool
 
-    def handler(self, delivery: Delivery) -> Handler:
+    def handler(self, delivery: Delivery, may_import: bool = True) -> Handler:
         """Return the handler of a delivery, or raise an error if there is none."""
         own = tasks.handlers.get(self.name)
-        return own or tasks.find(delivery.row["payload"]["task"])
+        return own or tasks.find(delivery.row["payload"]["task"], may_import)
+
+    def loaded_handler(self, delivery: Delivery) -> Handler | None:
+        """Return the handler if no import is necessary, which could hang or crash."""
+        try:
+            return self.handler(delivery, may_import=False)
+        except Exception:
+            return None
 
     def handlers(self) -> list[Handler]:
         """Return the registered handlers."""
@@ -56,35 +67,46 @@ class Subscription:
             return [tasks.handlers[self.name]]
         return [t for t in list(tasks.tasks.values()) if t.queue == self.name]
 
-    def limit(self, delivery: Delivery) -> float:
-        """Return the number of attempts that a delivery's row may have."""
-        try:
-            own = self.handler(delivery).max_attempts
-        except Exception:
-            own = definitions.MAX_ATTEMPTS
-        return min(filter(None, [own, self.max_attempts]), default=math.inf)
+    def policy(self, handler: Handler | None) -> Policy:
+        own = handler.max_attempts if handler else definitions.MAX_ATTEMPTS
+        most = min(filter(None, [own, self.max_attempts]), default=math.inf)
+        return Policy(most, handler.timeout if handler else None)
+
+    def keys(self, delivery: Delivery) -> dict[Hashable, int]:
+        """Return the keys that a running task holds, and how many tasks can hold each."""
+        keys: dict[Hashable, int] = {(self.table, "id", delivery.id): 1}
+        if self.is_fifo:
+            group = delivery.row.get(self.group_column or "")
+            keys[self.table, "group", str(group)] = 1
+        if (key := delivery.row.get(self.key_column or "")) is not None:
+            keys[self.table, "key", str(key)] = self.workers_per_key
+        return keys
+
+    def is_ordered(self, delivery: Delivery) -> bool:
+        """Return true if a task has a partition key or a FIFO group."""
+        return len(self.keys(delivery)) > 1
 
     def claim(self, size: int) -> str:
-        """Return the statement that claims rows for `read`."""
+        """Return the statement that claims rows for `decode`."""
         # Read JSON as text, because frameworks change how the driver loads it.
         source = f"ruststream.claim({quote(self.name)}, {size})"
         return f'SELECT id, attempt, "row"::text, lease FROM {source}'
 
-    def read(self, claimed: Any) -> tuple[Delivery, Handler | Exception]:
-        """Return a claimed row's delivery, and its handler or the reason not to run it."""
+    def decode(self, claimed: Any) -> tuple[Delivery, Exception | None]:
+        """Return a claimed row's delivery, and the error that has left its columns out."""
         id, attempt, text, lease = claimed
-        delivery = Delivery(self.name, id, attempt, {}, lease)
         try:
             row = json.loads(text)  # Python has lower limits than jsonb.
             if not isinstance(row, dict):  # The server has sent the row's text instead.
                 raise ValueError("a column of the row cannot be converted to jsonb")
-            delivery.row = row
-            # A worker that lacks the task may have used up its attempts, too.
-            if self.has_crashed(delivery) and attempt > self.limit(delivery):
-                raise DeadLetter("the worker was lost during the last attempt")
-            return delivery, self.handler(delivery)
         except Exception as error:
-            return delivery, error
+            return Delivery(self.name, id, attempt, {}, lease), error
+        return Delivery(self.name, id, attempt, row, lease), None
+
+    def is_spent(self, delivery: Delivery, policy: Policy) -> bool:
+        """Return true if the worker of a task was lost during the task's last attempt."""
+        # A worker that lacks the task may have used up its attempts, too.
+        return self.has_crashed(delivery) and delivery.attempt > policy.max_attempts
 
     def has_crashed(self, delivery: Delivery) -> bool:
         """Return true if the claim has found an expired lease in the row."""
@@ -99,7 +121,7 @@ class Subscription:
         return text.replace("\0", "\\0").encode(codec, "backslashreplace").decode(codec)
 
 
-_DESCRIBE = """
+_DESCRIBE = f"""
     SELECT CASE WHEN q.locked_until_column IS NOT NULL
             THEN extract(epoch FROM s.lease)::float8 END,
         q.locked_until_column, s.max_attempts,
@@ -107,10 +129,13 @@ _DESCRIBE = """
         extract(epoch FROM s.rate_period)::float8 / s.rate_limit,
         s.queue::text, q.id_column,
         CASE WHEN current_setting('server_encoding') IN ('UTF8', 'SQL_ASCII', client)
-            THEN client ELSE 'ascii' END
+            THEN client ELSE 'ascii' END,
+        q.fifo, q.group_column, q.partition_key_column, s.workers_per_key,
+        {CAN_CHECK_CLIENT}
     FROM ruststream.subscriptions AS s, current_setting('client_encoding') AS client,
         jsonb_to_record(s.queue_settings)
-            AS q (id_column text, locked_until_column text, outcome_column text)
+            AS q (id_column text, locked_until_column text, outcome_column text,
+                fifo boolean, group_column text, partition_key_column text)
     WHERE s.name = """
 
 
@@ -152,24 +177,6 @@ def label(delivery: Delivery) -> str:
     return f"task {delivery.id} ({name or 'unnamed'}) of {delivery.subscription}"
 
 
-def _details(error: BaseException) -> tuple[Any, BaseException, TracebackType | None]:
-    """Return an error's exc_info, without our frames that lead to the handler."""
-    entry = error.__traceback__
-    while entry and entry.tb_frame.f_code.co_filename.startswith(_DIRECTORY):
-        entry = entry.tb_next
-    return type(error), error, entry or error.__traceback__
-
-
-def log_failure(delivery: Delivery, error: BaseException) -> None:
-    """Log a failed attempt.  An outcome that the handler has chosen needs no traceback."""
-    words = label(delivery), delivery.attempt
-    if isinstance(error, Retry | DeadLetter):
-        level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
-        log.log(level, "%s failed in attempt %s: %r", *words, error)
-    elif not isinstance(error, Snooze | Discard):
-        log.error("%s failed in attempt %s", *words, exc_info=_details(error))
-
-
 def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
     """Return the statement that applies an outcome.  It says whether the task has ended."""
     return (
@@ -178,60 +185,7 @@ def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
     )
 
 
-def _outcome(
-    subscription: Subscription, delivery: Delivery, error: BaseException, detail: str
-) -> tuple[Any, ...]:
-    """Return the name and the arguments of the outcome that belongs to an error."""
-    is_outcome = isinstance(error, Retry | Discard | DeadLetter)
-    reason = str(error) if is_outcome else f"{type(error).__name__}: {error}"
-    reason = subscription.storable(reason)
-    is_last = delivery.attempt >= subscription.limit(delivery)
-    is_last |= isinstance(error, TransactionEnded) and subscription.has_dead_letters
-    if isinstance(error, Snooze):
-        return "snooze", error.delay
-    if isinstance(error, Discard):
-        return "discard", reason
-    if isinstance(error, DeadLetter) or (is_last and is_outcome):
-        return "dead_letter", reason
-    if isinstance(error, Retry):
-        return "retry_after", error.delay, reason
-    if is_last and delivery.attempt != subscription.max_attempts:
-        # The server would retry, and only the outcome "failed" has a detail.
-        return "dead_letter", f"{reason}\n{detail[-8000:]}"
-    return "failed", reason, sqlstate(error), detail
-
-
-async def fail(
-    adapter: AsyncAdapter,
-    connection: Any,
-    subscription: Subscription,
-    delivery: Delivery,
-    error: BaseException,
-) -> bool:
-    """Settle a delivery whose writes were rolled back.  Return true if the task has ended."""
-
-    async def report(error: BaseException) -> bool:
-        lines = traceback.format_exception(*_details(error))
-        detail = subscription.storable("".join(lines))
-        outcome = _outcome(subscription, delivery, error, detail)
-        statement = settlement(delivery, *outcome)
-        async with adapter.transaction(connection):
-            [(has_ended,)] = await adapter.run(connection, statement)
-            records = results.fail(delivery, type(error), detail[-8000:], has_ended)
-            if records and not isinstance(error, Snooze):
-                await adapter.run(connection, *records)
-        action = subscription.on_error if outcome[0] == "failed" else outcome[0]
-        if has_ended and action != "discard":
-            log.error("%s is dead: fix the cause, and redrive it", label(delivery))
-        return has_ended
-
-    try:
-        return await report(error)
-    except Exception as second:
-        if sqlstate(second) in (LEASE_LOST, READ_ONLY, *CONFLICTS):
-            raise
-        if isinstance(error, TransactionEnded):
-            return await report(TransactionEnded())
-        # An error that cannot be stored must still count, or its row would never end.
-        text = "".join(traceback.format_exception_only(error)).strip()
-        return await report(RuntimeError(f"cannot record {text!a}: {second!a}"))
+def release(delivery: Delivery, seconds: float) -> str:
+    """Return the statement that hands a task back.  It keeps its place and its attempt."""
+    values = delivery.subscription, delivery.id, delivery.lease, f"{seconds:f} s"
+    return f"SELECT ruststream.release({', '.join(map(quote, values))})"

@@ -5,15 +5,15 @@
 A failure is settled after the rollback to the savepoint.
 """
 
-from collections.abc import Callable
 from typing import Any
 
 from psycopg.pq import TransactionStatus
 
 from ..database.adapters import AsyncAdapter, sqlstate
 from ..database.pool import Permits, wait
-from .attempts import Attempt
-from .deliveries import READ_ONLY, Subscription, fail, log_failure
+from .attempts import Attempt, Observer
+from .deliveries import READ_ONLY, Subscription
+from .failures import Failure, fail, log_failure
 
 
 class LockedQueue:
@@ -21,35 +21,31 @@ class LockedQueue:
 
     def __init__(self, subscription: Subscription) -> None:
         self.subscription = subscription
-        self.is_async = subscription.handlers()[0].is_async
         # Failures that the row's next delivery reports, because they ended the transaction.
         self.unreported: dict[str, BaseException] = {}
         self.running: dict[str, Attempt] = {}
 
     async def deliver(
-        self, adapter: AsyncAdapter, permits: Permits, on_claim: Callable[[], Any]
+        self, adapter: AsyncAdapter, permits: Permits, observer: Observer
     ) -> tuple[Attempt, bool] | None:
         """Deliver a row if one is due.  Return its attempt, and whether its task has ended."""
         spare = permits.size
-
-        def note() -> None:
-            nonlocal spare
-            spare = 0  # One call claims one row.
-            on_claim()
-
         with permits.request() as permit:
             await wait(adapter, permit)
             while True:
                 async with adapter.connection() as connection:
+                    claimed: list[Attempt] = []
                     try:
-                        return await self.transact(adapter, permits, connection, note)
+                        return await self.transact(
+                            adapter, permits, connection, observer, claimed
+                        )
                     except Exception as error:
                         # After a failover, only a new connection reaches the new primary.
                         if sqlstate(error) == READ_ONLY:
                             await adapter.abandon(connection)
                         # All idle connections may be stale, so try the next immediately.
                         status = adapter.status(connection)
-                        if status != TransactionStatus.UNKNOWN or not spare:
+                        if status != TransactionStatus.UNKNOWN or claimed or not spare:
                             raise
                         spare -= 1
 
@@ -58,21 +54,25 @@ class LockedQueue:
         adapter: AsyncAdapter,
         permits: Permits,
         connection: Any,
-        on_claim: Callable[[], Any],
+        observer: Observer,
+        claimed: list[Attempt],
     ) -> tuple[Attempt, bool] | None:
+        """Do one transaction.  Add its attempt to `claimed`, even if it then fails."""
         attempt = None
         try:
             async with adapter.transaction(connection):
                 for row in await adapter.run(connection, self.subscription.claim(1)):
-                    attempt = Attempt(self.subscription, row)
+                    attempt = Attempt(
+                        self.subscription, row, adapter, permits, observer, connection
+                    )
                     id = attempt.delivery.id
                     # A handler that ends its transaction also releases its row.
                     if self.running.setdefault(id, attempt) is not attempt:
                         raise RuntimeError(f"task {id} still runs without its lock")
                     try:
-                        on_claim()
+                        claimed.append(attempt)
                         attempt.error = self.unreported.get(id, attempt.error)
-                        await attempt.run(adapter, permits, connection)
+                        await attempt.run()
                         return attempt, await self.settle(adapter, connection, attempt)
                     finally:
                         del self.running[id]
@@ -91,10 +91,19 @@ class LockedQueue:
         delivery, error = attempt.delivery, attempt.error
         if error is None:
             return True
+        if attempt.is_stopped:  # The rollback hands the row back.
+            raise RuntimeError("the worker has stopped the task")
         self.unreported[delivery.id] = error
         if adapter.status(connection) != TransactionStatus.INTRANS:
             return False
-        log_failure(delivery, error)
-        has_ended = await fail(adapter, connection, self.subscription, delivery, error)
+        log_failure(delivery, error, attempt.seconds())
+        has_ended = await fail(
+            adapter,
+            connection,
+            self.subscription,
+            delivery,
+            attempt.policy,
+            Failure.of(error),
+        )
         del self.unreported[delivery.id]
         return has_ended

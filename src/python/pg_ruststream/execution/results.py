@@ -40,8 +40,8 @@ READ = f"""
 def is_kept(delivery: Delivery) -> bool:
     """Return true if a delivery's task keeps its result."""
     payload = delivery.row.get("payload")
-    is_task = delivery.subscription in definitions.queues and isinstance(payload, dict)
-    return is_task and "result" in payload
+    is_task = delivery.subscription in definitions.queues
+    return is_task and isinstance(payload, dict) and "result" in payload
 
 
 def begin(claimed: list[Delivery]) -> list[str]:
@@ -57,10 +57,9 @@ def succeed(delivery: Delivery, value: Any) -> list[str]:
     return [_SUCCEED % (quote(json.dumps(value)), quote(delivery.id))]
 
 
-def fail(delivery: Delivery, kind: type, traceback: str, has_ended: bool) -> list[str]:
+def fail(delivery: Delivery, path: str, traceback: str, has_ended: bool) -> list[str]:
     """Return the statements that record an error, after its settlement."""
     if not is_kept(delivery):
         return []
-    path = f"{kind.__module__}.{kind.__qualname__}"
     error = {"class": path, "traceback": traceback, "is_last": has_ended}
     return [_FAIL % (quote(json.dumps(error)), quote(delivery.id))]

@@ -4,151 +4,152 @@
 
 It claims nothing in advance, because a claim uses an attempt, and keeps the task from
 other workers.  It has its own thread, so a blocked event loop loses no lease.  Other
-threads reach it only through `post`.  All times are those of time.monotonic.
+threads reach it only through its mailbox.
 """
 
 import math
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Iterable
 from functools import partial
-from queue import Empty, SimpleQueue
-from typing import Any
 
 import psycopg
 
-from ..database.adapters import AsyncAdapter, sqlstate
-from ..database.pool import Permits
+from ..api import definitions
 from ..execution import results
-from ..execution.attempts import Attempt
-from ..execution.deliveries import LOCKED, Subscription, label
-from ..execution.locked import LockedQueue
+from ..execution.deliveries import LOCKED, Subscription, release
 from ..logs import log
-from .executor import Executor, Job
-from .leases import Lease, Leases
+from .executor import CLEANUP, Executor
+from .jobs import Ending, Job
+from .leases import Lease, Leases, log_completion
 from .sessions import RETRY_DELAY, Session, Waiter
 
 # In seconds:
-_TICK = 0.1  # the precision of timeouts and extensions
+_TICK = 0.1  # the precision of extensions
 _LINGER = 0.01  # how long a round waits for the tasks of the previous round
 _WAIT = 5  # the length of one wait in the server
 _MIN_POLL = 0.005
 _MAX_POLL = 0.5
 _MAX_BURST = 1  # how much of a rate limit one claim may use
+_RECOVERY = 3  # after an outage, for other workers to extend their expired leases
+_LAST_SETTLEMENTS = 2  # in a shutdown, after the last task was killed
+_MIN_SUSPECT_DELAY = 0.2
+_MAX_SUSPECT_DELAY = 10
 
 # In rows:
 _MAX_ROUND = 500  # The server refuses 1,000 in one transaction.
 _MAX_CLAIM = 100  # A larger claim may return fewer rows although more are due.
 
 
-class _SuspectInSet(Exception):
-    """Rolls a round back, which returns the attempts to its tasks."""
+class _TooEarly(Exception):
+    """Rolls a round back, which returns its tasks to the workers that still run them."""
 
 
 class Dispatcher:
-    """Keeps up to `concurrency` tasks running in an executor."""
+    """Keeps up to `concurrency` jobs in an executor."""
 
-    def __init__(self, session: Session, concurrency: int) -> None:
+    def __init__(
+        self,
+        session: Session,
+        executor: Executor,
+        subscriptions: list[Subscription],
+        concurrency: int,
+    ) -> None:
         self.session = session
+        self.executor = executor
+        self.mailbox = executor.mailbox
         self.concurrency = concurrency
-        self.events: SimpleQueue[Callable[[], Any]] = SimpleQueue()
-        self.is_stopping = False
-        self.leases = Leases(session)
+        self.leases = Leases(session, executor)
 
-        self.turns: dict[str, Subscription] = {}  # The first has waited longest.
-        self.due: set[str] = set()  # may have a task
+        # By the name of a subscription.  The first in turns has waited longest.
+        self.turns = {each.name: each for each in subscriptions}
+        self.due = set(self.turns)  # may have a task
+        self.slots: Counter[str] = Counter()
+        # The stored setting would not do, because its default is 1.
+        self.most_slots = {
+            name: definitions.queues.get(name, {}).get("workers") or concurrency
+            for name in self.turns
+        }
         self.skipped_until: dict[str, float] = {}  # after an error
-        self.single_claims: Counter[str] = Counter()  # remain after a crash
         self.claimed_at: dict[str, float] = {}
-
+        self.unreachable_since: dict[str, float] = {}
+        self.recovering_until: dict[str, float] = {}
         # With row locks, each slot claims for itself, and one per queue at a time.
-        self.locked: dict[str, LockedQueue] = {}
-        self.locked_slots: Counter[str] = Counter()
         self.claiming: set[str] = set()
 
-        self.latest: set[Lease] = set()  # the running tasks of the last round
-        self.round_at = self.polled_at = self.waited_at = -math.inf
+        self.latest: set[Job] = set()  # the running jobs of the last round
+        self.step_at = self.round_at = self.polled_at = self.waited_at = -math.inf
         self.waiter: Waiter | None = None
         self.is_waiting = False
 
-    def post(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function in the dispatcher's thread.  A signal handler may do this."""
-        self.events.put(partial(function, *arguments))
-
-    def stop(self) -> None:
-        """Claim no more tasks.  Any thread may call this."""
-        self.is_stopping = True
-        self.post(log.info, "finishing the running tasks")
-
-    def run(
-        self, subscriptions: list[Subscription], executor: Executor, polls: bool
-    ) -> None:
-        """Dispatch until stop was called, and the tasks have finished."""
-        self.executor = executor
-        self.turns = {each.name: each for each in subscriptions}
-        self.locked = {s.name: LockedQueue(s) for s in subscriptions if not s.lease}
-        self.due = set(self.turns)
+    def run(self, polls: bool, follows_outage: bool) -> None:
+        """Dispatch until the mailbox says stop, and the tasks have ended."""
+        if follows_outage:
+            self.unreachable_since = dict.fromkeys(self.turns, -math.inf)
         if not polls:
-            self.waiter = Waiter(self.session.adapter, partial(self.post, self.on_wake))
+            on_wake = partial(self.mailbox.post, self.on_wake)
+            self.waiter = Waiter(self.session.copy(), on_wake)
         try:
-            while not self.is_stopping or self.busy_slots() or self.leases.finished:
+            while not self.is_done():
                 self.listen()
                 self.step()
-                if self.is_stopping:
-                    self.leases.drop_expired()
+                if (
+                    self.step_at
+                    >= self.mailbox.grace_ends_at + CLEANUP + _LAST_SETTLEMENTS
+                ):
+                    self.leases.give_up(math.inf)
+                    break
+                if self.mailbox.is_stopping:
+                    self.leases.give_up(time.monotonic())
         finally:
             if self.waiter:
                 self.waiter.close()
 
+    def is_done(self) -> bool:
+        is_busy = self.slots.total() or self.leases.finished
+        return self.mailbox.is_stopping and not is_busy
+
     def step(self) -> None:
-        self.leases.time_out()
+        self.step_at = time.monotonic()
         was_connected = not self.session.is_lost
         try:
             # Leases may expire while a table is locked.  Extend and settle them before
             # the next claim, which would start their tasks a second time.
-            self.due.update(self.leases.unblock())
+            for name in self.leases.unblock():
+                self.mark_due(name)
             self.leases.keep()
             self.leases.settle_singly()
             self.due.difference_update(self.leases.blocked)
+            self.note_unreachable(self.leases.blocked)
             if time.monotonic() >= self.next_poll():
                 self.polled_at = time.monotonic()
                 self.due.update(self.session.wait(self.idle_names(), 0))
             self.round()
             self.request_wait()
         except Exception as error:
-            log.error("%s: %s", type(error).__name__, error)
+            self.session.log_error(f"the dispatcher got {type(error).__name__}", error)
+            self.note_unreachable(self.turns)
+            for name in self.turns:
+                self.mark_due(name)  # Its next claim notices the end of the outage.
             if self.waiter:
                 self.waiter.is_stale = True
             # Replace a connection immediately if it has only gone stale.
             if not (was_connected and self.session.is_lost):
-                time.sleep(RETRY_DELAY)
-
-    def busy_slots(self) -> int:
-        return len(self.leases.running) + self.locked_slots.total()
+                self.mailbox.pause(RETRY_DELAY)
 
     def free_slots(self) -> int:
-        # A suspect is the only task of its round, and no other starts beside it.
-        is_held = any(lease.is_suspect for lease in self.latest & self.leases.running)
-        if self.is_stopping or is_held:
-            return 0
-        return self.concurrency - self.busy_slots()
+        return 0 if self.mailbox.is_stopping else self.concurrency - self.slots.total()
 
     # Waiting
 
     def listen(self) -> None:
         """Handle events until a round is worth its commit, or for one tick."""
         tick = time.monotonic() + _TICK
-        with suppress(Empty):
-            while True:
-                end = min(tick, self.next_round(), self.next_poll())
-                self.events.get(timeout=max(0, end - time.monotonic()))()
-                while not self.events.empty():
-                    self.events.get()()
+        self.mailbox.read(lambda: min(tick, self.next_round(), self.next_poll()))
 
     def next_round(self) -> float:
         """Return the time of the next round.  Few, full rounds save the server's CPU."""
-        if self.is_stopping and not self.busy_slots() and not self.leases.finished:
+        if self.is_done():
             return 0
         can_claim = self.due and self.free_slots()
         # A settlement that has met a lock has a time, and waits for a tick.
@@ -163,7 +164,7 @@ class Dispatcher:
         return [n for n in self.turns if n not in self.due and self.is_available(n)]
 
     def is_available(self, name: str) -> bool:
-        if name in self.leases.blocked:
+        if name in self.leases.blocked or self.slots[name] >= self.most_slots[name]:
             return False
         is_skipped = time.monotonic() < self.skipped_until.get(name, 0)
         return not is_skipped and name not in self.claiming
@@ -208,12 +209,41 @@ class Dispatcher:
         if self.is_available(name):
             self.due.add(name)
 
-    def skip(self, name: str, error: BaseException) -> None:
+    def skip(self, name: str, error: object, code: str | None) -> None:
         """Leave out a broken subscription for a while, so that it delays no other."""
-        if sqlstate(error) != LOCKED:
-            log.error("cannot serve %s: %r", name, error)
+        if code != LOCKED:
+            self.session.errors.add(f"cannot serve {name}", error)
+        self.note_unreachable([name])
         self.skipped_until[name] = time.monotonic() + RETRY_DELAY
         self.due.discard(name)
+
+    # Outages
+
+    def note_unreachable(self, names: Iterable[str]) -> None:
+        for name in names:
+            self.unreachable_since.setdefault(name, self.step_at)
+
+    def check_recovery(self, subscription: Subscription, claimed: list[Lease]) -> None:
+        """Raise _TooEarly if a claim may have taken a task that another worker still runs.
+
+        While we could not reach the table, the other workers could not extend their leases.
+        """
+        assert subscription.lease
+        name, now = subscription.name, time.monotonic()
+        # A server that stands still causes no error, but makes this step slow.
+        outage = now - self.unreachable_since.pop(name, self.step_at)
+        if outage > max(subscription.lease / 2, 2 * RETRY_DELAY):
+            log.info("serving %s again", name)
+            self.recovering_until[name] = now + _RECOVERY
+        until = self.recovering_until.get(name, 0)
+        # The claim of another row of its key also ends an expired lease.
+        if now < until and any(
+            lease.has_expired_before or subscription.is_ordered(lease.delivery)
+            for lease in claimed
+        ):
+            self.skipped_until[name] = until
+            self.due.discard(name)
+            raise _TooEarly
 
     # Rounds
 
@@ -223,11 +253,11 @@ class Dispatcher:
         try:
             with self.session.transaction():
                 acked = self.leases.ack(acks)
-                claimed = self.claim_in_turns()
-        except (_SuspectInSet, psycopg.Error) as error:
+                claimed = self.defer_suspects(self.claim_in_turns())
+        except (_TooEarly, psycopg.Error) as error:
             for name in due:
                 self.mark_due(name)
-            if isinstance(error, _SuspectInSet):
+            if isinstance(error, _TooEarly):
                 return
             if self.session.is_lost:
                 raise
@@ -235,14 +265,17 @@ class Dispatcher:
                 raise
             acked, claimed = set(), []
         self.leases.finished -= acked
+        for lease in acked:
+            log_completion(lease.job)
         for lease in set(acks) - acked:
             lease.settle_at = 0
         if acks or claimed:
             self.round_at = time.monotonic()
         if claimed:
-            self.latest = set(claimed)
-            self.leases.running.update(claimed)
-            self.executor.start([self.job(lease) for lease in claimed])
+            self.latest = {lease.job for lease in claimed}
+            self.leases.running.update((lease.job, lease) for lease in claimed)
+            self.slots.update(lease.subscription.name for lease in claimed)
+            self.executor.submit([lease.job for lease in claimed])
 
     def claim_in_turns(self) -> list[Lease]:
         """Share the free slots among the due queues.
@@ -251,31 +284,42 @@ class Dispatcher:
         the slowest tasks would collect all slots.
         """
         claimed: list[Lease] = []
-        slots = Counter(lease.subscription.name for lease in self.leases.running)
-        slots += self.locked_slots
+        slots = self.slots.copy()
         while self.due:
             free = min(self.free_slots(), _MAX_ROUND) - len(claimed)
-            name = min((n for n in self.turns if n in self.due), key=lambda n: slots[n])
-            is_single = self.single_claims[name] > 0
-            if free <= 0 or (is_single and claimed):
+            if free <= 0:
                 break
+            name = min((n for n in self.turns if n in self.due), key=lambda n: slots[n])
             self.turns[name] = self.turns.pop(name)
-            if name in self.locked:
+            if not self.turns[name].lease:
                 self.start_locked(name)
                 continue
-            if is_single:
-                self.single_claims[name] -= 1
-                return self.claim(name, 1)
             share = math.ceil((free + sum(slots[n] for n in self.due)) / len(self.due))
+            share = min(share, self.most_slots[name])
             found = self.claim(name, min(share - slots[name], free, _MAX_CLAIM))
-            slots[name] += len(found)
-            # The leases of a crashed process expire together.  If their last attempts
-            # ran together too, one task would make all of them dead.
-            if any(lease.is_suspect for lease in found):
-                self.single_claims[name] = len(found)
-                raise _SuspectInSet
             claimed += found
+            slots[name] += len(found)
+            if slots[name] >= self.most_slots[name]:
+                self.due.discard(name)
         return claimed
+
+    def defer_suspects(self, claimed: list[Lease]) -> list[Lease]:
+        """Hand back each suspect that would run beside another.  Return the other leases.
+
+        The leases of a crashed worker expire together.  If their last attempts ran
+        together too, one task would make all of them dead.  A deferred task keeps a short
+        lease, so it stays a suspect, keeps its place, and holds up only its own key.
+        """
+        suspects = [lease for lease in claimed if lease.is_suspect]
+        if not suspects:
+            return claimed
+        running = [lease for lease in self.leases.running.values() if lease.is_suspect]
+        first, *deferred = running[:1] + suspects
+        age = time.monotonic() - first.claimed_at
+        delay = min(max(age, _MIN_SUSPECT_DELAY), _MAX_SUSPECT_DELAY)
+        if deferred:
+            self.session.run(*(release(lease.delivery, delay) for lease in deferred))
+        return [lease for lease in claimed if lease not in deferred]
 
     def claim(self, name: str, size: int) -> list[Lease]:
         subscription = self.turns[name]
@@ -285,61 +329,60 @@ class Dispatcher:
             size = min(size, max(1, int(_MAX_BURST / subscription.slot)))
         try:
             rows = self.session.run(subscription.claim(size))
-            leases = [Lease(Attempt(subscription, row)) for row in rows]
-            runs = [lease.delivery for lease in leases if not lease.attempt.error]
+            leases = [Lease(Job(subscription, row, self.on_end)) for row in rows]
+            jobs = (lease.job for lease in leases)
+            runs = [
+                j.delivery
+                for j in jobs
+                if not subscription.is_spent(j.delivery, j.policy)
+            ]
             if records := results.begin(runs):
                 self.session.run(*records)
         except psycopg.Error as error:
             if not self.session.is_lost:
-                self.skip(name, error)
+                self.skip(name, error, error.sqlstate)
             raise
+        self.check_recovery(subscription, leases)
         if rows:
             self.claimed_at[name] = time.monotonic()
         if len(rows) < size:
             self.due.remove(name)
         return leases
 
-    def job(self, lease: Lease) -> Job:
-        on_end = partial(self.post, self.on_return, lease)
-        return Job(lease.attempt.is_async, lease.attempt.run, on_end)
-
-    def on_return(self, lease: Lease, error: BaseException | None) -> None:
-        # If the attempt is still open, the error has kept the handler from running.
-        if error is not None and not lease.attempt.abort(error):
-            log.warning("after %s: %r", label(lease.delivery), error)
-        self.leases.finish(lease)
-        self.latest.discard(lease)
+    def on_end(self, job: Job) -> None:
+        self.slots[job.subscription.name] -= 1
+        self.leases.finish(job)
+        self.latest.discard(job)
         # The end of a task can release the next one of its partition key.
-        self.mark_due(lease.subscription.name)
+        self.mark_due(job.subscription.name)
 
     # Queues with row locks
 
     def start_locked(self, name: str) -> None:
         """Give a slot to the queue.  If that finds a row, the queue is due again."""
-        queue = self.locked[name]
-        has_claimed = False
-
-        def on_claim() -> None:
-            nonlocal has_claimed
-            has_claimed = True
-            self.claimed_at[name] = time.monotonic()
-            self.claiming.remove(name)
-            self.mark_due(name)
-
-        def on_end(error: BaseException | None) -> None:
-            self.locked_slots[name] -= 1
-            if error is not None:
-                self.skip(name, error)
-            if has_claimed:
-                self.mark_due(name)
-            else:
-                self.claiming.remove(name)
-                self.request_wait()
-
-        async def deliver(adapter: AsyncAdapter, permits: Permits) -> None:
-            await queue.deliver(adapter, permits, partial(self.post, on_claim))
-
         self.due.remove(name)
         self.claiming.add(name)
-        self.locked_slots[name] += 1
-        self.executor.start([Job(queue.is_async, deliver, partial(self.post, on_end))])
+        self.slots[name] += 1
+        job = Job(self.turns[name], None, self.on_locked_end, self.on_locked_claim)
+        self.executor.submit([job])
+
+    def on_locked_claim(self, job: Job) -> None:
+        name = job.subscription.name
+        self.claimed_at[name] = time.monotonic()
+        self.claiming.remove(name)
+        self.mark_due(name)
+
+    def on_locked_end(self, job: Job) -> None:
+        name = job.subscription.name
+        self.slots[name] -= 1
+        if job.failure:
+            self.skip(name, job.failure.reason, job.failure.sqlstate)
+        if job.ending is Ending.ACKED:
+            log_completion(job)
+        elif job.ending is Ending.RELEASED and job.has_claimed:
+            log.warning("%s was interrupted after %.3f s", job, job.seconds)
+        if job.has_claimed:
+            self.mark_due(name)
+        else:
+            self.claiming.remove(name)
+            self.request_wait()

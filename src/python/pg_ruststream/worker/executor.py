@@ -1,102 +1,224 @@
-"""The places where tasks run: an event loop for an async def, and threads for a def."""
+"""The executor hands jobs to runners, and stops them.
+
+It has a thread with an event loop, so timeouts and shutdowns work while the dispatcher
+waits for the server.  Other threads call only open, submit, request_stop and close.
+"""
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
-from contextvars import Context
-from queue import SimpleQueue
-from typing import Any, NamedTuple
+import time
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Hashable
+from concurrent.futures import Future
+from typing import Any
 
-from ..database.adapters import Adapter, AsyncAdapter, Blocking, run_blocking
-from ..database.pool import Permits
+from ..execution.failures import Failure
+from ..logs import log
+from .jobs import Ending, Job, Reason
+from .mailbox import Mailbox
+from .messages import Claim, Closing, Deadline, End, Found, FromRunner, Token, ToRunner
 
-_GRACE = 5  # seconds for cancelled coroutines to clean up when the worker ends
-
-
-class Job(NamedTuple):
-    """The work of one slot.  on_end gets the error that has escaped, or None."""
-
-    is_async: bool
-    run: Callable[[AsyncAdapter, Permits], Coroutine[Any, Any, Any]]
-    on_end: Callable[[BaseException | None], Any]
+# In seconds:
+CLEANUP = 3  # between the exception that stops a task and SIGKILL
+_TICK = 0.1  # the precision of timeouts
+_EXTENSION_WAIT = 2
 
 
-class Executor:
-    """Starts each job immediately.  The dispatcher limits their number.
+class Executor(ABC):
+    """The rules that do not depend on where the runners are."""
 
-    A ThreadPoolExecutor would not do: a thread that hangs after its timeout would keep
-    its place, and keep the process from ending.
-    """
+    def __init__(self, mailbox: Mailbox) -> None:
+        self.mailbox = mailbox
+        self.jobs: dict[int, Job] = {}
+        self.waiting: list[Job] = []  # for their keys, or for a runner
+        self.held_keys: Counter[Hashable] = Counter()
+        self.ticked_at = time.monotonic()
+        self.error: BaseException | None = None  # has made the worker stop
+        self.loop = asyncio.SelectorEventLoop()
+        self.loop.set_exception_handler(self.on_error)
+        self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
 
-    def __init__(
-        self,
-        adapter: Adapter,
-        pool_size: int,
-        concurrency: int,
-        loop: asyncio.AbstractEventLoop,
-    ) -> None:
-        adapter.open(pool_size)
-        self.adapter = adapter
-        self.async_adapter = adapter.for_async()
-        # With two limits, tasks could hold one each, and wait for the other.
-        self.permits = Permits(concurrency if adapter.has_own_limit else pool_size)
-        self.loop = loop
-        self.tasks: set[asyncio.Task[None]] = set()
-        self.jobs: SimpleQueue[Job | None] = SimpleQueue()
-        self.idle_threads = threading.Semaphore(0)
+    @abstractmethod
+    def place(self, job: Job) -> bool:
+        """Give a job to a runner.  Return false if it must wait."""
 
-    def start(self, jobs: list[Job]) -> None:
-        if awaited := [job for job in jobs if job.is_async]:
-            self.loop.call_soon_threadsafe(self.create_tasks, awaited)
-        for job in jobs:
-            if not job.is_async:
-                self.start_in_thread(job)
+    @abstractmethod
+    def send(self, job: Job, message: ToRunner) -> None:
+        """Send a message to the runner of a job."""
 
-    def create_tasks(self, jobs: list[Job]) -> None:
-        for job in jobs:
-            task = self.loop.create_task(job.run(self.async_adapter, self.permits))
-            self.tasks.add(task)
-            task.add_done_callback(lambda task, job=job: self.on_done(task, job))
+    @abstractmethod
+    def interrupt(self, job: Job) -> None:
+        """Ask the code of a started job to end."""
 
-    def on_done(self, task: asyncio.Task[None], job: Job) -> None:
-        self.tasks.remove(task)
-        job.on_end(asyncio.CancelledError() if task.cancelled() else task.exception())
+    @abstractmethod
+    def check_runners(self, now: float) -> None:
+        """Deal with the code that has not ended in time."""
 
-    def start_in_thread(self, job: Job) -> None:
-        try:
-            if not self.idle_threads.acquire(blocking=False):
-                threading.Thread(target=self.serve, daemon=True).start()
-        except RuntimeError as error:  # The system allows no more threads.
-            job.on_end(error)
-        else:
-            self.jobs.put(job)
+    def open(self) -> None:
+        self.loop.call_soon(self.tick)
+        self.thread.start()
 
-    def serve(self) -> None:
-        while job := self.jobs.get():
-            # As on the loop, a task does not see the context variables of earlier ones.
-            error = Context().run(self.run_in_thread, job)
-            self.idle_threads.release()
-            job.on_end(error)
-        self.jobs.put(None)  # End the next thread.
+    def submit(self, jobs: list[Job]) -> None:
+        """Start jobs.  The dispatcher limits their number."""
+        self.loop.call_soon_threadsafe(self.add, jobs)
 
-    def run_in_thread(self, job: Job) -> BaseException | None:
-        try:
-            with self.adapter.around():
-                run_blocking(job.run(Blocking(self.adapter), self.permits))
-        except BaseException as error:
-            return error
-        return None
+    def request_stop(self, job: Job, reason: Reason) -> None:
+        self.loop.call_soon_threadsafe(self.stop, job, reason)
 
     def close(self) -> None:
-        """End the idle threads, and close the adapters.  The loop must still run."""
-        self.jobs.put(None)
-        closing = asyncio.run_coroutine_threadsafe(self.close_async(), self.loop)
-        try:
-            closing.result(2 * _GRACE)
-        finally:
-            self.adapter.close()
+        """End the thread.  Raise the error that has made the worker stop, if any."""
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self.thread.join()
+        self.loop.close()
+        if self.error:
+            raise self.error
 
-    async def close_async(self) -> None:
-        if self.tasks:
-            await asyncio.wait(self.tasks, timeout=_GRACE)
-        await self.async_adapter.close()
+    def on_error(self, loop: object, context: dict[str, Any]) -> None:
+        """Stop the worker, because it may have lost control of its tasks."""
+        if not self.error:
+            self.error = context.get("exception") or RuntimeError(context["message"])
+            self.mailbox.stop(0)
+
+    # Starting
+
+    def add(self, jobs: list[Job]) -> None:
+        self.jobs.update((job.number, job) for job in jobs)
+        self.waiting += jobs
+        self.start_waiting()
+
+    def start_waiting(self) -> None:
+        if time.monotonic() >= self.mailbox.grace_ends_at:
+            return  # The next tick releases them.
+        jobs, self.waiting = self.waiting, []
+        for job in jobs:
+            if not (self.take_keys(job) and self.place(job)):
+                self.waiting.append(job)
+
+    def take_keys(self, job: Job) -> bool:
+        """Return false if the job would overlap with another of its key.
+
+        The server cannot prevent that, because a cancel frees the key immediately.
+        """
+        if not job.holds_keys:
+            if any(self.held_keys[key] >= most for key, most in job.keys.items()):
+                return False
+            for key in job.keys:
+                self.held_keys[key] += 1
+            job.holds_keys = True
+        return True
+
+    # Messages
+
+    def receive(self, message: FromRunner) -> None:
+        job = self.jobs.get(message.job)
+        if job is None:
+            return  # It was abandoned.
+        match message:
+            case End():
+                self.on_end(job, message)
+            case Closing():
+                self.on_closing(job)
+            case Deadline():
+                job.deadline = message.at
+            case Found():
+                job.policy = message.policy
+            case Claim():
+                self.on_claim(job, message)
+
+    def on_claim(self, job: Job, claim: Claim) -> None:
+        assert job.on_claim
+        job.has_claimed, job.started_at = True, time.monotonic()
+        job.delivery.id, job.delivery.attempt = claim.id, claim.attempt
+        self.mailbox.post(job.on_claim, job)
+
+    def on_closing(self, job: Job) -> None:
+        """Send the token.  Only here does a task get the permission to commit."""
+        if job.stop_reason:
+            self.send(job, Token(job.number, None))
+        elif extension := job.close():
+            self.loop.create_task(self.send_token_after(job, extension))
+        else:
+            self.send(job, Token(job.number, job.delivery.lease))
+
+    async def send_token_after(self, job: Job, extension: Future[None]) -> None:
+        # In a full pooler, the extension waits for the task's connection, and so the old
+        # token is still valid.  If it is not, the ack fails, and the task is retried.
+        await asyncio.wait([asyncio.wrap_future(extension)], timeout=_EXTENSION_WAIT)
+        if not job.ending:
+            self.send(job, Token(job.number, job.delivery.lease))
+
+    def on_end(self, job: Job, end: End) -> None:
+        """Believe the runner, unless the task has noticed a stop before its end."""
+        if end.is_acked:
+            self.finish(job, Ending.ACKED)
+        elif end.is_stopped:
+            job.stopped_in = end.failure.detail if end.failure else ""
+            self.on_stopped(job)
+        else:
+            job.failure, job.records = end.failure, end.records
+            self.finish(job, Ending.FAILED if end.failure else Ending.SUCCEEDED)
+
+    def on_stopped(self, job: Job) -> None:
+        """Handle a runner's report that a task has stopped."""
+        self.finish_stopped(job)
+
+    # Stopping
+
+    def tick(self) -> None:
+        self.loop.call_later(_TICK, self.tick)
+        now = self.ticked_at = time.monotonic()
+        for job in list(self.jobs.values()):
+            if now >= job.deadline:
+                self.stop(job, Reason.TIMEOUT)
+            elif now >= self.mailbox.grace_ends_at:
+                self.stop(job, Reason.SHUTDOWN)
+            elif now >= job.started_at + job.warn_after:
+                self.warn_about(job)
+        self.check_runners(now)
+        self.start_waiting()
+
+    def warn_about(self, job: Job) -> None:
+        if job.is_started and job.has_claimed and not job.policy.timeout:
+            text = "%s has run for %g s without a timeout: cancel it if it hangs"
+            log.warning(text, job, job.warn_after)
+        job.warn_after *= 2
+
+    def stop(self, job: Job, reason: Reason) -> None:
+        """Stop a job for any reason.  It ends when its code has ended."""
+        if job.ending or job.stop_reason:
+            return
+        job.stop_reason, job.stopped_at = reason, time.monotonic()
+        if job.is_started:
+            self.interrupt(job)
+            return
+        if job in self.waiting:
+            self.waiting.remove(job)
+        self.finish_stopped(job)
+
+    def finish_stopped(self, job: Job) -> None:
+        if job.stop_reason is Reason.TIMEOUT:
+            error = TimeoutError("the handler has exceeded its timeout")
+            if job.stopped_in:
+                error.add_note(f"It was stopped here:\n{job.stopped_in.rstrip()}")
+            self.fail(job, error)
+        elif job.stop_reason is Reason.LEASE_LOST:
+            self.finish(job, Ending.LEASE_LOST)
+        else:
+            self.finish(job, Ending.RELEASED)
+
+    def fail(self, job: Job, error: Exception) -> None:
+        job.error, job.failure = error, Failure.of(error)
+        self.finish(job, Ending.FAILED)
+
+    def finish(self, job: Job, ending: Ending) -> None:
+        """Return a job to the dispatcher."""
+        del self.jobs[job.number]
+        for key in job.keys if job.holds_keys else ():
+            self.held_keys[key] -= 1
+            if not self.held_keys[key]:
+                del self.held_keys[key]
+        job.ending, job.seconds = ending, time.monotonic() - job.started_at
+        self.mailbox.post(job.on_end, job)
+        if self.waiting:
+            self.loop.call_soon(self.start_waiting)

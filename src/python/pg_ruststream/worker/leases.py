@@ -1,6 +1,6 @@
 """The leases that a worker holds: their extension, their loss, and their settlement.
 
-Only the dispatcher's thread calls this module.  All times are those of time.monotonic.
+Only the dispatcher's thread calls this module.
 """
 
 import math
@@ -8,48 +8,45 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable
 from concurrent.futures import Future
-from dataclasses import dataclass
 
 import psycopg
 from psycopg.sql import Identifier, quote
 
 from ..database.adapters import Blocking, run_blocking, sqlstate
-from ..execution.attempts import Attempt
 from ..execution.deliveries import (
     CONFLICTS,
     LEASE_LOST,
     LOCKED,
     Subscription,
-    fail,
-    label,
-    log_failure,
+    release,
     settlement,
 )
-from ..logs import log
+from ..execution.failures import Failure, fail, log_failure
+from ..logs import log, task_log
+from .executor import Executor
+from .jobs import Ending, Job, Reason
 from .sessions import RETRY_DELAY, Session
 
 _CANCEL_INTERVAL = 1  # seconds between two searches for cancelled tasks
 
 
-@dataclass(eq=False)
 class Lease:
-    """The dispatcher's view of an attempt."""
+    """The times at which the dispatcher must act for a job."""
 
-    attempt: Attempt
-    extend_at: float = 0
-    ends_at: float = 0
-    settle_at: float | None = None  # is set if the task cannot be acked in a set
-
-    def __post_init__(self) -> None:
-        self.subscription = self.attempt.subscription
-        self.delivery = self.attempt.delivery
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self.subscription = job.subscription
+        self.delivery = job.delivery
         self.claimed_at = time.monotonic()
         self.seconds = self.subscription.lease or 0
+        self.extend_at = self.ends_at = 0.0
+        self.settle_at: float | None = None  # is set if it cannot be acked in a set
         self.renew()
-        # An expired lease suggests a crash, and another one would make this task dead.
-        self.is_suspect = self.subscription.has_crashed(self.delivery) and (
-            self.delivery.attempt == self.subscription.limit(self.delivery)
-        )
+        # An expired lease suggests that the task has crashed a whole worker, as when a
+        # container runs out of memory.  Another such crash would make this task dead.
+        self.has_expired_before = self.subscription.has_crashed(self.delivery)
+        is_last = self.delivery.attempt == job.policy.max_attempts
+        self.is_suspect = self.has_expired_before and is_last
 
     def renew(self) -> None:
         now = time.monotonic()
@@ -70,8 +67,17 @@ def _arrays(leases: list[Lease]) -> str:
     return f"{ids}::text[], {tokens}::text[]"
 
 
-def _log_loss(lease: Lease) -> None:
-    log.warning("%s was cancelled, or has lost its lease", label(lease.delivery))
+def log_completion(job: Job) -> None:
+    task_log.info("%s completed in %.3f s", job, job.seconds)
+
+
+def _log_loss(job: Job) -> None:
+    if job.is_closing and (job.error or job.ending is Ending.RELEASED):
+        log.warning("%s had ended when its process did, after %.3f s", job, job.seconds)
+    else:
+        log.warning(
+            "%s was cancelled, or has lost its lease, after %.3f s", job, job.seconds
+        )
 
 
 class Leases:
@@ -80,9 +86,10 @@ class Leases:
     The methods raise an error only if the connection is lost, except for ack.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, executor: Executor) -> None:
         self.session = session
-        self.running: set[Lease] = set()
+        self.executor = executor
+        self.running: dict[Job, Lease] = {}
         self.finished: set[Lease] = set()
         self.search_at = 0.0
         # The subscriptions whose tables are locked, and when to look again.  A timeout
@@ -114,40 +121,34 @@ class Leases:
         names = [name for name, at in self.blocked.items() if time.monotonic() >= at]
         return [name for name in names if self.check_table(name)]
 
-    def finish(self, lease: Lease) -> None:
-        """Free the slot of a task, unless an abort has already done that."""
-        if lease not in self.running:
-            return
-        self.running.remove(lease)
-        error = lease.attempt.error
-        if error is not None:
-            lease.settle_at = 0
-            if getattr(error, "sqlstate", None) != LEASE_LOST:
-                log_failure(lease.delivery, error)
-        if not lease.attempt.is_acked:
+    def finish(self, job: Job) -> None:
+        """Stop extending the lease of a job whose code has ended."""
+        lease = self.running.pop(job)
+        if job.ending is Ending.ACKED:
+            log_completion(job)
+        elif job.ending is Ending.LEASE_LOST:
+            _log_loss(job)
+        else:
+            if job.ending is not Ending.SUCCEEDED:
+                lease.settle_at = 0
             self.finished.add(lease)
 
-    def time_out(self) -> None:
-        """Fail the tasks that have exceeded their timeouts."""
-        now = time.monotonic()
-        for lease in [each for each in self.running if now >= each.attempt.deadline]:
-            error = TimeoutError("the handler has exceeded its timeout")
-            if lease.attempt.abort(error):
-                self.finish(lease)
-
     def keep(self) -> None:
-        """Extend the leases that need it, and stop the coroutines of cancelled tasks."""
+        """Extend the leases that need it, and stop the cancelled tasks."""
         now = time.monotonic()
+        running = self.running.values()
         if now >= self.search_at:
             self.search_at = now + _CANCEL_INTERVAL
             before = now - _CANCEL_INTERVAL / 2
-            slow = self.unblocked(r for r in self.running if r.claimed_at < before)
-            for subscription, group in _grouped(s for s in slow if s.attempt.can_stop):
+            slow = self.unblocked(r for r in running if r.claimed_at < before)
+            for subscription, group in _grouped(
+                s for s in slow if not s.job.stop_reason
+            ):
                 self.find_cancelled(subscription, group)
         extension: Future[None] = Future()
         try:
-            due = self.unblocked(r for r in self.running if now >= r.extend_at)
-            due = [each for each in due if each.attempt.reserve_lease(extension)]
+            due = self.unblocked(r for r in running if now >= r.extend_at)
+            due = [each for each in due if each.job.reserve_lease(extension)]
             for subscription, group in _grouped(due):
                 self.extend(subscription, group)
         finally:
@@ -198,16 +199,13 @@ class Leases:
 
     def on_extend_error(self, lease: Lease, error: psycopg.Error) -> None:
         if error.sqlstate == LEASE_LOST:
-            # A thread continues in its slot, until its settlement fails.
             lease.extend_at = math.inf
-            if lease.attempt.can_stop and lease.attempt.abort(error):
-                self.running.remove(lease)
-                _log_loss(lease)
+            self.executor.request_stop(lease.job, Reason.LEASE_LOST)
             return
         lease.extend_at = time.monotonic() + lease.seconds / 6
         # The handler may have locked its row, which then needs no lease.
         if error.sqlstate != LOCKED:
-            log.error("cannot extend the lease of %s: %s", label(lease.delivery), error)
+            self.session.log_error(f"cannot extend in {lease.subscription.name}", error)
 
     def ackable(self) -> list[Lease]:
         """Return the tasks that have succeeded without a transaction."""
@@ -224,7 +222,7 @@ class Leases:
             group.sort(key=lambda lease: lease.claimed_at)
             by_id = {lease.delivery.id: lease for lease in group}
             acked |= {by_id[id] for id in ids}
-        if records := [each for lease in acked for each in lease.attempt.records]:
+        if records := [each for lease in acked for each in lease.job.records]:
             self.session.run(*records)
         return acked
 
@@ -246,33 +244,50 @@ class Leases:
             self.keep()  # Many locked rows take a long time.
 
     def settle(self, lease: Lease) -> None:
-        delivery, error = lease.delivery, lease.attempt.error
-        if error is None:
+        job = lease.job
+        if job.failure:
+            self.settle_failure(job, job.failure)
+        elif job.ending is Ending.SUCCEEDED:
             with self.session.transaction():
-                self.session.run(settlement(delivery), *lease.attempt.records)
-            return
+                self.session.run(settlement(job.delivery), *job.records)
+            log_completion(job)
+        else:
+            # The program of an abandoned thread gets one more lease to exit.
+            delay = lease.seconds if job.ending is Ending.ABANDONED else 0
+            with self.session.transaction():
+                self.session.run(release(job.delivery, delay))
+            if job.is_started:
+                text = "%s was handed back after %.3f s, and keeps its attempt"
+                log.warning(text, job, job.seconds)
+
+    def settle_failure(self, job: Job, failure: Failure) -> None:
+        def log_error() -> None:
+            # Only the settlement shows that a killed task had not committed.
+            if job.error:
+                log_failure(job.delivery, job.error, job.seconds)
+
         adapter = Blocking(self.session)
+        task = job.subscription, job.delivery, job.policy
         with self.session.connection() as connection:
-            run_blocking(fail(adapter, connection, lease.subscription, delivery, error))
+            run_blocking(fail(adapter, connection, *task, failure, log_error))
 
     def on_settle_error(self, lease: Lease, error: Exception) -> None:
         if sqlstate(error) in CONFLICTS:
             if self.check_table(lease.subscription.name):
                 lease.settle_at = time.monotonic() + RETRY_DELAY
         elif sqlstate(error) == LEASE_LOST:
-            _log_loss(lease)
+            _log_loss(lease.job)
             self.finished.remove(lease)
-        elif lease.attempt.error is None:
+        elif lease.job.ending is Ending.SUCCEEDED:
             # The table has refused the ack, for example in a trigger.
-            log_failure(lease.delivery, error)
-            lease.attempt.error = error
+            lease.job.ending = Ending.FAILED
+            lease.job.error, lease.job.failure = error, Failure.of(error)
         else:
-            log.error("cannot settle %s: %r", label(lease.delivery), error)
+            log.error("cannot settle %s: %r", lease.job, error)
             self.finished.remove(lease)
 
-    def drop_expired(self) -> None:
-        """Give up on outcomes whose leases have ended, so that the worker can stop."""
-        now = time.monotonic()
-        for lease in [each for each in self.finished if now >= each.ends_at]:
-            log.error("cannot settle %s before the end", label(lease.delivery))
+    def give_up(self, at: float) -> None:
+        """Drop the outcomes whose leases end before a time, so that the worker can stop."""
+        for lease in [each for each in self.finished if each.ends_at <= at]:
+            log.error("cannot settle %s before the end", lease.job)
             self.finished.remove(lease)

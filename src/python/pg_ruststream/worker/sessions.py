@@ -5,6 +5,7 @@ edition, two others serve the SQL handlers and the schedules, and the dispatcher
 """
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from queue import SimpleQueue
@@ -17,9 +18,11 @@ from psycopg.sql import quote
 from ..database.adapters import OPTIONS, Adapter, execute
 from ..database.network import keep_alive
 from ..execution.deliveries import READ_ONLY
-from ..logs import log
+from ..logs import ErrorLog
 
 RETRY_DELAY = 0.5  # seconds after an error
+
+UNREACHABLE = "waiting for the database"
 
 # A locked row must not keep the dispatcher from extending the other leases.
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
@@ -28,10 +31,32 @@ _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
 class Session(Adapter):
     """A connection in autocommit mode, which opens again after it has broken."""
 
-    def __init__(self, adapter: Adapter) -> None:
+    def __init__(self, adapter: Adapter, errors: ErrorLog) -> None:
         self.adapter = adapter
+        self.errors = errors
         self.current: Any = None
         self.prefix = ""
+        # The probe does not blame the worker for the time that the server takes.
+        self.is_waiting = False
+        self.answered_at = 0.0
+
+    def copy(self) -> "Session":
+        """Return a session for another thread."""
+        return Session(self.adapter, self.errors)
+
+    def log_error(self, subject: str, error: Exception) -> None:
+        """Log an error that may last.  An outage is one subject for all sessions."""
+        self.errors.add(UNREACHABLE if self.is_lost else subject, error)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Surround a wait for the server."""
+        self.is_waiting = True
+        try:
+            yield
+        finally:
+            self.answered_at = time.monotonic()
+            self.is_waiting = False
 
     @property
     def is_lost(self) -> bool:
@@ -40,7 +65,8 @@ class Session(Adapter):
     @contextmanager
     def connection(self) -> Iterator[Any]:
         if self.is_lost:
-            self.current = self.adapter.connect(autocommit=True, **OPTIONS)
+            with self.waiting():
+                self.current = self.adapter.connect(autocommit=True, **OPTIONS)
             keep_alive(self.current.fileno())
         try:
             yield self.current
@@ -57,16 +83,19 @@ class Session(Adapter):
         try:
             yield
             if not self.prefix:
-                self.current.commit()
+                with self.waiting():
+                    self.current.commit()
         finally:
             self.prefix = ""
             if not self.is_lost:
                 if self.current.info.transaction_status != TransactionStatus.IDLE:
-                    self.current.rollback()
+                    with self.waiting():
+                        self.current.rollback()
 
     def execute(self, connection: Any, query: Any, values: Any = None) -> list[Any]:
         prefix, self.prefix = self.prefix, ""
-        return execute(connection, prefix + query, values)
+        with self.waiting():
+            return execute(connection, prefix + query, values)
 
     def run(self, *statements: str) -> list[Any]:
         """Run statements in one round trip, and return the rows of the last one."""
@@ -86,8 +115,8 @@ class Session(Adapter):
 class Waiter:
     """A thread that waits in the server on request, so that the dispatcher stays free."""
 
-    def __init__(self, adapter: Adapter, answer: Callable[[list[str]], Any]) -> None:
-        self.session = Session(adapter)
+    def __init__(self, session: Session, answer: Callable[[list[str]], Any]) -> None:
+        self.session = session
         self.answer = answer
         self.requests: SimpleQueue[tuple[list[str], float] | None] = SimpleQueue()
         self.is_stale = False  # The dispatcher has lost its server.
@@ -111,7 +140,7 @@ class Waiter:
         except psycopg.errors.QueryCanceled:  # by close, or by statement_timeout
             return names[:1]
         except Exception as error:
-            log.error("cannot wait for tasks: %r", error)
+            self.session.log_error("cannot wait for tasks", error)
             self.is_closing.wait(RETRY_DELAY)
             return names
 
@@ -131,19 +160,18 @@ class Waiter:
             self.thread.join(0.1)
 
 
-def work_in_server(adapter: Adapter, schedules: bool, stop: threading.Event) -> None:
+def work_in_server(session: Session, schedules: bool, stop: threading.Event) -> None:
     """Serve either the SQL handlers or the schedules of the plain edition.
 
     Each has a thread, so that a slow schedule stops no queue.  The schedules wait in
     the client, which leaves the server's connection to other clients of a pooler.
     """
     duration, pause = (0, 0.5) if schedules else (0.5, 0)
-    session = Session(adapter)
     while not stop.is_set():
         try:
             session.run(f"CALL ruststream.work('{duration} s', NULL, {schedules})")
             stop.wait(pause)
         except Exception as error:
-            log.error("cannot serve the SQL handlers or schedules: %r", error)
+            session.log_error("cannot serve the SQL handlers or schedules", error)
             stop.wait(RETRY_DELAY)
     session.close()

@@ -4,32 +4,53 @@ import asyncio
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any, Self
 
+from ..database import network
 from ..database.adapters import Blocking, run_blocking
 from ..database.pool import Pooled
 from ..execution import deliveries
 from ..frameworks import adapt
-from ..logs import log
+from ..logs import ErrorLog, log
 from . import forks
 from .dispatcher import Dispatcher
+from .embedded import Embedded
 from .executor import Executor
-from .sessions import Session, work_in_server
+from .mailbox import Mailbox
+from .messages import Open
+from .sessions import RETRY_DELAY, UNREACHABLE, Session, work_in_server
 
 # They are equal, so that by default no claimed task waits for a connection.
 CONCURRENCY = 10
 POOL_SIZE = 10
+
+GRACE = 20  # seconds; with the time for stopping, less than the 30 of Kubernetes
+
+# The connections that the server, the role and the database still allow, including ours.
+_FREE_CONNECTIONS = """
+    SELECT pg_backend_pid(), 1 + least(
+        current_setting('max_connections')::integer - count(*)
+            - current_setting('superuser_reserved_connections')::integer,
+        nullif(r.rolconnlimit, -1) - count(*) FILTER (WHERE a.usesysid = r.oid),
+        nullif(d.datconnlimit, -1) - count(*) FILTER (WHERE a.datid = d.oid))
+    FROM pg_stat_activity AS a, pg_roles AS r, pg_database AS d
+    WHERE r.rolname = session_user AND d.datname = current_database()
+        AND a.datid IS NOT NULL AND (a.backend_type <> 'client backend') IS NOT TRUE
+    GROUP BY r.rolconnlimit, d.datconnlimit"""
 
 
 class Worker:
     """Runs up to `concurrency` tasks at a time, of all queues or of the named ones.
 
     The database is a URL, an engine of SQLAlchemy, or an Adapter.  The tasks share
-    pool_size connections, and the worker has up to three more.  It works
-    either in `run` or during "async with".
+    pool_size connections, and the worker has up to three more.  It works either in `run`
+    or during "async with".  When it stops, the running tasks get `grace` seconds.
+
+    The tasks run in this process, so it cannot end a def.  The commands can.
     """
 
     def __init__(
@@ -39,42 +60,60 @@ class Worker:
         concurrency: int = CONCURRENCY,
         pool_size: int = POOL_SIZE,
         queues: Iterable[str] | None = None,
+        grace: float = GRACE,
     ) -> None:
         if concurrency < 1 or pool_size < 1:
             raise ValueError("concurrency and pool_size must be positive")
+        if not grace >= 0:
+            raise ValueError("grace must not be negative")
         if isinstance(database, str):
             database = Pooled(database)
         self.adapter = adapt(database)
+        self.concurrency = concurrency
         self.pool_size = min(pool_size, concurrency)
-        self.queues = queues
-        self.session = Session(self.adapter)
-        self.dispatcher = Dispatcher(self.session, concurrency)
+        self.queues = list(queues or [])
+        self.grace = grace
+        self.errors = ErrorLog()
+        self.session = Session(self.adapter, self.errors)
+        self.mailbox = Mailbox()
+        self.executor: Executor | None = None
+        self.ended: Future[None] = Future()
+
+        # What the worker learns from the database when it starts:
+        self.subscriptions: list[deliveries.Subscription] = []
+        self.is_plain = False
+        self.free_connections: int | None = None  # unknown behind a pooler
+        self.has_waited = False
 
     def run(self) -> None:
         """Work until stop is called, or until the process gets SIGTERM or SIGINT.
 
-        The first signal lets the running tasks finish.  The second ends the process.
+        The first signal acts like stop.  The second ends the process, like a crash.
         """
-        with self._handling_signals(), _own_loop() as loop:
-            self._load()
-            self._serve(loop)
+        with self._handling_signals():
+            if self._wait_for_database():
+                self._serve(None)
 
     def stop(self) -> None:
-        """Let the worker end as soon as the running tasks have finished."""
-        self.dispatcher.stop()
+        """Let the worker end.  It hands back the tasks that outlast the grace."""
+        self.mailbox.stop(self.grace)
 
     async def __aenter__(self) -> Self:
         """Start in the background.  Async tasks run on the caller's event loop."""
         # A test client enters the lifespan of one application repeatedly.
-        self.dispatcher = Dispatcher(self.session, self.dispatcher.concurrency)
-        await asyncio.to_thread(self._load)
+        self.mailbox, self.ended = Mailbox(), Future()
+        try:
+            is_ready = await asyncio.to_thread(self._wait_for_database)
+        except asyncio.CancelledError:
+            self.stop()
+            raise
         loop = asyncio.get_running_loop()
-        self.ended: Future[None] = Future()
         self.ended.set_running_or_notify_cancel()
 
         def serve() -> None:
             try:
-                self._serve(loop)
+                if is_ready:
+                    self._serve(loop)
             except BaseException as error:
                 log.exception("the worker has failed")
                 self.ended.set_exception(error)
@@ -89,28 +128,43 @@ class Worker:
         self.stop()
         await asyncio.wrap_future(self.ended)
 
+    def _wait_for_database(self) -> bool:
+        """Call _load until it succeeds.  Return false if the worker is stopped before."""
+        while True:
+            try:
+                self._load()
+                return True
+            except BaseException as error:
+                self.session.close()
+                if not network.is_outage(error):
+                    raise
+                self.errors.add(UNREACHABLE, error)
+            self.has_waited = True
+            self.mailbox.pause(RETRY_DELAY)
+            if self.mailbox.is_stopping:
+                return False
+
     def _load(self) -> None:
         """Read the subscriptions, or raise an error if the worker cannot serve them."""
-        try:
-            with self.session.connection() as connection:
-                self.subscriptions = run_blocking(
-                    deliveries.load(Blocking(self.session), connection, self.queues)
-                )
-            self._check_sessions()
-            # Our claims would succeed, but the acks of the tasks would fail until they died.
-            [(level,)] = self.session.run("SHOW default_transaction_isolation")
-            if level in ("repeatable read", "serializable"):
-                raise ValueError(
-                    f"tasks need read committed, not {level}:"
-                    " set default_transaction_isolation for the worker's role"
-                )
-            query = "SELECT to_regclass('ruststream_internal.memo') IS NOT NULL"
-            [(self.is_plain,)] = self.session.run(query)
-            if not self.subscriptions and not self.is_plain:
-                raise LookupError("no imported module defines a task")
-        except BaseException:
-            self.session.close()
-            raise
+        with self.session.connection() as connection:
+            self.subscriptions = run_blocking(
+                deliveries.load(Blocking(self.session), connection, self.queues)
+            )
+        self._check_sessions()
+        # Our claims would succeed, but the acks of the tasks would fail until they died.
+        [(level,)] = self.session.run("SHOW default_transaction_isolation")
+        if level in ("repeatable read", "serializable"):
+            raise ValueError(
+                f"tasks need read committed, not {level}:"
+                " set default_transaction_isolation for the worker's role"
+            )
+        query = "SELECT to_regclass('ruststream_internal.memo') IS NOT NULL"
+        [(self.is_plain,)] = self.session.run(query)
+        if not self.subscriptions and not self.is_plain:
+            raise LookupError("no imported module defines a task")
+        for pid, free in self.session.run(_FREE_CONNECTIONS):
+            if pid == connection.info.backend_pid:
+                self.free_connections = free
 
     def _check_sessions(self) -> None:
         """Raise TypeError if a task expects a Session, but would get a connection."""
@@ -123,22 +177,54 @@ class Worker:
                     " give the worker an engine, as with --engine MODULE:NAME"
                 )
 
-    def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _serve(self, loop: asyncio.AbstractEventLoop | None) -> None:
         with closing(self.session), forks.terminable(), ExitStack() as stack:
-            concurrency = self.dispatcher.concurrency
-            executor = Executor(self.adapter, self.pool_size, concurrency, loop)
-            stack.callback(executor.close)
+            self._announce()
+            self.executor = self._new_executor(loop)
+            self.executor.open()
+            stack.callback(self.executor.close)
             if self.is_plain:
                 stack.enter_context(self._working_in_server())
-            log.info("serving %s", ", ".join(s.name for s in self.subscriptions))
-            self.dispatcher.run(self.subscriptions, executor, polls=self.is_plain)
+            dispatcher = Dispatcher(
+                self.session, self.executor, self.subscriptions, self.concurrency
+            )
+            dispatcher.run(polls=self.is_plain, follows_outage=self.has_waited)
+
+    def _settings(self) -> Open:
+        return Open(self.subscriptions, True, self.pool_size, self.concurrency)
+
+    def _new_executor(self, loop: asyncio.AbstractEventLoop | None) -> Executor:
+        return Embedded(self.mailbox, self.adapter, self._settings(), loop)
+
+    def _most_for_tasks(self) -> tuple[int, int]:
+        """Return the most processes and connections, besides the worker's own."""
+        return 0, self.pool_size
+
+    def _announce(self) -> None:
+        processes, connections = self._most_for_tasks()
+        connections += 3 if self.is_plain else 2
+        log.info(
+            "serving %s with a concurrency of %s, in %s, with at most %s connections",
+            ", ".join(each.name for each in self.subscriptions) or "SQL handlers",
+            self.concurrency,
+            f"at most {1 + processes} processes" if processes else "this process",
+            connections,
+        )
+        if self.free_connections is not None and self.free_connections < connections:
+            log.warning(
+                "the server allows only %s more connections: lower --concurrency or"
+                " --pool-size, pass --threads, or raise max_connections",
+                self.free_connections,
+            )
 
     @contextmanager
     def _working_in_server(self) -> Iterator[None]:
         stop = threading.Event()
         threads = [
             threading.Thread(
-                target=work_in_server, args=[self.adapter, schedules, stop], daemon=True
+                target=work_in_server,
+                args=[self.session.copy(), schedules, stop],
+                daemon=True,
             )
             for schedules in (False, True)
         ]
@@ -148,8 +234,10 @@ class Worker:
             yield
         finally:
             stop.set()
+            # The server finishes or undoes a SQL handler that outlasts the grace.
             for thread in threads:
-                thread.join()
+                left = min(self.mailbox.grace_ends_at - time.monotonic(), self.grace)
+                thread.join(min(max(left, RETRY_DELAY), threading.TIMEOUT_MAX))
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:
@@ -164,25 +252,6 @@ class Worker:
                 signal.signal(number, action)
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if self.dispatcher.is_stopping:
+        if self.mailbox.is_stopping:
             os._exit(128 + number)
         self.stop()
-
-
-@contextmanager
-def _own_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Provide an event loop that runs in another thread."""
-    loop = asyncio.new_event_loop()
-
-    def run() -> None:
-        # An exit in a subtask of a handler leaves the loop, which the others still need.
-        while not loop.is_closed():
-            with suppress(SystemExit, KeyboardInterrupt):
-                loop.run_forever()
-                loop.close()
-
-    threading.Thread(target=run, daemon=True).start()
-    try:
-        yield loop
-    finally:
-        loop.call_soon_threadsafe(loop.stop)

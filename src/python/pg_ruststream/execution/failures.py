@@ -1,0 +1,157 @@
+"""Log and settle an attempt that has raised an exception."""
+
+import logging
+import os
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from types import TracebackType
+from typing import Any, Literal, Self
+
+from ..api.outcomes import DeadLetter, Discard, Retry, Snooze, TransactionEnded
+from ..api.running import Delivery
+from ..database.adapters import AsyncAdapter, sqlstate
+from ..logs import log, task_log
+from . import results
+from .deliveries import (
+    CONFLICTS,
+    LEASE_LOST,
+    READ_ONLY,
+    Policy,
+    Subscription,
+    label,
+    settlement,
+)
+
+_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_MAX_DETAIL = 8000  # characters; the server stores no more
+
+
+def _exc_info(error: BaseException) -> tuple[Any, BaseException, TracebackType | None]:
+    """Return an error's exc_info, without our frames that lead to the handler."""
+    entry = error.__traceback__
+    while entry and entry.tb_frame.f_code.co_filename.startswith(_PACKAGE):
+        entry = entry.tb_next
+    return type(error), error, entry or error.__traceback__
+
+
+def log_failure(delivery: Delivery, error: BaseException, seconds: float) -> None:
+    """Log the end of an attempt.  An outcome that the handler chose needs no traceback."""
+    text = "%s failed in attempt %s after %.3f s"
+    values = label(delivery), delivery.attempt, seconds
+    if isinstance(error, Snooze | Discard):
+        word = "snoozed" if isinstance(error, Snooze) else "discarded"
+        task_log.info("%s was %s after %.3f s", label(delivery), word, seconds)
+    elif isinstance(error, Retry | DeadLetter):
+        level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
+        log.log(level, f"{text}: %r", *values, error)
+    else:
+        log.error(text, *values, exc_info=_exc_info(error))
+
+
+def _interval(delay: object) -> str | None:
+    if isinstance(delay, timedelta):
+        return f"{delay.total_seconds():f} s"
+    return None if delay is None else str(delay)
+
+
+@dataclass(frozen=True)
+class Failure:
+    """An exception as plain data, which another process can read without its class."""
+
+    outcome: Literal["snooze", "discard", "dead_letter", "retry_after", "failed"]
+    reason: str
+    class_path: str
+    detail: str = ""  # the end of the traceback
+    delay: str | None = None
+    sqlstate: str | None = None
+    is_final: bool = False  # A retry would not help.
+
+    @classmethod
+    def of(cls, error: BaseException) -> Self:
+        """Describe any exception, even one whose own methods fail."""
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        is_final = isinstance(error, TransactionEnded)
+        try:
+            text = f"{error}"
+            detail = "".join(traceback.format_exception(*_exc_info(error)))
+            detail = detail[-_MAX_DETAIL:]
+            if isinstance(error, Snooze):
+                return cls("snooze", text, path, detail, _interval(error.delay))
+            if isinstance(error, Retry):
+                return cls("retry_after", text, path, detail, _interval(error.delay))
+            if isinstance(error, Discard):
+                return cls("discard", text, path, detail)
+            if isinstance(error, DeadLetter):
+                return cls("dead_letter", text, path, detail)
+            code = sqlstate(error)
+            reason = f"{type(error).__name__}: {text}"
+            return cls(
+                "failed", reason, path, detail, None, code and str(code), is_final
+            )
+        except Exception as second:
+            reason = f"cannot record {path}: {second!a}"
+            return cls("failed", reason, path, is_final=is_final)
+
+
+def _outcome(
+    subscription: Subscription, delivery: Delivery, policy: Policy, failure: Failure
+) -> tuple[Any, ...]:
+    """Return the name and the arguments of the outcome in SQL."""
+    reason = subscription.storable(failure.reason)
+    detail = subscription.storable(failure.detail)
+    is_last = delivery.attempt >= policy.max_attempts
+    is_last |= failure.is_final and subscription.has_dead_letters
+    if failure.outcome == "snooze":
+        return "snooze", failure.delay
+    if failure.outcome in ("discard", "dead_letter"):
+        return failure.outcome, reason
+    if failure.outcome == "retry_after":
+        if is_last:
+            return "dead_letter", reason
+        return "retry_after", failure.delay, reason
+    if is_last and delivery.attempt != subscription.max_attempts:
+        # The server would retry, and only the outcome "failed" has a detail.
+        return "dead_letter", f"{reason}\n{detail}"
+    return "failed", reason, failure.sqlstate, detail
+
+
+async def fail(
+    adapter: AsyncAdapter,
+    connection: Any,
+    subscription: Subscription,
+    delivery: Delivery,
+    policy: Policy,
+    failure: Failure,
+    on_settled: Callable[[], None] = lambda: None,
+) -> bool:
+    """Settle a delivery whose writes were rolled back.  Return true if the task has ended.
+
+    on_settled can log the failure, which then precedes the line about a dead task.
+    """
+
+    async def report(failure: Failure) -> bool:
+        outcome = _outcome(subscription, delivery, policy, failure)
+        statement = settlement(delivery, *outcome)
+        async with adapter.transaction(connection):
+            [(has_ended,)] = await adapter.run(connection, statement)
+            detail = subscription.storable(failure.detail or failure.reason)
+            records = results.fail(delivery, failure.class_path, detail, has_ended)
+            if records and failure.outcome != "snooze":
+                await adapter.run(connection, *records)
+        on_settled()
+        action = subscription.on_error if outcome[0] == "failed" else outcome[0]
+        if has_ended and action != "discard":
+            log.error("%s is dead: fix the cause, and redrive it", label(delivery))
+        return has_ended
+
+    try:
+        return await report(failure)
+    except Exception as second:
+        if sqlstate(second) in (LEASE_LOST, READ_ONLY, *CONFLICTS):
+            raise
+        # An error that cannot be stored must still count, or its row would never end.
+        reason = f"cannot record {failure.reason!a}: {second!a}"
+        plain = Failure("failed", reason, failure.class_path, is_final=failure.is_final)
+        return await report(plain)

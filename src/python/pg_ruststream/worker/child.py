@@ -1,0 +1,177 @@
+"""The main function of a child, and the ways in which it interrupts a task.
+
+A child is either shared, or runs one task at a time.  In the latter case, a def runs in
+the main thread, where a signal can interrupt even a system call.
+"""
+
+import asyncio
+import ctypes
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, suppress
+from contextvars import ContextVar
+from typing import Any
+
+import psutil
+
+from ..database.adapters import Adapter, AsyncAdapter
+from ..execution.attempts import Attempt
+from . import forks, messages, processes
+from .messages import End, Ready, Run
+from .runner import Runner, Slot
+
+_slot: ContextVar["_AsyncSlot | None"] = ContextVar("the async slot", default=None)
+
+
+class Stopped(KeyboardInterrupt):
+    """Ends a def.  "except Exception" misses it, and psycopg cancels its running query."""
+
+
+class _MainSlot(Slot):
+    """A def in the main thread.  _Child.on_signal stops it."""
+
+    runner: "_Child"
+
+    def on_start(self, attempt: Attempt) -> None:
+        super().on_start(attempt)
+        if self.runner.is_signalled:  # The signal has overtaken the job.
+            attempt.stop()
+
+    async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
+        self.runner.receive(next(self.runner.incoming))
+
+
+class _ThreadSlot(Slot):
+    """A def in a thread of the shared child."""
+
+    def stop(self) -> None:
+        self.is_stopped = True
+        if self.attempt:
+            self.attempt.stop(_interrupt_thread)
+
+
+def _interrupt_thread(thread: threading.Thread) -> None:
+    """Raise Stopped in a thread when it next runs Python code, and end its programs."""
+    assert thread.ident and thread.native_id
+    programs = processes.started_by(thread.native_id)
+    raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    raise_in(ctypes.c_ulong(thread.ident), ctypes.py_object(Stopped))
+    for pid in programs:
+        processes.kill_tree(pid)
+
+
+class _AsyncSlot(Slot):
+    """An async def.  Cancelling it would leave its programs and its to_thread running."""
+
+    def __init__(self, runner: Runner, job: Run) -> None:
+        super().__init__(runner, job)
+        self.programs: list[asyncio.SubprocessTransport] = []
+        self.thread_calls: set[Future[Any]] = set()
+
+    async def run(self, adapter: AsyncAdapter) -> None:
+        _slot.set(self)
+        try:
+            await super().run(adapter)
+        finally:
+            if self.attempt and self.attempt.is_stopped:
+                for program in self.running_programs():
+                    processes.kill_tree(program.get_pid())
+                calls = map(asyncio.wrap_future, self.thread_calls.copy())
+                await asyncio.gather(*calls, return_exceptions=True)
+
+    def running_programs(self) -> list[asyncio.SubprocessTransport]:
+        return [each for each in self.programs if each.get_returncode() is None]
+
+
+class _LoopThreads(ThreadPoolExecutor):
+    """The default executor of a child's loop, which notes each call in its slot."""
+
+    def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        call = super().submit(function, *args, **kwargs)
+        # A slow name server has no effects, and is no reason to kill the child.
+        if (slot := _slot.get()) and function is not socket.getaddrinfo:
+            slot.thread_calls.add(call)
+            call.add_done_callback(slot.thread_calls.discard)
+        return call
+
+
+def _noting_program(start: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method of a loop that starts a program, to note the program in its slot."""
+
+    async def wrapper(*args: Any, **kwargs: Any) -> Any:
+        transport, protocol = await start(*args, **kwargs)
+        if slot := _slot.get():
+            slot.programs = [*slot.running_programs(), transport]
+        return transport, protocol
+
+    return wrapper
+
+
+def _read(link: socket.socket) -> Iterator[Any]:
+    """Yield the worker's messages, until it retires this child."""
+    received = bytearray()
+    with suppress(ConnectionError):
+        while data := link.recv(65536):
+            received += data
+            yield from messages.decode(received)
+
+
+class _Child(Runner):
+    def __init__(self, adapter: Adapter, link: socket.socket) -> None:
+        self.link = link
+        self.link_lock = threading.Lock()
+        self.incoming = _read(link)
+        self.pid = os.getpid()
+        self.is_signalled = False
+        self.programs: list[psutil.Process] = []  # of the task that has got the signal
+        settings = next(self.incoming)
+        self.is_shared = settings.is_shared
+        super().__init__(adapter, settings, self.write)
+
+    def write(self, message: Any) -> None:
+        if os.getpid() != self.pid:  # A task has forked, and the copy has returned too.
+            os._exit(0)
+        if isinstance(message, End):
+            processes.flush_output()
+        with self.link_lock, suppress(OSError):
+            self.link.sendall(messages.encode(message))
+
+    def new_loop(self) -> asyncio.AbstractEventLoop:
+        loop = super().new_loop()  # The application may have chosen its class.
+        loop.set_default_executor(_LoopThreads())
+        for name in "subprocess_exec", "subprocess_shell":
+            setattr(loop, name, _noting_program(getattr(loop, name)))
+        return loop
+
+    def run(self, job: Run) -> None:
+        if job.is_async:
+            self.start(_AsyncSlot(self, job))
+        elif self.is_shared:
+            self.start(_ThreadSlot(self, job))
+        else:
+            slot = self.slots[job.job] = _MainSlot(self, job)
+            escaped = self.run_here(slot)
+            processes.kill(self.programs)
+            self.end(slot, escaped)
+
+    def on_signal(self, number: int, frame: object) -> None:
+        self.is_signalled = True
+        # List them now, because the task's cleanup may end their parents.
+        self.programs = processes.descendants(self.pid)
+        for slot in self.slots.values():
+            if slot.attempt:
+                slot.attempt.stop_here(Stopped())
+
+
+def serve(adapter: Adapter, link: socket.socket) -> None:
+    """Run the jobs that arrive on a socket, until the worker closes it."""
+    with forks.terminable(), closing(_Child(adapter, link)) as child:
+        if not child.is_shared:
+            signal.signal(signal.SIGUSR1, child.on_signal)
+        child.send(Ready(child.pid))
+        for message in child.incoming:
+            child.receive(message)

@@ -1,0 +1,362 @@
+"""The executor of the commands, whose runners are child processes.
+
+To stop a job, it raises an exception in the job's code, and kills the child if the job is
+still there after CLEANUP.
+
+If a shared child ends with several jobs, the worker still has their leases.  So it starts
+them again within their attempts.  If it cannot tell which one was the culprit, each runs
+alone, until one of them fails in that way again.  Letting the leases expire instead would
+cost each an attempt, and make a task with max_attempts=1 dead for another's crash.
+"""
+
+import itertools
+import math
+import signal
+import socket
+import threading
+import time
+from collections import defaultdict, deque
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import psutil
+
+from ..logs import ErrorLog, log
+from . import processes
+from .executor import CLEANUP, Executor
+from .jobs import Ending, Job, ProcessLost, Reason
+from .link import Link
+from .mailbox import Mailbox
+from .messages import Claim, Open, Ping, Ready, Stop, ToRunner
+from .zygote import Zygote
+
+#: The share of max_memory from which a child gets no further task.
+LEAK_SHARE = 0.75
+
+_MAX_CULPRITS = 1000
+
+# In seconds:
+_FORK_DELAY = 1  # after a child has failed to start
+_SLOW_STOP = 0.5  # A shared child gets no new jobs while a stop takes longer.
+_FROZEN = 2  # without an answer to a ping
+_MAX_FROZEN = (
+    30  # Then the jobs of a shared child are separated, even without timeouts.
+)
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The number and size of a worker's children."""
+
+    single: int  # children that run one task at a time
+    shared: int  # A second one starts while the first is being replaced.
+    shares_defs: bool
+    max_memory: int | None  # in megabytes
+
+
+class _Child:
+    """The worker's view of a child, from the request for it until it was reaped."""
+
+    def __init__(self, owner: "Children", link: socket.socket, is_shared: bool) -> None:
+        self.link = Link(owner.loop, link, partial(owner.on_message, self))
+        self.is_shared = is_shared
+        self.process: psutil.Process | None = None  # from when it is ready
+        self.jobs: dict[int, Job] = {}
+        self.is_retired = False  # It gets no new jobs, and exits when it has none.
+        self.exit_by = math.inf
+        self.pinged_at = math.inf  # of the ping that has no answer yet
+        self.stopping_since = math.inf  # the oldest stop among its jobs
+        self.killed_because: str | None = None
+        self.knows_culprit = False  # We killed it, although it answered, to stop a job.
+
+    def has_room(self, now: float) -> bool:
+        if self.is_retired or not self.link.is_open:
+            return False
+        if self.is_shared:
+            return now < self.stopping_since + _SLOW_STOP
+        return not self.jobs
+
+    def dismiss(self) -> None:
+        """Ask the child to exit."""
+        self.is_retired = True
+        if self.exit_by == math.inf:
+            self.exit_by = time.monotonic() + CLEANUP
+            self.link.shut_down()
+
+    def kill(self, cause: str) -> None:
+        self.is_retired, self.killed_because = True, cause
+        if self.process and self.process.is_running():
+            processes.kill_tree(self.process.pid)
+
+
+def _identity(job: Job) -> tuple[str, str | None]:
+    """Return the key of a culprit.  A job cannot choose which row it locks."""
+    return job.subscription.name, job.delivery.id if job.has_lease else None
+
+
+class Children(Executor):
+    """Forks children as the jobs need them, up to the limits, and reuses them."""
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        errors: ErrorLog,
+        zygote: Zygote,
+        settings: Open,
+        limits: Limits,
+    ) -> None:
+        super().__init__(mailbox)
+        self.errors = errors
+        self.zygote = zygote
+        self.settings = settings
+        self.limits = limits
+        self.numbers = itertools.count()
+        self.children: dict[int, _Child] = {}
+        self.child_of: dict[int, _Child] = {}  # by the number of a job
+        self.forks_from = 0.0
+        # The tasks that have ended a shared child.  Their later attempts run alone.
+        self.culprits: deque[tuple[str, str | None]] = deque(maxlen=_MAX_CULPRITS)
+        # By subscription and id.  Only a row's next claim can record its crash.
+        self.locked_crashes: dict[str, dict[str, str]] = defaultdict(dict)
+        self.is_closing = False
+        self.has_closed = threading.Event()
+        self.loop.add_reader(zygote.link.fileno(), self.read_exit)
+
+    def close(self) -> None:
+        """Give the children time to close their connections and to run atexit."""
+        self.is_closing = True
+        self.has_closed.wait(CLEANUP)
+        super().close()
+
+    # Starting
+
+    def can_share(self, job: Job) -> bool:
+        return job.has_coroutine or not job.has_lease or self.limits.shares_defs
+
+    def place(self, job: Job) -> bool:
+        is_shared = self.can_share(job)
+        if is_shared and (job.runs_alone or _identity(job) in self.culprits):
+            is_shared = False
+            if self.count_separated() >= self.settings.pool_size:
+                return False
+        child = self.find_child(is_shared)
+        if child is None:
+            return False
+        child.jobs[job.number] = job
+        self.child_of[job.number] = child
+        if child.process:
+            self.start(child, job)
+        return True
+
+    def count_separated(self) -> int:
+        """Return the number of jobs that run alone, although their kind shares a child."""
+        single = (child for child in self.children.values() if not child.is_shared)
+        return sum(self.can_share(job) for c in single for job in c.jobs.values())
+
+    def find_child(self, is_shared: bool) -> _Child | None:
+        now = time.monotonic()
+        alike = [each for each in self.children.values() if each.is_shared == is_shared]
+        for child in alike:
+            if child.has_room(now):
+                return child
+        if is_shared and not all(child.is_retired for child in alike):
+            return None
+        most = self.limits.shared if is_shared else self.limits.single
+        if len(alike) >= most or now < self.forks_from:
+            return None
+        return self.fork(is_shared)
+
+    def fork(self, is_shared: bool) -> _Child | None:
+        number = next(self.numbers)
+        try:
+            link = self.zygote.fork(number)
+        except OSError as error:
+            self.delay_forks(error)
+            return None
+        child = self.children[number] = _Child(self, link, is_shared)
+        single = self.settings._replace(is_shared=False, pool_size=1, concurrency=1)
+        child.link.send(self.settings if is_shared else single)
+        return child
+
+    def delay_forks(self, cause: object) -> None:
+        self.errors.add("cannot start a process for tasks", cause)
+        self.forks_from = time.monotonic() + _FORK_DELAY
+
+    def start(self, child: _Child, job: Job) -> None:
+        job.crashes = self.locked_crashes[job.subscription.name].copy()
+        child.link.send(job.start())
+
+    # Messages
+
+    def send(self, job: Job, message: ToRunner) -> None:
+        self.child_of[job.number].link.send(message)
+
+    def on_message(self, child: _Child, message: Any) -> None:
+        if isinstance(message, Ping):
+            child.pinged_at = math.inf
+        elif isinstance(message, Ready):
+            with suppress(psutil.NoSuchProcess):
+                child.process = psutil.Process(message.pid)
+                for job in child.jobs.values():
+                    self.start(child, job)
+        else:
+            self.receive(message)
+
+    def on_claim(self, job: Job, claim: Claim) -> None:
+        if claim.id in job.crashes:
+            self.locked_crashes[job.subscription.name].pop(claim.id, None)
+        super().on_claim(job, claim)
+
+    def on_stopped(self, job: Job) -> None:
+        child = self.child_of[job.number]
+        if child.is_shared:
+            self.finish_stopped(job)
+        else:
+            # The exception may have struck anywhere, and the task may have left threads
+            # and programs.  So the job ends with the child.
+            child.dismiss()
+
+    def finish(self, job: Job, ending: Ending) -> None:
+        if child := self.child_of.pop(job.number, None):
+            del child.jobs[job.number]
+            # Replace a leaking child between its tasks, so that no task pays for the leak.
+            if not child.is_shared and self.memory_share(child) > LEAK_SHARE:
+                self.replace(child)
+        super().finish(job, ending)
+
+    # Stopping
+
+    def interrupt(self, job: Job) -> None:
+        child = self.child_of[job.number]
+        assert child.process
+        if child.is_shared or job.is_async:
+            child.link.send(Stop(job.number))
+            return
+        child.is_retired = True  # A late signal must not hit the next task.
+        with suppress(psutil.Error):
+            child.process.send_signal(signal.SIGUSR1)
+
+    def check_runners(self, now: float) -> None:
+        for child in self.children.values():
+            if child.process and not child.killed_because:
+                self.check(child, now)
+        if self.is_closing and not self.children:
+            self.has_closed.set()
+
+    def check(self, child: _Child, now: float) -> None:
+        stops = (job.stopped_at for job in child.jobs.values())
+        child.stopping_since = min(stops, default=math.inf)
+        memory = self.memory_share(child)
+        is_spare = child.is_retired and not child.jobs
+        if memory > 1:
+            child.kill(f"exceeded --max-memory of {self.limits.max_memory} MB")
+        elif now >= child.stopping_since + CLEANUP:
+            child.knows_culprit = now < child.pinged_at + _FROZEN
+            child.kill("was killed to stop a task")
+        elif now >= child.exit_by:
+            child.kill("was killed because it did not exit")
+        elif now >= child.pinged_at + _MAX_FROZEN and len(child.jobs) > 1:
+            child.kill(f"was killed because a task blocked it for {_MAX_FROZEN} s")
+        elif self.is_closing or is_spare or not child.link.is_open:
+            child.dismiss()
+        elif child.is_shared:
+            # New tasks would have to wait if the previous shared child still had a task.
+            shared = sum(each.is_shared for each in self.children.values())
+            if memory > LEAK_SHARE and (shared == 1 or not child.jobs):
+                self.replace(child)
+            if child.jobs and child.pinged_at == math.inf:
+                child.pinged_at = now
+                child.link.send(Ping())
+
+    def memory_share(self, child: _Child) -> float:
+        if not self.limits.max_memory or not child.process:
+            return 0
+        return processes.megabytes(child.process) / self.limits.max_memory
+
+    def replace(self, child: _Child) -> None:
+        if not child.is_retired:
+            log.info("replacing a process that is close to --max-memory")
+            child.is_retired = True
+
+    # Exits
+
+    def read_exit(self) -> None:
+        if exit := self.zygote.read_exit():
+            number, code = exit
+            self.on_exit(self.children.pop(number), code)
+            self.start_waiting()
+            return
+        self.loop.remove_reader(self.zygote.link.fileno())
+        while self.children:
+            _, child = self.children.popitem()
+            child.link.close()
+            if child.process:
+                processes.kill_group(child.process.pid)
+            for job in list(child.jobs.values()):
+                self.finish(job, Ending.RELEASED)
+        raise ProcessLost("the worker has lost the process that forks its children")
+
+    def on_exit(self, child: _Child, code: int) -> None:
+        """End or restart the jobs of a child.  If one has committed, its settlement fails."""
+        child.link.close()
+        cause = child.killed_because or processes.describe_exit(code)
+        if not child.process:
+            self.delay_forks(f"it {cause}")
+        running = []
+        for job in list(child.jobs.values()):
+            if job.is_started and job.has_claimed:
+                running.append(job)
+            else:
+                self.finish(job, Ending.RELEASED)
+        if len(running) == 1:
+            self.blame(running[0], child, cause)
+        elif running:
+            self.separate(running, child, cause)
+
+    def blame(self, job: Job, child: _Child, cause: str) -> None:
+        """End the job for which a child has ended."""
+        has_obeyed = job.stop_reason and not child.killed_because
+        if self.can_share(job) and not has_obeyed:
+            self.add_culprit(job)
+        text = f"the task's process {cause}"
+        if job.stop_reason:
+            self.finish_stopped(job)
+        elif job.has_lease:
+            self.fail(job, ProcessLost(text))
+        else:
+            crashes = self.locked_crashes[job.subscription.name]
+            crashes[job.delivery.id] = text
+            if len(crashes) > _MAX_CULPRITS:  # Other workers have taken these rows.
+                del crashes[next(iter(crashes))]
+            self.finish(job, Ending.RELEASED)
+
+    def add_culprit(self, job: Job) -> None:
+        if _identity(job) not in self.culprits:
+            self.culprits.append(_identity(job))
+        if job.runs_alone:  # So the jobs that were separated from it can share again.
+            for other in self.waiting:
+                other.runs_alone = False
+
+    def separate(self, jobs: list[Job], child: _Child, cause: str) -> None:
+        """Handle the jobs of a shared child that has ended with several of them."""
+        log.error("the shared process %s, with %s running tasks", cause, len(jobs))
+        # The newest job is the most likely culprit, so it restarts first.
+        for job in reversed(jobs):
+            # A frozen child also lets innocent tasks exceed their timeouts.
+            is_doubtful = job.stop_reason is Reason.TIMEOUT and not child.knows_culprit
+            if job.stop_reason and not is_doubtful:
+                self.blame(job, child, cause)
+            elif job.is_closing or not job.has_lease:
+                # Only a new claim can show that the task has not committed.
+                if not child.knows_culprit:
+                    self.add_culprit(job)
+                self.finish(job, Ending.RELEASED)
+            else:
+                log.warning("%s starts again, and keeps its attempt", job)
+                del self.child_of[job.number]
+                # A long task must not start again for each neighbour that hangs.
+                job.runs_alone = not child.knows_culprit or job.restarts > 0
+                job.reset()
+                self.waiting.append(job)

@@ -1,0 +1,129 @@
+"""A job is the work of one slot, as the dispatcher and the executor see it."""
+
+import itertools
+import math
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from enum import Enum, auto
+from typing import Any
+
+from ..api.running import Delivery
+from ..execution.deliveries import Subscription, label
+from ..execution.failures import Failure
+from .messages import Run
+
+# Seconds after which the worker first warns about a task that has no timeout.
+LONG_TASK = 120
+
+_numbers = itertools.count()
+
+
+class ProcessLost(Exception):
+    """The process of a task has crashed, or has exceeded its memory."""
+
+
+class Reason(Enum):
+    """Why the worker stops a job."""
+
+    TIMEOUT = auto()
+    LEASE_LOST = auto()  # also by a cancel
+    SHUTDOWN = auto()
+
+
+class Ending(Enum):
+    """How a job has ended, which decides its settlement."""
+
+    ACKED = auto()  # in the task's own transaction
+    SUCCEEDED = auto()  # without a transaction, or found no row to lock
+    FAILED = auto()
+    LEASE_LOST = auto()
+    RELEASED = auto()  # through no fault of the task, which gets its attempt back
+    ABANDONED = auto()  # likewise, but its code still runs while the worker exits
+
+
+class Job:
+    """A leased row, or with row locks the permission to claim and deliver one.
+
+    The executor's thread owns a job from its start to its end.  Meanwhile the dispatcher
+    changes only the lease's token, after reserve_lease.
+    """
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        row: Any,
+        on_end: Callable[["Job"], None],
+        on_claim: Callable[["Job"], None] | None = None,
+    ) -> None:
+        self.number = next(_numbers)
+        self.subscription = subscription
+        self.row = row
+        # The executor posts these calls to the dispatcher.
+        self.on_end, self.on_claim = on_end, on_claim
+
+        self.has_lease = self.has_claimed = row is not None
+        self.delivery = Delivery(subscription.name, "", 0, {}, None)
+        if self.has_lease:
+            self.delivery, _ = subscription.decode(row)
+        handler = subscription.loaded_handler(self.delivery)
+        self.policy = subscription.policy(handler)
+        self.is_async = bool(handler and handler.is_async)
+        self.has_coroutine = bool(handler and handler.has_coroutine)
+        self.keys = subscription.keys(self.delivery) if self.has_lease else {}
+        self.crashes: dict[str, str] = {}
+
+        self.holds_keys = False
+        self.is_started = False  # A runner has it.
+        self.started_at = time.monotonic()
+        self.warn_after: float = LONG_TASK
+        self.deadline = math.inf
+        self.stop_reason: Reason | None = None
+        self.stopped_at = math.inf
+        self.stopped_in = ""  # a traceback
+        self.restarts = 0
+        self.runs_alone = False
+
+        # The lock keeps an extension from changing the token of an ack.
+        self.lock = threading.Lock()
+        self.is_closing = False
+        self.extension: Future[None] | None = None
+
+        self.ending: Ending | None = None
+        self.seconds = 0.0
+        self.failure: Failure | None = None
+        self.error: Exception | None = None  # a failure that no runner has logged
+        self.records: list[str] = []  # statements for the transaction of the ack
+
+    def __str__(self) -> str:
+        return label(self.delivery)
+
+    def start(self) -> Run:
+        """Return the message for a runner."""
+        self.is_started, self.started_at = True, time.monotonic()
+        name = self.subscription.name
+        return Run(
+            self.number, name, self.is_async, self.row, self.policy, self.crashes
+        )
+
+    def reset(self) -> None:
+        """Prepare another start within the same attempt, after the loss of the runner."""
+        self.is_started, self.stop_reason = False, None
+        self.deadline = self.stopped_at = math.inf
+        self.restarts += 1
+
+    def reserve_lease(self, extension: Future[None]) -> bool:
+        """Delay the ack until an extension is done.  Return false if it is too late."""
+        with self.lock:
+            if not self.is_closing:
+                self.extension = extension
+            return not self.is_closing
+
+    def close(self) -> Future[None] | None:
+        """Allow no further extension.  Return the extension that is under way, if any."""
+        with self.lock:
+            self.is_closing = True
+            if self.extension and not self.extension.done():
+                return self.extension
+            return None

@@ -1,0 +1,116 @@
+"""The messages between an executor and its runners.
+
+    executor:  Run                                 Token
+    runner:        [Claim] [Found] [Deadline ..] Closing   ack; COMMIT; End
+
+The runner sends Closing only if the task has a transaction and a lease.  Stop can come
+at any time.  A message holds only plain data, so reading it runs no application code.
+"""
+
+import pickle
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from ..execution.deliveries import Policy, Subscription
+from ..execution.failures import Failure
+
+_HEADER = 4  # bytes for the length of a message
+
+
+class Open(NamedTuple):
+    """The first message to a child."""
+
+    subscriptions: list[Subscription]
+    is_shared: bool
+    pool_size: int
+    concurrency: int
+
+
+class Ready(NamedTuple):
+    """The first message from a child, which now handles signals."""
+
+    pid: int
+
+
+class Ping(NamedTuple):
+    """The shared child returns this from its event loop, to show that it is not frozen."""
+
+
+class Run(NamedTuple):
+    """Start a job.  With row locks, there is no row, because the runner claims one."""
+
+    job: int
+    subscription: str
+    is_async: bool
+    row: Any
+    policy: Policy
+    crashes: dict[str, str]  # by id, the rows to fail because they crashed a process
+
+
+class Stop(NamedTuple):
+    job: int
+
+
+class Token(NamedTuple):
+    """The lease for the ack, or None if the task must not commit."""
+
+    job: int
+    lease: str | None
+
+
+class Claim(NamedTuple):
+    """The runner has locked a row."""
+
+    job: int
+    id: str
+    attempt: int
+
+
+class Found(NamedTuple):
+    """The runner has imported a task that the dispatcher does not know."""
+
+    job: int
+    policy: Policy
+
+
+class Deadline(NamedTuple):
+    """The time at which the timeout is over.  It moves if the task waits for a pool."""
+
+    job: int
+    at: float
+
+
+class Closing(NamedTuple):
+    """The handler has returned, and the ack needs the latest token."""
+
+    job: int
+
+
+class End(NamedTuple):
+    """The code of a job has ended."""
+
+    job: int
+    failure: Failure | None  # With row locks, the runner has failed, and not the task.
+    is_stopped: bool
+    is_acked: bool
+    records: list[str]
+
+
+ToRunner = Run | Stop | Token | Ping
+FromRunner = Claim | Found | Deadline | Closing | End
+
+
+def encode(message: object) -> bytes:
+    body = pickle.dumps(message)
+    return len(body).to_bytes(_HEADER) + body
+
+
+def decode(received: bytearray) -> Iterator[Any]:
+    """Take the complete messages from the beginning of a buffer."""
+    while len(received) >= _HEADER:
+        end = _HEADER + int.from_bytes(received[:_HEADER])
+        if len(received) < end:
+            return
+        message = pickle.loads(received[_HEADER:end])
+        del received[:end]
+        yield message

@@ -1,0 +1,240 @@
+"""A runner calls the application's code: an async def on a loop, and a def in a thread."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import Context
+from queue import SimpleQueue
+from typing import Any
+
+from ..database.adapters import Adapter, AsyncAdapter, Blocking, run_blocking
+from ..database.pool import Permits, wait
+from ..execution.attempts import Attempt, Observer
+from ..execution.deliveries import LEASE_LOST, label
+from ..execution.failures import Failure, log_failure
+from ..execution.locked import LockedQueue
+from ..logs import log
+from .jobs import ProcessLost
+from .messages import (
+    Claim,
+    Closing,
+    Deadline,
+    End,
+    Found,
+    Open,
+    Ping,
+    Run,
+    Stop,
+    Token,
+    ToRunner,
+)
+
+_CLOSE_WAIT = 2  # seconds for the async adapter to close its connections
+
+
+class Slot(Observer):
+    """A job, as its runner sees it.  It reports the attempt to the executor."""
+
+    def __init__(self, runner: "Runner", job: Run) -> None:
+        self.runner = runner
+        self.job = job
+        self.attempt: Attempt | None = None
+        self.token: Future[str | None] | None = None
+        self.is_stopped = False
+
+    async def run(self, adapter: AsyncAdapter) -> None:
+        runner, name = self.runner, self.job.subscription
+        if queue := runner.locked.get(name):
+            await queue.deliver(adapter, runner.permits, self)
+        else:
+            subscription = runner.subscriptions[name]
+            await Attempt(
+                subscription, self.job.row, adapter, runner.permits, self
+            ).run()
+
+    def stop(self) -> None:
+        # on_start uses the opposite order, so at least one of the two stops the attempt.
+        self.is_stopped = True
+        if self.attempt:
+            self.attempt.stop()
+
+    def on_start(self, attempt: Attempt) -> None:
+        self.attempt = attempt
+        if self.is_stopped:
+            attempt.stop()
+        delivery = attempt.delivery
+        if self.job.row is None:
+            self.runner.send(Claim(self.job.job, delivery.id, delivery.attempt))
+        if delivery.id in self.job.crashes:
+            attempt.error = ProcessLost(self.job.crashes[delivery.id])
+        if attempt.policy != self.job.policy:
+            self.runner.send(Found(self.job.job, attempt.policy))
+
+    def on_deadline(self, at: float) -> None:
+        self.runner.send(Deadline(self.job.job, at))
+
+    async def may_ack(self, attempt: Attempt) -> bool:
+        if self.job.row is None:
+            return True
+        self.token = Future()
+        self.runner.send(Closing(self.job.job))
+        await self.wait_for_token(attempt.adapter, self.token)
+        attempt.delivery.lease = self.token.result()
+        return attempt.delivery.lease is not None
+
+    async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
+        await wait(adapter, token)
+
+    def report(self, escaped: BaseException | None) -> End:
+        """Log a failure, and describe the end.  `escaped` was raised outside the attempt."""
+        attempt, error = self.attempt, escaped
+        if attempt is None or self.job.row is None:
+            failure = None if error is None else Failure.of(error)
+            is_stopped = attempt.is_stopped if attempt else self.is_stopped
+            is_acked = bool(attempt and attempt.error is None and not failure)
+            return End(self.job.job, failure, is_stopped, is_acked, [])
+        if attempt.error is not None or not attempt.is_open:
+            error = attempt.error
+            if escaped is not None and not attempt.is_stopped:
+                log.warning("after %s: %r", label(attempt.delivery), escaped)
+        if error is None:
+            return End(self.job.job, None, False, attempt.is_acked, attempt.records)
+        failure = Failure.of(error)
+        # Only this process has the exception, which a handler of the log may want.
+        if not attempt.is_stopped and failure.sqlstate != LEASE_LOST:
+            log_failure(attempt.delivery, error, attempt.seconds())
+        return End(self.job.job, failure, attempt.is_stopped, False, [])
+
+
+class Runner:
+    """Starts each job immediately.  One thread calls receive, and any thread calls send.
+
+    A ThreadPoolExecutor would not do, because a thread that hangs would keep the process
+    from ending.
+    """
+
+    def __init__(
+        self,
+        adapter: Adapter,
+        settings: Open,
+        send: Callable[[Any], None],
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        adapter.open(settings.pool_size)
+        self.adapter = adapter
+        self.async_adapter = adapter.for_async()
+        # With two limits, tasks could hold one each, and wait for the other.
+        most = settings.concurrency if adapter.has_own_limit else settings.pool_size
+        self.permits = Permits(most)
+        self.subscriptions = {each.name: each for each in settings.subscriptions}
+        self.locked = {
+            s.name: LockedQueue(s) for s in settings.subscriptions if not s.lease
+        }
+        self.send = send
+        self.slots: dict[int, Slot] = {}
+        self.loop = loop
+        self.owns_loop = loop is None
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.for_threads: SimpleQueue[Slot | None] = SimpleQueue()
+        self.idle_threads = threading.Semaphore(0)
+
+    def receive(self, message: ToRunner) -> None:
+        match message:
+            case Run():
+                self.run(message)
+            case Token():
+                if (slot := self.slots.get(message.job)) and slot.token:
+                    slot.token.set_result(message.lease)
+            case Stop():
+                if slot := self.slots.get(message.job):
+                    # Cancelling a query can wait for the server.
+                    threading.Thread(target=slot.stop, daemon=True).start()
+            case Ping():
+                self.running_loop().call_soon_threadsafe(self.send, message)
+
+    def run(self, job: Run) -> None:
+        self.start(Slot(self, job))
+
+    def start(self, slot: Slot) -> None:
+        self.slots[slot.job.job] = slot
+        if slot.job.is_async:
+            self.running_loop().call_soon_threadsafe(self.create_task, slot)
+            return
+        try:
+            if not self.idle_threads.acquire(blocking=False):
+                threading.Thread(target=self.serve_in_thread, daemon=True).start()
+        except RuntimeError as error:  # The system allows no more threads.
+            self.end(slot, error)
+        else:
+            self.for_threads.put(slot)
+
+    def end(self, slot: Slot, escaped: BaseException | None) -> None:
+        del self.slots[slot.job.job]
+        self.send(slot.report(escaped))
+
+    def running_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the loop for async tasks.  A child that runs only defs never has one."""
+        if self.loop is None:
+            self.loop = self.new_loop()
+            threading.Thread(target=_run_loop, args=[self.loop], daemon=True).start()
+        return self.loop
+
+    def new_loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.new_event_loop()
+
+    def create_task(self, slot: Slot) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
+            self.tasks.remove(task)
+            is_cancelled = task.cancelled()
+            self.end(
+                slot, asyncio.CancelledError() if is_cancelled else task.exception()
+            )
+
+        task = asyncio.create_task(slot.run(self.async_adapter))
+        self.tasks.add(task)
+        task.add_done_callback(on_done)
+
+    def serve_in_thread(self) -> None:
+        while slot := self.for_threads.get():
+            escaped = self.run_here(slot)
+            self.idle_threads.release()
+            self.end(slot, escaped)
+        self.for_threads.put(None)  # End the next thread.
+
+    def run_here(self, slot: Slot) -> BaseException | None:
+        """Run a def in this thread.  Return the error that has escaped from its attempt."""
+
+        def run() -> None:
+            with self.adapter.around():
+                run_blocking(slot.run(Blocking(self.adapter)))
+
+        try:
+            # As on the loop, a task does not see the context variables of earlier ones.
+            Context().run(run)
+        except BaseException as error:
+            return error
+        return None
+
+    def close(self) -> None:
+        """End the idle threads and the runner's own loop, and close the adapters."""
+        self.for_threads.put(None)
+        try:
+            if self.loop:
+                closing = self.async_adapter.close()
+                with suppress(TimeoutError):  # An abandoned task blocks the loop.
+                    future = asyncio.run_coroutine_threadsafe(closing, self.loop)
+                    future.result(_CLOSE_WAIT)
+        finally:
+            if self.loop and self.owns_loop:
+                self.loop.call_soon_threadsafe(self.loop.stop)
+            self.adapter.close()
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    # An exit in a subtask of a handler leaves the loop, which the others still need.
+    while not loop.is_closed():
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            loop.close()
