@@ -68,6 +68,7 @@ nav:
   - Reference:
       - SQL reference: docs/sql-reference.md
       - Python and Django reference: docs/python/python-reference.md
+      - Python workers: docs/python/python-workers.md
       - Client reference: docs/editions/client-reference.md
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md
