@@ -87,9 +87,11 @@ install_without_servers() {
 		-o DPkg::Path="$idle:/usr/sbin:/usr/bin:/sbin:/bin" \
 		install --no-install-recommends --no-remove "$@" || status=$?
 	rm -r "$idle"
-	if [[ " $* " = *' pgbouncer '* && -e /etc/init.d/pgbouncer ]]; then
-		update-rc.d pgbouncer disable || status=$?
-	fi
+	for program in pgbouncer redis-server; do
+		if [[ " $* " = *" $program "* && -e /etc/init.d/$program ]]; then
+			update-rc.d "$program" disable || status=$?
+		fi
+	done
 	return "$status"
 }
 

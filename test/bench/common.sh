@@ -14,6 +14,17 @@ start_bench_server() {
 	start_bench_instance data "$WORK/stage"
 }
 
+# start_python_bench REQUIREMENT..: start a server that flushes its commits.  Install these packages and ours into venv.
+start_python_bench() {
+	want python3-venv /usr/lib/python3*/ensurepip/__init__.py
+	start_bench_server
+	set_synchronous_commit on
+	/usr/bin/python3 -m venv venv
+	venv/bin/pip install -q --no-cache-dir "$@" 'psycopg[binary]' "$WORK/source/src/python"
+	# Flush the files of the build now, so that the first commits do not wait for these writes.
+	sync -f .
+}
+
 # start_bench_instance NAME STAGE
 start_bench_instance() {
 	start_server "$1" "$2" <<'CONF'

@@ -1,0 +1,189 @@
+"""The measurements of test/bench/celery/run.  Only one worker runs at a time.
+
+Each side enqueues one task and copies it, so the whole backlog arrives at once, and
+no publisher competes with the worker.
+"""
+
+import json
+import os
+import sys
+import time
+from contextlib import contextmanager
+from statistics import median
+from uuid import uuid4
+
+import celery
+import django
+import ours
+import psutil
+import redis
+import theirs
+import work
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.utils.module_loading import import_string
+
+ROUNDS, SCALE = (1, 0.2) if "--quick" in sys.argv else (5, 1)
+TASKS = {"empty": 4000, "insert": 2500, "compute": 350, "create": 1600}
+ROWS = {
+    "empty": ("empty tasks per second", "at least", 1.5),
+    "insert": ("tasks with one INSERT, ours in one commit", "at least", 0.8),
+    "create": ("the same through Django's ORM", "at least", 0.55),
+    "compute": ("tasks that compute", "at least", 0.85),
+    "memory": ("memory with Django (PSS), MB", "at most", 0.6),
+}
+# The workers without Django must not inherit the settings that main chooses.
+ENVIRONMENT = {**os.environ, "PYTHONPATH": sys.path[0]}
+
+
+def ask(statement):
+    """Execute a statement, and return its first value, if any."""
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.description and cursor.fetchone()[0]
+
+
+class Ours:
+    command = "pg_ruststream work ours --quiet"
+    django_command = "django ruststream_worker --quiet"
+    settings = "ours_settings"
+    unfinished = "ruststream_tasks.task WHERE processed_at IS NULL"
+
+    def publish(self, kind, tasks):
+        with transaction.atomic():
+            if kind == "create":
+                import_string("shop.tasks.create").enqueue()
+            else:
+                getattr(ours, kind).enqueue(connection.connection)
+            ask(
+                f"""INSERT INTO ruststream_tasks.task (group_name, payload)
+                SELECT group_name, payload FROM generate_series(2, {tasks}), {self.unfinished}"""
+            )
+            ask("ANALYZE ruststream_tasks.task")
+
+    def is_idle(self):
+        return not ask(f"SELECT count(*) FROM {self.unfinished}")
+
+
+class Celery:
+    command = django_command = (
+        "celery --quiet --app theirs worker --pool prefork"
+        " --without-mingle --without-gossip --without-heartbeat"
+    )
+    settings = "theirs_settings"
+    broker = redis.Redis(unix_socket_path=theirs.SOCKET)
+
+    def publish(self, kind, tasks):
+        id = getattr(theirs, kind).apply_async(queue="original").id
+        message = self.broker.lpop("original").decode()
+        tag = json.loads(message)["properties"]["delivery_tag"]
+        copies = [
+            message.replace(id, str(uuid4())).replace(tag, str(uuid4()))
+            for _ in range(tasks)
+        ]
+        self.broker.lpush("celery", *copies)
+
+    def is_idle(self):
+        return not self.broker.exists("celery", "unacked")
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, "no success within a minute"
+        time.sleep(0.005)
+
+
+@contextmanager
+def running(command, **environment):
+    """Run a program, and yield its process.  Show its output after an error."""
+    with open("output", "a+") as output:
+        start = output.tell()
+        process = psutil.Popen(
+            command, env=ENVIRONMENT | environment, stdout=output, stderr=output
+        )
+        try:
+            yield process
+        except Exception:
+            output.seek(start)
+            sys.stderr.write(output.read())
+            raise
+        finally:
+            process.terminate()
+            process.wait()
+
+
+def worker(command, **environment):
+    words = [sys.executable, "-m", *command.split(), "--concurrency", "10"]
+    return running(words, **environment)
+
+
+def measure_rate(side, kind):
+    """Return the tasks per second.  The first fifth starts processes and connections."""
+    tasks = int(TASKS[kind] * SCALE)
+    ask("TRUNCATE result")
+    before = work.reported()
+    side.publish(kind, tasks)
+    marks = []
+    # The last tasks do not fill all slots.
+    for share in 0.2, 0.95:
+        wait_until(lambda: work.reported() >= before + tasks * share)
+        marks.append((work.reported(), time.monotonic()))
+    wait_until(lambda: work.reported() >= before + tasks and side.is_idle())
+    assert work.reported() == before + tasks, "a task was repeated"
+    if kind in ("insert", "create"):
+        assert ask("SELECT count(*) FROM result") == tasks, "a row is missing"
+    (first, began), (last, ended) = marks
+    return (last - first) / (ended - began)
+
+
+def measure_round(side):
+    """Return a side's figure for each of ROWS."""
+    ask("TRUNCATE ruststream_tasks.task")
+    figures = {}
+    with worker(side.command):
+        for kind in "compute", "empty", "insert":
+            figures[kind] = measure_rate(side, kind)
+    with worker(side.django_command, DJANGO_SETTINGS_MODULE=side.settings) as process:
+        figures["create"] = measure_rate(side, "create")
+        family = [process, *process.children(recursive=True)]
+        figures["memory"] = (
+            sum(each.memory_full_info().pss for each in family) / 2**20
+        )
+    return figures
+
+
+def print_table(rounds):
+    """Print each side's medians, and the medians of the rounds' ratios."""
+    print("| | ours | Celery | ours / Celery's | range | wanted | met |")
+    print("| --- |" + " ---: |" * 6)
+    for key, (title, bound, goal) in ROWS.items():
+        our, their = (median(each[key] for each in side) for side in zip(*rounds))
+        ratios = [first[key] / second[key] for first, second in rounds]
+        ratio = median(ratios)
+        is_met = ratio >= goal if bound == "at least" else ratio <= goal
+        print(
+            f"| {title} | {our:.0f} | {their:.0f} | {ratio:.2f}"
+            f" | {min(ratios):.2f} to {max(ratios):.2f}"
+            f" | {bound} {goal} | {'yes' if is_met else 'no'} |"
+        )
+
+
+def main():
+    os.environ["DJANGO_SETTINGS_MODULE"] = Ours.settings
+    django.setup()
+    if "plain" not in sys.argv:
+        ask("CREATE EXTENSION ruststream")
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    server = ["redis-server", "--port", "0", "--unixsocket", theirs.SOCKET]
+    with running([*server, "--save", ""]):
+        wait_until(lambda: os.path.exists(theirs.SOCKET))
+        print(
+            f"PostgreSQL {ask('SHOW server_version')}, Celery {celery.__version__},"
+            f" Redis {Celery.broker.info()['redis_version']}, {os.cpu_count()} cores\n"
+        )
+        sides = Ours(), Celery()
+        print_table([list(map(measure_round, sides)) for _ in range(ROUNDS)])
+
+
+main()
