@@ -1,6 +1,7 @@
 """Find out which step of a delivery a process is in, and kill the process during that step."""
 
 import contextlib
+import glob
 import os
 import re
 import signal
@@ -26,6 +27,19 @@ def state_of(pid):
 			return file.read().rpartition(') ')[2][0]
 	except OSError:
 		return 'X'
+
+
+def children_of(pid):
+	children = []
+	for path in glob.glob(f'/proc/{pid}/task/*/children'):
+		with contextlib.suppress(OSError), open(path, encoding='utf-8') as file:
+			children += map(int, file.read().split())
+	return children
+
+
+def family_of(pid):
+	"""Return the ids of a process and of all its descendants."""
+	return [pid, *(member for child in children_of(pid) for member in family_of(child))]
 
 
 @contextlib.contextmanager

@@ -4,6 +4,7 @@ All of them get the same kills and have the same handler, which runs for two tas
 "ID HANDLER", sleeps for 20 ms, calls leave_effect, and prints "ID SETTLE".
 """
 
+import contextlib
 import os
 import random
 import signal
@@ -11,13 +12,17 @@ import subprocess
 import sys
 import time
 
-from process import STEPS, Service, Trace, frozen, kill
+from process import STEPS, Service, Trace, children_of, family_of, frozen, kill
 from server import FAIL_OVER, POSTMASTER, Postgres
 from subject import CANCELLED, WORKER, examine, read_file
 
 HERE = f'{sys.path[0]}/programs'
 SESSION = "a worker's session in the server"
 LEFT_LOCKED = 'a task was still locked after all others had ended'
+
+
+def python_worker(module):
+	return [sys.executable, '-m', 'pg_ruststream', 'work', module, '--concurrency', '2', '--quiet']
 
 
 class Program(Postgres):
@@ -66,10 +71,16 @@ class Program(Postgres):
 		"""Kill during any step, because aiming at the settlement would exaggerate the repetitions of other queues."""
 		return self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}')
 
+	def children(self):
+		"""Return the ids of the other processes in which the worker runs handlers."""
+		return []
+
 	def strike(self, kind, _steps):
 		if not self.tasks.steps:
 			return None
-		with frozen(self.worker.pid) as is_alive:
+		with frozen(self.worker.pid) as is_alive, contextlib.ExitStack() as stack:
+			for child in self.children():
+				stack.enter_context(frozen(child))
 			self.look()
 			# Only the database knows whether a settlement has ended.
 			(unfinished, sessions), = self.sql(f"""SELECT ARRAY(SELECT id FROM ({self.unfinished}) AS t),
@@ -78,7 +89,7 @@ class Program(Postgres):
 			self.tasks.clear()
 			if not (is_alive and steps and sessions):
 				return None
-			old = self.processes()
+			old = family_of(self.worker.pid) if kind == WORKER else self.processes()
 			killed_at = time.monotonic()
 			if kind == WORKER:
 				self.worker.end()
@@ -87,9 +98,8 @@ class Program(Postgres):
 				self.fail_over()
 			else:
 				kill(self.server.pid if kind == POSTMASTER else random.choice(sessions))
-		if kind != WORKER:
-			self.wait_for_exit(old)
-			self.tasks.clear()
+		self.wait_for_exit(old)
+		self.tasks.clear()
 		# Wait for a handler's write, because a worker may call handlers before it notices that the server is gone.
 		self.until(lambda: 'settlement' in self.tasks.steps.values(), f'a delivery after a kill of {kind}', 0.005)
 		self.times[kind].append(time.monotonic() - killed_at)
@@ -101,8 +111,9 @@ class Program(Postgres):
 	def finish(self):
 		self.until(lambda: not self.count('NOT is_locked'), 'the last tasks', 0.3)
 		self.worker.end(signal.SIGTERM)
-		# Other queues release the tasks of killed workers after minutes or hours.  This argument shortens the wait.
-		self.worker.command = [*self.command, 'release']
+		if not self.is_ours:
+			# Other queues release the tasks of killed workers after minutes or hours.  This argument shortens the wait.
+			self.worker.command = [*self.command, 'release']
 		self.events[LEFT_LOCKED] = self.attempt(f'SELECT FROM ({self.unfinished}) AS t').rowcount
 		self.until_none_left(lambda: self.count('true'), 'the tasks that were locked')
 		return [examine('tasks', self.published('tasks'), self.effects('tasks'), cancelled=self.cancelled('tasks'))]
@@ -123,15 +134,21 @@ class Example(Program):
 		self.wait_for_pruning('tasks')
 		return results
 
-	def install(self):
+	def install_edition(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
+
+	def install(self):
+		self.install_edition()
 		self.sql("SELECT ruststream.create_queue('tasks', form => 'lease', retention => '1 s')",
 			"SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL, max_attempts => 1000)")
 
 
 class Python(Example):
 	name = 'The worker in Python'
-	command = [sys.executable, f'{HERE}/ours.py']
+	command = python_worker('ours')
+
+	def children(self):
+		return [child for zygote in children_of(self.worker.pid) for child in children_of(zygote)]
 
 
 class TypeScript(Example):

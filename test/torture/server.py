@@ -167,4 +167,4 @@ class Postgres(Subject):
 		subprocess.run(['ipcrm', '--shmem-id', segment], check=True)
 
 	def wait_for_exit(self, pids):
-		self.until(lambda: all(state_of(pid) in 'ZX' for pid in pids), "the exit of the server's old processes")
+		self.until(lambda: all(state_of(pid) in 'ZX' for pid in pids), 'the exit of the old processes')

@@ -13,6 +13,7 @@ import argparse
 import contextlib
 import itertools
 import math
+import os
 import random
 import re
 import subprocess
@@ -24,7 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
-from process import Service
+from process import Service, family_of
 
 CLIENTS = 2  # per database
 REQUESTS_PER_SECOND = 10  # per client
@@ -124,8 +125,9 @@ class Database:
 	@contextlib.contextmanager
 	def python_worker(self):
 		"""Run the worker, and yield its process id.  Nothing restarts it, so its tasks are lost if it exits."""
-		program = Path(__file__).with_name('programs') / 'soak_worker.py'
-		worker = Service([sys.executable, program, f'postgresql://migration@/{self.name}'], f'{self.name}-worker.log')
+		path = os.pathsep.join([str(Path(__file__).with_name('programs')), *sys.path])
+		worker = Service([sys.executable, '-m', 'pg_ruststream', 'work', 'soak_worker', '--quiet'], f'{self.name}-worker.log',
+			DATABASE_URL=f'postgresql://migration@/{self.name}', PYTHONPATH=path)
 		try:
 			yield worker.pid
 		finally:
@@ -260,7 +262,7 @@ class Soak:
 			self.processes.update(processes)
 			peak = max(peak, sum(private_kilobytes(pid) for pid, _ in processes))
 		starts = (len(self.processes) - known) * 60 / self.interval
-		python = sum(map(private_kilobytes, self.python_workers))
+		python = sum(private_kilobytes(pid) for worker in self.python_workers for pid in family_of(worker))
 		self.backlogs += [database.smallest_backlog() for database in self.databases]
 		self.resources.append([peak / 1024, python / 1024, sum(database.size() for database in self.databases) / 2**20, starts])
 		self.latencies.append([])

@@ -11,12 +11,14 @@ import signal
 import sys
 import tempfile
 
+from children import Children, PlainChildren
 from client import Mariadb, Mysql, Sqlite
 from process import STEPS
 from programs import PROGRAMS
 from queues import Extension, Plain
 
-SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb': Mariadb, 'mysql': Mysql, **PROGRAMS}
+SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb': Mariadb, 'mysql': Mysql,
+	'children': Children, 'children-plain': PlainChildren, **PROGRAMS}
 
 
 def print_table(head, rows):

@@ -54,6 +54,13 @@ like($report, qr/^\| derive, a materialized view \| [1-9][\d,]* \| 0 \|/m, 'no r
 like($report, qr/^\| derive, a consistent ledger with deltas \| [1-9]\d* \| 0 \|/m,
 	'no balance of the ledger is wrong');
 
+($status, $report) = torture(12, $ENV{TEMP_CONFIG} // '/dev/null', qw(children children-plain));
+is($status, 0, 'killed children lose and repeat no task, and no completed attempt has a failure') or diag($report);
+for my $event ("a killed child's COMMIT succeeded", 'a crash was recorded as a failure', 'a failure was logged')
+{
+	is(scalar(() = $report =~ /^\| $event \| [1-9]/mg), 2, "in both editions, $event");
+}
+
 system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle/settle.c");
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS',
 	"DESTDIR=$place/stage", 'install');

@@ -4,12 +4,14 @@ EXAMPLES = ../../../examples/workers
 PIP = /usr/bin/python3 -m pip install --upgrade --quiet --root-user-action=ignore --target build/python
 NPM_FLAGS = --loglevel=error --no-audit --no-fund
 
-BUILT = python typescript go pgmq graphile-worker procrastinate river river-tx
+BUILT = python children children-plain typescript go pgmq graphile-worker procrastinate river river-tx
 .PHONY: all $(BUILT)
 all: $(filter $(BUILT),$(SUBJECTS))
 
 python:
-	$(PIP) 'psycopg[binary]>=3.2' 'psycopg-pool>=3.2'
+	$(PIP) 'psycopg[binary]>=3.2' 'psycopg-pool>=3.2' psutil
+
+children children-plain: python
 
 typescript:
 	cd $(EXAMPLES)/typescript && npm ci $(NPM_FLAGS) && npm run --silent build

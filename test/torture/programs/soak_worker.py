@@ -1,7 +1,6 @@
-"""The Python worker of soak.py.  Its handler does the same as the function "handle" in soak.sql."""
+"""The handler for the Python worker of soak.py.  It does the same as the function "handle" in soak.sql."""
 
 import random
-import sys
 import time
 
 import pg_ruststream
@@ -18,6 +17,3 @@ def handle(row):
 		raise RuntimeError('the first attempt fails')
 	if row['id'] % 20 == 2 and random.random() < 0.1:
 		raise pg_ruststream.Snooze(1)
-
-
-pg_ruststream.Worker(sys.argv[1]).run()
