@@ -21,7 +21,7 @@ pytestmark = [
 def example(name):
     page = (Path(__file__).parents[2] / "docs/python/middleware.md").read_text()
     [code] = re.findall(rf"^# {name}\n(.*?)^```", page, re.M | re.S)
-    exec(code, {})
+    return code
 
 
 def enqueue_both(db, url, function):
@@ -107,7 +107,7 @@ def test_opentelemetry(db, url, work):
     provider.add_span_processor(export.SimpleSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
     span = trace.get_tracer("test").start_as_current_span
-    example("tracing.py")
+    exec(example("tracing.py"), {})
 
     def fail():
         with span("inner"):
@@ -128,9 +128,10 @@ def test_opentelemetry(db, url, work):
         assert (f"run {name}", "inner", False) in tree
 
 
-def test_sentry(db, url, work):
+def test_sentry(db, url, work, monkeypatch):
     import sentry_sdk
 
+    monkeypatch.setattr("pg_ruststream.logs.log.filters", [])
     events = []
 
     class Transport(sentry_sdk.Transport):
@@ -140,7 +141,7 @@ def test_sentry(db, url, work):
     sentry_sdk.init(
         "http://key@localhost/1", transport=Transport, default_integrations=False
     )
-    example("errors.py")
+    exec(example("errors.py"), {})
     with sentry_sdk.isolation_scope():
         sentry_sdk.continue_trace({"sentry-trace": f"{'a' * 32}-{'b' * 16}"})
         first, second = enqueue_both(db, url, lambda: 1 / 0)

@@ -166,15 +166,20 @@ async def load(
     return found
 
 
-def label(delivery: Delivery) -> str:
-    """Return the words for a task in the log, with its name and id."""
+def task_name(delivery: Delivery) -> str:
+    """Return the name of a task in the log."""
     name = None
     payload = delivery.row.get("payload")
     if handler := tasks.handlers.get(delivery.subscription):
         name = getattr(handler.function, "__name__", None)
     elif isinstance(payload, dict):
         name = payload.get("task")
-    return f"task {delivery.id} ({name or 'unnamed'}) of {delivery.subscription}"
+    return str(name or "unnamed")
+
+
+def label(delivery: Delivery) -> str:
+    """Return the words for a task in the log, with its name and id."""
+    return f"task {delivery.id} ({task_name(delivery)}) of {delivery.subscription}"
 
 
 def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:

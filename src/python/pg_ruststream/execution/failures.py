@@ -22,6 +22,7 @@ from .deliveries import (
     Subscription,
     label,
     settlement,
+    task_name,
 )
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -47,7 +48,8 @@ def log_failure(delivery: Delivery, error: BaseException, seconds: float) -> Non
         level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
         log.log(level, f"{text}: %r", *values, error)
     else:
-        log.error(text, *values, exc_info=_exc_info(error))
+        extra = {"task_name": task_name(delivery), "task_id": delivery.id}
+        log.error(text, *values, exc_info=_exc_info(error), extra=extra)
 
 
 def _interval(delay: object) -> str | None:
