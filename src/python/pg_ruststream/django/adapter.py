@@ -94,7 +94,7 @@ class Django(Adapter):
         try:
             with transaction.atomic():
                 # atomic would delay BEGIN until the first query.
-                with connection.transaction():
+                with connection.transaction(), _closing_if_revoked(connection):
                     yield
                 has_committed = is_outermost
         except Exception:
@@ -112,6 +112,18 @@ class Django(Adapter):
         texts = "forbidden when an 'atomic' block", "A durable atomic block cannot"
         is_refused = any(text in str(error) for text in texts)
         return is_refused or super().is_refused_commit(error)
+
+
+@contextmanager
+def _closing_if_revoked(connection: Any) -> Iterator[None]:
+    """Skip the rollback in a session that we have ended.  psycopg would blame the server."""
+    try:
+        yield
+    except BaseException:
+        own = connections[DEFAULT_DB_ALIAS]
+        if isinstance(own, Borrower) and own.loan is None:
+            connection.close()
+        raise
 
 
 def _watch(connection: Any, **kwargs: Any) -> None:

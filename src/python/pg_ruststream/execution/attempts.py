@@ -404,12 +404,13 @@ class Attempt:
     def stop_here(self, error: BaseException) -> None:
         """Raise an error in the handler, from a signal handler in the handler's thread.
 
-        The task keeps its connection, so that its "finally" can still use the database.
+        A def keeps its connection, so that its "finally" can still use the database.
         """
         if not self.is_open:
             return
         self.is_stopped = True
         if task := self.task:
-            task.get_loop().call_soon_threadsafe(task.cancel)
+            # Cancelling alone would wait for a query that runs in this thread.
+            task.get_loop().call_soon_threadsafe(self.stop)
         elif self.thread:
             raise error

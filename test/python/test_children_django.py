@@ -1,0 +1,235 @@
+"""The command "ruststream_worker": one bad task of Django hurts only itself."""
+
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+from test_children import EMPTY, PRELUDE, SLEEPING, Application, long, outage
+from test_middleware import example
+
+# The editions take no part in these rules.
+pytestmark = [long, pytest.mark.parametrize("edition", ["extension"], indirect=True)]
+
+SETTINGS = """
+INSTALLED_APPS = ["pg_ruststream.django", "shop"]
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": %r, "USER": "app"}
+}
+TASKS = {"default": {"BACKEND": "pg_ruststream.django.Backend", "OPTIONS": %r}}
+"""
+
+# Each task passes its argument to the test's function `body`.
+TASKS = """
+from asgiref.sync import sync_to_async
+from django.db import connection
+from django_tasks import task
+
+def query(text):
+    connection.cursor().execute(text)
+
+@task
+def blocking(n):
+    return body(n)
+
+@task
+async def awaiting(n):
+    return await sync_to_async(body)(n)
+"""
+
+HANGS = """
+def body(n):
+    query(f"INSERT INTO done VALUES ({n})")
+    try:
+        query("SELECT pg_sleep(1000)")
+    finally:
+        note("finally")
+"""
+
+BOTH = "blocking.enqueue(1); awaiting.enqueue(2)"
+
+
+class Project(Application):
+    """A project of Django with the application shop."""
+
+    def command(self, name, *options):
+        with open(self.directory / "log", "a") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-m", "django", name, *options],
+                cwd=self.directory,
+                env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings"},
+                stderr=log,
+            )
+        self.processes.append(process)
+        return process
+
+    def define(self, code, **options):
+        values = self.db.connection.info.dbname, {"max_attempts": 1} | options
+        (self.directory / "settings.py").write_text(SETTINGS % values)
+        (self.directory / "shop").mkdir()
+        module = PRELUDE + TASKS + textwrap.dedent(code)
+        (self.directory / "shop/tasks.py").write_text(module)
+        assert self.command("migrate").wait() == 0
+
+    def work(self, *options):
+        return self.command("ruststream_worker", *options)
+
+    def shell(self, code):
+        code = "from shop.tasks import *\n" + textwrap.dedent(code)
+        assert self.command("shell", "-c", code).wait() == 0
+
+
+@pytest.fixture
+def project(db, url, tmp_path):
+    project = Project(db, url, tmp_path)
+    yield project
+    for process in project.processes:
+        process.kill()
+        process.wait()
+    print(project.log())
+
+
+def until_both_sleep(db):
+    query = "SELECT pid FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(1000)'"
+    db.until(lambda: len(db.column(query)) == 2)
+
+
+@pytest.mark.parametrize("atomic, option", [(True, "--quiet"), (False, "--threads")])
+def test_a_timeout_ends_a_query(db, project, atomic, option):
+    project.define(HANGS, atomic=atomic, timeout=1)
+    project.shell(BOTH)
+    project.work(option)
+    db.until(f"{EMPTY} AND NOT {SLEEPING}")
+    assert ["Timeout" in message for message in db.failures()] == [True] * 2
+    assert not atomic or db.done() == []
+    assert "error ignored in rollback" not in project.log()
+
+
+def test_a_cancel_ends_a_query_outside_a_transaction(db, project):
+    project.define(HANGS, atomic=False, lease="3 s")
+    project.shell(BOTH)
+    project.work()
+    until_both_sleep(db)
+    project.shell("for id in '12': pg_ruststream.cancel(connection, id)")
+    project.until_notes(2)
+    db.until(f"NOT {SLEEPING}")
+    assert (db.done(), db.failures()) == ([1, 2], [])
+
+
+def test_a_worker_waits_for_the_database_and_hands_tasks_back(db, project):
+    project.define(HANGS)
+    project.shell(BOTH)
+    with outage(db):
+        worker = project.work("--grace=0", "--no-preload")
+        project.until_log("not currently accepting")
+    until_both_sleep(db)
+    worker.terminate()
+    assert worker.wait() == 0
+    db.until(f"NOT {SLEEPING}")
+    assert (db.done(), db.failures(), project.notes()) == ([], [], ["finally"] * 2)
+    project.shell(
+        """
+        for result in blocking.get_result("1"), awaiting.get_result("2"):
+            assert (result.status, result.errors) == ("READY", []), result
+        """
+    )
+
+
+def test_a_result_has_the_crash(db, project):
+    project.define(
+        """
+        def body(n):
+            query(f"INSERT INTO done VALUES ({n})")
+            return crash() if n < 3 else n
+        """
+    )
+    project.shell(f"{BOTH}; awaiting.enqueue(3)")
+    project.work()
+    db.until(EMPTY)
+    assert db.done() == [3]
+    project.shell(
+        """
+        for result in blocking.get_result("1"), awaiting.get_result("2"):
+            [error] = result.errors
+            assert error.exception_class.__name__ == "ProcessLost", error
+            assert (result.status, result.attempts) == ("FAILED", 1), result
+        result = awaiting.get_result("3")
+        assert (result.return_value, result.errors) == (3, []), result
+        """
+    )
+
+
+def test_async_tasks_share_a_process_and_fill_their_queue(db, project):
+    project.define(
+        """
+        def body(n):
+            note(os.getpid())
+            gate()
+            query("INSERT INTO done VALUES (pg_backend_pid())")
+        """,
+        atomic=False,
+        workers=200,
+    )
+    project.shell("for n in range(210): awaiting.enqueue(n)")
+    project.work("--concurrency=300", "--pool-size=2", "--quiet")
+    assert len(set(project.until_notes(200))) == 1
+    assert len(db.tasks("id", "locked_until > now()")) == 200
+    project.open()
+    db.until(EMPTY)
+    assert len(db.done()) == 210 and len(set(db.done())) <= 2
+
+
+def test_only_a_child_imports_a_further_module(db, project):
+    project.define("", timeout=1)
+    module = PRELUDE + TASKS + HANGS + "note(os.getpid())"
+    (project.directory / "late.py").write_text(module)
+    project.shell(f"from late import *; {BOTH}")
+    worker = project.work()
+    db.until(f"{EMPTY} AND NOT {SLEEPING}")
+    assert ["Timeout" in message for message in db.failures()] == [True] * 2
+    assert str(worker.pid) not in project.notes()
+    assert project.notes().count("finally") == 2
+
+
+MONITORED = """
+from opentelemetry.sdk.trace import TracerProvider, export
+
+class Transport(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            kind = event["exception"]["values"][-1]["type"]
+            note("{task}:{task_id}:".format(**event["tags"]) + kind)
+
+class Exporter(export.SpanExporter):
+    def export(self, spans):
+        note(*(span.attributes.get("messaging.message.id", "") for span in spans))
+
+sentry_sdk.init("http://key@localhost/1", transport=Transport)
+provider = TracerProvider()
+# Only the exit of a process sends its spans.
+batches = export.BatchSpanProcessor(Exporter(), schedule_delay_millis=1e6)
+provider.add_span_processor(batches)
+trace.set_tracer_provider(provider)
+
+def body(n):
+    [crash, lambda: query("SELECT pg_sleep(1000)"), lambda: 1 / 0][n]()
+"""
+
+
+def test_the_examples_for_sentry_and_opentelemetry(db, project):
+    project.define(example("tracing.py") + example("errors.py") + MONITORED, timeout=2)
+    project.shell("for n in range(3): blocking.enqueue(n); awaiting.enqueue(n)")
+    worker = project.work("--concurrency=1")
+    db.until(EMPTY)
+    worker.terminate()
+    assert worker.wait() == 0
+    assert sorted(project.notes()) == [
+        *"3456",  # the spans of the tasks that have not crashed
+        "shop.tasks.awaiting:2:ProcessLost",
+        "shop.tasks.awaiting:4:TimeoutError",
+        "shop.tasks.awaiting:6:ZeroDivisionError",
+        "shop.tasks.blocking:1:ProcessLost",
+        "shop.tasks.blocking:3:TimeoutError",
+        "shop.tasks.blocking:5:ZeroDivisionError",
+    ]
