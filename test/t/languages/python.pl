@@ -6,10 +6,21 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use PostgreSQL::Test::Utils;
 use PythonTest;
 use RuststreamTest;
 use Test::More;
 
 run_pytest(grep { !/test_children/ } glob(source_dir() . '/test/python/test_*.py'));
+
+if (long_run())
+{
+	my $python =
+	  python_with('mypy>=2.5,<2.6', 'types-psutil>=7,<8', 'sqlalchemy>=2,<3', 'alembic>=1.13,<2', 'asgiref>=3,<4');
+	my ($output, $errors) =
+	  run_command([ 'env', '-C', source_dir() . '/src/python', $python, qw(-m mypy --cache-dir /dev/null) ]);
+
+	like($output, qr/^Success/m, 'mypy finds no error in the package') or diag($errors);
+}
 
 done_testing();
