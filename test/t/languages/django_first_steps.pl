@@ -25,7 +25,9 @@ append_to_file("$project/mysite/settings.py", <<"PYTHON");
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "empty", "USER": "app"}}
 $setting
 PYTHON
-append_to_file("$project/mysite/tasks.py", $task =~ s/django\.tasks/django_tasks/r);
+my ($django_version) = run_command([ @manage, '--version' ]);
+$task =~ s/django\.tasks/django_tasks/ if $django_version =~ /^5\./;
+append_to_file("$project/mysite/tasks.py", $task);
 command_ok([ @manage, 'migrate' ], 'the first command');
 command_ok([ @manage, qw(shell -c), 'from mysite.tasks import sign_up; sign_up.enqueue("ada")' ], 'the first task');
 is($node->safe_psql('empty', 'SELECT count(*) FROM auth_user'), '0', 'the task waits for a worker');

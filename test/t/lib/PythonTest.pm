@@ -13,10 +13,12 @@ use Test::More;
 
 our @EXPORT = qw(adapt_to_plain django_requirements python_with run_pytest);
 
-sub django_requirements { return ('django>=5.2,<6', 'django-tasks>=0.12,<0.13'); }
+# Django 6 needs Python 3.12.  An older Python gets Django 5.2, whose tasks are in a separate package.
+sub django_requirements { return ('django>=5.2,<7', 'django-tasks>=0.12,<0.13; python_version < "3.12"'); }
 
 # Return the path of a Python that has ruststream, psycopg and these further requirements of pip.
 # It also sees Debian's packages, such as pip and pytest, because installing them again takes seconds.
+# "test/matrix python" names another Python, which has these packages too, in RUSTSTREAM_PYTHON.
 sub python_with
 {
 	my @requirements = @_;
@@ -27,7 +29,8 @@ sub python_with
 	flock($lock, LOCK_EX) or die $!;
 	if (!-e $python)
 	{
-		system_or_bail(qw(/usr/bin/python3 -m venv --without-pip --system-site-packages), $directory);
+		system_or_bail($ENV{RUSTSTREAM_PYTHON} // '/usr/bin/python3',
+			qw(-m venv --without-pip --system-site-packages), $directory);
 		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
 	}
 	system_or_bail($python,
@@ -58,15 +61,8 @@ sub run_pytest
 
 	# The long run does not repeat the tests of the short one.
 	my @selection = ('-m', long_run() ? 'long' : 'not long');
-	my $passed = IPC::Run::run(
-		[
-			$python, qw(-m pytest -v --tb=short -p no:cacheprovider),
-			@selection, @files
-		],
-		'<',
-		\undef,
-		'>&',
-		\my $output);
+	my $passed = IPC::Run::run([ $python, qw(-m pytest -v --tb=short -p no:cacheprovider), @selection, @files ],
+		'<', \undef, '>&', \my $output);
 
 	while ($output =~ /^\S*?(test_\w+\.py::\S+) ([A-Z]+)/mg)
 	{
