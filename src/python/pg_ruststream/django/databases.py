@@ -1,5 +1,6 @@
 """Prepare a database: the extension if the project needs it, and test databases."""
 
+import os
 import re
 import traceback
 from contextlib import suppress
@@ -15,8 +16,9 @@ from .adapter import Django
 from .operations import Derive
 from .views import query
 
-# The databases that the test runner has created or kept in this process.
-_test_databases: set[str] = set()
+# This environment variable names the database that the test runner has created or kept.  From
+# Python 3.14, and on macOS, the processes of "test --parallel" inherit no global variables.
+_TEST_DATABASE = "_RUSTSTREAM_TEST_DATABASE"
 
 
 def _needed_extension(plan: Any) -> bool | str:
@@ -44,7 +46,7 @@ def install(plan: Any) -> None:
     # The signals of migrate do not say that a test runner has called it.
     for frame, _ in traceback.walk_stack(None):
         if frame.f_code.co_name == "create_test_db" and "keepdb" in frame.f_locals:
-            _test_databases.add(connection.settings_dict["NAME"])
+            os.environ[_TEST_DATABASE] = connection.settings_dict["NAME"]
             if not frame.f_locals["keepdb"]:
                 test = connection.settings_dict["TEST"]
                 template = test.get("TEMPLATE") or "template1"
@@ -65,9 +67,9 @@ def stop_workers_for_tests() -> None:
 
     Call this in the transaction that defines the schedules, or one could run before.
     """
-    name = connection.settings_dict["NAME"]
+    name = connection.settings_dict["NAME"] or ""
     # The copies for --parallel have a number after the name.
-    if _test_databases.isdisjoint([name, re.sub(r"_\d+$", "", name or "")]):
+    if os.environ.get(_TEST_DATABASE) not in (name, re.sub(r"_\d+$", "", name)):
         return
     with connection.cursor() as cursor:
         cursor.execute(
