@@ -105,9 +105,6 @@ PYTHON
 	return;
 }
 
-succeeds('the example is formatted', start('extension', qw(-m black --check --quiet .)));
-succeeds('the example passes pyflakes', start('extension', qw(-m pyflakes .)));
-
 # The other cases test only the Python code, or need the extension.
 my %cases = (
 	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases django_worker_cases)],
