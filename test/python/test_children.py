@@ -371,6 +371,22 @@ def test_the_query_of_a_crashed_task_ends(db, app, session):
 
 
 @long
+@one_edition
+def test_the_programs_of_a_crashed_task_end(app):
+    app.define(
+        """
+        @task(max_attempts=1)
+        def convert(n):
+            note(subprocess.Popen(["sleep", "999"], process_group=0).pid)
+            crash()
+        """
+    )
+    app.enqueue("convert", 1)
+    app.work()
+    app.until_gone(*app.until_notes(1))
+
+
+@long
 def test_a_kill_in_a_commit_that_succeeds_is_no_failure(db, app):
     app.define(
         """

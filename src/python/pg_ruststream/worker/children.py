@@ -293,7 +293,7 @@ class Children(Executor):
             _, child = self.children.popitem()
             child.link.close()
             if child.process:
-                processes.kill_group(child.process.pid)
+                processes.kill_session(child.process.pid)
             for job in list(child.jobs.values()):
                 self.finish(job, Ending.RELEASED)
         raise ProcessLost("the worker has lost the process that forks its children")

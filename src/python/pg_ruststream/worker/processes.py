@@ -41,6 +41,15 @@ def kill_group(leader: int) -> None:
         os.killpg(leader, signal.SIGKILL)
 
 
+def kill_session(leader: int) -> None:
+    """Kill what a dead process has left.  Programs such as timeout begin a new group."""
+    kill_group(leader)
+    for pid in psutil.pids():
+        with suppress(OSError):
+            if os.getsid(pid) == leader:
+                kill_tree(pid)
+
+
 def megabytes(process: psutil.Process) -> float:
     """Return the resident memory, including the pages that other processes share."""
     with suppress(psutil.Error):

@@ -1,7 +1,7 @@
 """The zygote forks and reaps the worker's children.
 
 The worker cannot fork them itself, because it has threads and connections by then.  Each
-child leads a process group, which ends with the child.  If the worker vanishes, the
+child leads a session, which ends with the child.  If the worker vanishes, the
 zygote kills all children.
 """
 
@@ -169,7 +169,7 @@ class _Server:
                 if pid == 0:
                     return
                 if pid in self.numbers:
-                    processes.kill_group(pid)
+                    processes.kill_session(pid)
                     code = os.waitstatus_to_exitcode(status)
                     self.link.sendall(_EXIT.pack(self.numbers.pop(pid), code))
 
@@ -185,7 +185,7 @@ class _Server:
         os.close(descriptor)
 
     def become_child(self, descriptor: int) -> None:
-        os.setpgid(0, 0)
+        os.setsid()
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
