@@ -615,6 +615,25 @@ def test_warnings_at_the_start_and_no_preload(db, app):
 
 
 @long
+@one_edition
+def test_a_child_whose_import_hangs_is_replaced(db, app):
+    app.define(
+        """
+        from pg_ruststream.worker import zygote
+        zygote._MAX_IMPORT = 1
+        if zygote._CHILD_SOCKET in os.environ:
+            gate()
+        task(name="app.step", max_attempts=1)(note)
+        """
+    )
+    app.enqueue("step", 1)
+    app.work("--no-preload")
+    app.until_log("cannot start a process for tasks")
+    app.work()
+    db.until(lambda: db.tasks("outcome") == ["completed"])
+
+
+@long
 def test_a_starting_worker_waits_unless_the_error_lasts(db, app):
     app.define("task(name='app.step')(note)")
     assert app.work("--database", "user=nobody_at_all").wait(PATIENCE) == 1

@@ -32,6 +32,8 @@ _EXIT = struct.Struct("qq")  # a child's number and exit code
 # Without preloading, this variable tells the worker's program that it is a child.
 _CHILD_SOCKET = "RUSTSTREAM_CHILD_SOCKET"
 
+_MAX_IMPORT = 300  # seconds for such a child to import the application
+
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -47,6 +49,7 @@ class Zygote:
 
     def __init__(self, main: Main, preloads: bool) -> None:
         if descriptor := os.environ.pop(_CHILD_SOCKET, None):
+            signal.alarm(0)
             _exit_after(lambda: _run_child(main, int(descriptor)))
         inherited = _find_inherited() if preloads else []
         #: What the application's import has started, and a child cannot use.
@@ -194,6 +197,8 @@ class _Server:
         if not self.preloads:
             os.set_inheritable(descriptor, True)
             os.environ[_CHILD_SOCKET] = str(descriptor)
+            # An import that hangs would keep the child's task forever, without a timeout.
+            signal.alarm(_MAX_IMPORT)
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
         _run_child(self.main, descriptor)
 
