@@ -592,6 +592,35 @@ def test_hundreds_of_tasks_need_a_handful_of_connections(db, app, is_async):
 
 @long
 @one_edition
+@pytest.mark.parametrize("options", [[], ["--engine", "app:engine"]])
+def test_a_full_server_costs_no_attempt(db, app, options):
+    app.define(
+        """
+        from sqlalchemy import create_engine
+        engine = create_engine("postgresql+psycopg://app@/python_extension")
+
+        @task(max_attempts=1)
+        def step(n):
+            begin()
+            gate()
+        """
+    )
+    app.enqueue("step", *range(4))
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute("ALTER ROLE app CONNECTION LIMIT 5")
+        try:
+            app.work(*options)
+            app.until_log("too many connections")
+            app.open()
+            db.until(EMPTY)
+        finally:
+            admin.execute("ALTER ROLE app CONNECTION LIMIT -1")
+    assert db.failures() == []
+    assert "WARNING error connecting" not in app.log()
+
+
+@long
+@one_edition
 def test_warnings_at_the_start_and_no_preload(db, app):
     app.define(
         """

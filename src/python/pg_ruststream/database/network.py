@@ -8,6 +8,8 @@ from typing import Any
 
 import psycopg
 
+from .adapters import sqlstate
+
 # In seconds, as for the command line:
 SILENCE = 60  # The kernel's default is over two hours.
 _CONNECT_TIMEOUT = 10
@@ -19,6 +21,8 @@ CHECK_CLIENT_EVERY = "'500ms'"
 CAN_CHECK_CLIENT = (
     "pg_catalog.version() OPERATOR(pg_catalog.!~*) 'windows|visual c|mingw|cygwin'"
 )
+
+_FULL_OR_STARTING = "53300", "57P03"
 
 # libpq gives a failed connection no SQLSTATE, and its ping cannot tell a wrong password
 # from a full server.  So only the text remains.  With a text that we do not know, as in
@@ -35,6 +39,13 @@ def is_outage(error: BaseException | None) -> bool:
     if isinstance(error, psycopg.OperationalError):
         return not _LASTING.search(str(error))
     return error is not None and is_outage(error.__cause__)
+
+
+def may_connect_later(error: Exception) -> bool:
+    """Like is_outage, for an error of connecting, which may also come from asyncpg."""
+    if isinstance(error, OSError) or sqlstate(error) in _FULL_OR_STARTING:
+        return True
+    return is_outage(error)
 
 
 def check_client_statement(backend_pid: int) -> str:

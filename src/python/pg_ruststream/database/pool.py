@@ -1,11 +1,12 @@
 """The connections of a worker's tasks: their limit, and the pool for a URL."""
 
 import asyncio
+import logging
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import psycopg
@@ -13,13 +14,16 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import PGconn, TransactionStatus
 from psycopg_pool import ConnectionPool, PoolTimeout
 
+from ..logs import ErrorLog
 from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking, check_url
 from .network import keep_alive, with_connect_timeout
 
 # A task waits for an unreachable server in short tries, because the pool's own backoff
 # would grow to minutes.
-_CONNECT_TRIES = 15
 _CONNECT_SECONDS = 2
+
+_POOL_NAME = "ruststream"
+_pool_errors = ErrorLog()
 
 # libpq refuses this string before it opens a socket.
 CLOSED = PGconn.connect_start(b"closed")
@@ -88,6 +92,14 @@ def _lend(pgconn: Any, kind: type) -> Iterator[Any]:
         pgconn.notice_handler, pgconn.notify_handler = handlers
 
 
+def _limit_warnings(record: logging.LogRecord) -> bool:
+    """Filter the log of psycopg_pool, which has a line for each try to connect."""
+    if record.levelno != logging.WARNING or _POOL_NAME not in (record.args or ()):
+        return True
+    _pool_errors.add("the pool has failed", record.getMessage())
+    return False
+
+
 class Pooled(Adapter):
     """One pool for sync and async tasks.  With two, the idle sessions would add up.
 
@@ -104,8 +116,10 @@ class Pooled(Adapter):
         return psycopg.connect(self.url, **options)
 
     def open(self, pool_size: int) -> None:
+        logging.getLogger("psycopg.pool").addFilter(_limit_warnings)
         self.pool = ConnectionPool(
             self.url,
+            name=_POOL_NAME,
             kwargs=OPTIONS,
             configure=lambda connection: keep_alive(connection.fileno()),
             min_size=0,
@@ -117,9 +131,6 @@ class Pooled(Adapter):
 
     def take(self) -> Any:
         """Return a connection.  The caller has a permit, so it waits only for the server."""
-        for _ in range(_CONNECT_TRIES - 1):
-            with suppress(PoolTimeout):
-                return self.pool.getconn(_CONNECT_SECONDS)
         return self.pool.getconn(_CONNECT_SECONDS)
 
     def put_back(self, connection: Any) -> None:

@@ -24,7 +24,7 @@ from ..api.outcomes import DeadLetter, TransactionEnded
 from ..api.running import current
 from ..api.tasks import Handler, Task
 from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
-from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY
+from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY, may_connect_later
 from ..database.pool import Permits, wait
 from . import results
 from .deliveries import Subscription, settlement
@@ -43,6 +43,10 @@ _MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
 
 _CHECK_CLIENT = f"SET LOCAL {CHECK_CLIENT} = {CHECK_CLIENT_EVERY}"
 
+# In seconds, for a server that is down or full:
+_CONNECT_PATIENCE = 30
+_CONNECT_PAUSE = 0.5
+
 
 def running() -> "Attempt | None":
     """Return the attempt of the running handler, or None outside a handler."""
@@ -57,6 +61,10 @@ class Observer:
 
     def on_deadline(self, at: float) -> None:
         """Note when the timeout is over, in time.monotonic."""
+
+    def on_refusal(self, error: Exception) -> bool:
+        """Note that the server gives no connection.  Return true to try again."""
+        return False
 
     async def may_ack(self, attempt: "Attempt") -> bool:
         """Update the lease of the attempt's delivery, or return false to undo the task."""
@@ -312,7 +320,7 @@ class Attempt:
         spare = self.permits.size
         while True:
             async with AsyncExitStack() as stack:
-                connection = await stack.enter_async_context(self.adapter.connection())
+                connection = await self.connect(stack)
                 try:
                     await stack.enter_async_context(self.guarded(connection))
                 except Exception:
@@ -323,6 +331,22 @@ class Attempt:
                 else:
                     outer.push_async_exit(stack.pop_all())
                     return connection
+
+    async def connect(self, stack: AsyncExitStack) -> Any:
+        """Return a connection.  A short outage or a full server must not cost an attempt."""
+        end = time.monotonic() + _CONNECT_PATIENCE
+        while True:
+            try:
+                return await stack.enter_async_context(self.adapter.connection())
+            except Exception as error:
+                has_hope = may_connect_later(error) and time.monotonic() < end
+                if not (has_hope and self.observer.on_refusal(error)):
+                    raise
+            if self.is_blocking:
+                time.sleep(_CONNECT_PAUSE)
+            else:
+                await asyncio.sleep(_CONNECT_PAUSE)
+            self.check_open()
 
     @asynccontextmanager
     async def guarded(self, connection: Any) -> AsyncIterator[None]:

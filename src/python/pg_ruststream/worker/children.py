@@ -29,7 +29,7 @@ from .executor import CLEANUP, Executor
 from .jobs import Ending, Job, ProcessLost, Reason
 from .link import Link
 from .mailbox import Mailbox
-from .messages import Claim, Open, Ping, Ready, Stop, ToRunner
+from .messages import Claim, Open, Ping, Ready, Refusal, Stop, ToRunner
 from .zygote import Zygote
 
 #: The share of max_memory from which a child gets no further task.
@@ -39,6 +39,7 @@ _MAX_CULPRITS = 1000
 
 # In seconds:
 _FORK_DELAY = 1  # after a child has failed to start
+_REFUSAL_DELAY = 3  # without forks; longer than a task's next try to connect
 _SLOW_STOP = 0.5  # A shared child gets no new jobs while a stop takes longer.
 _FROZEN = 2  # without an answer to a ping
 _MAX_FROZEN = (
@@ -65,6 +66,7 @@ class _Child:
         self.process: psutil.Process | None = None  # from when it is ready
         self.jobs: dict[int, Job] = {}
         self.is_retired = False  # It gets no new jobs, and exits when it has none.
+        self.is_refused = False  # Its job has had to wait for a connection.
         self.exit_by = math.inf
         self.pinged_at = math.inf  # of the ping that has no answer yet
         self.stopping_since = math.inf  # the oldest stop among its jobs
@@ -201,8 +203,23 @@ class Children(Executor):
                 child.process = psutil.Process(message.pid)
                 for job in child.jobs.values():
                     self.start(child, job)
+        elif isinstance(message, Refusal):
+            self.errors.add("a task waits for a connection", message.reason)
+            child.is_refused = True
+            self.free_connection()
         else:
             self.receive(message)
+
+    def free_connection(self) -> None:
+        """Retire a child, because a full server may have given all connections to ours."""
+        # A new child would take the connection before the task that waits.
+        self.forks_from = time.monotonic() + _REFUSAL_DELAY
+        for child in sorted(self.children.values(), key=lambda each: len(each.jobs)):
+            # New tasks would have to wait for the last task of a shared child.
+            is_needed = child.is_refused or (child.is_shared and child.jobs)
+            if not is_needed and not child.is_retired:
+                child.is_retired = True
+                return
 
     def on_claim(self, job: Job, claim: Claim) -> None:
         if claim.id in job.crashes:
@@ -221,6 +238,7 @@ class Children(Executor):
     def finish(self, job: Job, ending: Ending) -> None:
         if child := self.child_of.pop(job.number, None):
             del child.jobs[job.number]
+            child.is_refused = False
             # Replace a leaking child between its tasks, so that no task pays for the leak.
             if not child.is_shared and self.memory_share(child) > LEAK_SHARE:
                 self.replace(child)

@@ -80,6 +80,13 @@ class Deadline(NamedTuple):
     at: float
 
 
+class Refusal(NamedTuple):
+    """The server has given the task no connection, and the task tries again."""
+
+    job: int
+    reason: str
+
+
 class Closing(NamedTuple):
     """The handler has returned, and the ack needs the latest token."""
 
@@ -97,7 +104,7 @@ class End(NamedTuple):
 
 
 ToRunner = Run | Stop | Token | Ping
-FromRunner = Claim | Found | Deadline | Closing | End
+FromRunner = Claim | Found | Deadline | Refusal | Closing | End
 
 
 def encode(message: object) -> bytes:

@@ -25,6 +25,7 @@ from .messages import (
     Found,
     Open,
     Ping,
+    Refusal,
     Run,
     Stop,
     Token,
@@ -74,6 +75,10 @@ class Slot(Observer):
 
     def on_deadline(self, at: float) -> None:
         self.runner.send(Deadline(self.job.job, at))
+
+    def on_refusal(self, error: Exception) -> bool:
+        self.runner.send(Refusal(self.job.job, str(error)))
+        return True
 
     async def may_ack(self, attempt: Attempt) -> bool:
         if self.job.row is None:
