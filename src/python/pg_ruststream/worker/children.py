@@ -42,9 +42,7 @@ _FORK_DELAY = 1  # after a child has failed to start
 _REFUSAL_DELAY = 3  # without forks; longer than a task's next try to connect
 _SLOW_STOP = 0.5  # A shared child gets no new jobs while a stop takes longer.
 _FROZEN = 2  # without an answer to a ping
-_MAX_FROZEN = (
-    30  # Then the jobs of a shared child are separated, even without timeouts.
-)
+_MAX_FROZEN = 30  # until the jobs of a shared child are separated
 
 
 @dataclass(frozen=True)

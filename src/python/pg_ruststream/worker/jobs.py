@@ -69,6 +69,7 @@ class Job:
             self.delivery, _ = subscription.decode(row)
         handler = subscription.loaded_handler(self.delivery)
         self.policy = subscription.policy(handler)
+        self.is_known = handler is not None
         self.is_async = bool(handler and handler.is_async)
         self.has_coroutine = bool(handler and handler.has_coroutine)
         self.keys = subscription.keys(self.delivery) if self.has_lease else {}
@@ -104,7 +105,7 @@ class Job:
         self.is_started, self.started_at = True, time.monotonic()
         name = self.subscription.name
         return Run(
-            self.number, name, self.is_async, self.row, self.policy, self.crashes
+            self.number, name, self.is_async, self.is_known, self.row, self.crashes
         )
 
     def reset(self) -> None:

@@ -28,7 +28,7 @@ class Link:
         connected.setblocking(False)
         loop.add_reader(connected.fileno(), self.read)
 
-    def send(self, message: object) -> None:
+    def send(self, message: tuple[Any, ...]) -> None:
         if not self.unsent:
             self.loop.call_soon(self.write)  # The jobs of a round share a system call.
         self.unsent += messages.encode(message)

@@ -9,7 +9,7 @@ at any time.  A message holds only plain data, so reading it runs no application
 
 import pickle
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from ..execution.deliveries import Policy, Subscription
 from ..execution.failures import Failure
@@ -42,8 +42,8 @@ class Run(NamedTuple):
     job: int
     subscription: str
     is_async: bool
+    is_known: bool  # The dispatcher has found the handler, and so has its policy.
     row: Any
-    policy: Policy
     crashes: dict[str, str]  # by id, the rows to fail because they crashed a process
 
 
@@ -106,9 +106,14 @@ class End(NamedTuple):
 ToRunner = Run | Stop | Token | Ping
 FromRunner = Claim | Found | Deadline | Refusal | Closing | End
 
+# Pickling a class takes longer than the rest of a message, so we send its name.
+_KINDS = {
+    kind.__name__: kind for kind in get_args(Open | Ready | ToRunner | FromRunner)
+}
 
-def encode(message: object) -> bytes:
-    body = pickle.dumps(message)
+
+def encode(message: tuple[Any, ...]) -> bytes:
+    body = pickle.dumps((type(message).__name__, tuple(message)))
     return len(body).to_bytes(_HEADER) + body
 
 
@@ -118,6 +123,6 @@ def decode(received: bytearray) -> Iterator[Any]:
         end = _HEADER + int.from_bytes(received[:_HEADER])
         if len(received) < end:
             return
-        message = pickle.loads(received[_HEADER:end])
+        kind, fields = pickle.loads(received[_HEADER:end])
         del received[:end]
-        yield message
+        yield _KINDS[kind](*fields)

@@ -70,7 +70,7 @@ class Slot(Observer):
             self.runner.send(Claim(self.job.job, delivery.id, delivery.attempt))
         if delivery.id in self.job.crashes:
             attempt.error = ProcessLost(self.job.crashes[delivery.id])
-        if attempt.policy != self.job.policy:
+        if not self.job.is_known:
             self.runner.send(Found(self.job.job, attempt.policy))
 
     def on_deadline(self, at: float) -> None:
