@@ -18,7 +18,7 @@ from contextlib import (
 from typing import Any
 
 import psycopg
-from psycopg.pq import TransactionStatus
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
 # The options of a worker's connections.  A pooler in transaction mode may not keep
@@ -56,6 +56,20 @@ def execute(connection: Any, query: Any, values: Any = None) -> list[Any]:
         while cursor.nextset():
             pass
         return cursor.fetchall() if cursor.rownumber is not None else []
+
+
+def command(connection: Any, statements: str) -> str | None:
+    """Run statements, and return the first value of the last one, which must be ASCII.
+
+    This is for the statements of each task, where a cursor costs more than the server.
+    No signal interrupts it, and it sends no BEGIN.
+    """
+    encoding = connection.info.encoding
+    with connection.lock:
+        result = connection.pgconn.exec_(statements.encode(encoding))
+    if result.status == ExecStatus.FATAL_ERROR:
+        raise psycopg.errors.error_from_result(result, encoding)
+    return result.get_value(0, 0).decode() if result.ntuples else None
 
 
 def _is_refused_commit(error: BaseException) -> bool:
@@ -153,6 +167,11 @@ class AsyncAdapter:
             pass
         return await cursor.fetchall() if cursor.rownumber is not None else []
 
+    async def command(self, connection: Any, *statements: str) -> Any:
+        """Like run, inside a transaction.  Return the value of a final SHOW."""
+        rows = await self.run(connection, *statements)
+        return rows[0][0] if rows else None
+
     def status(self, connection: Any) -> TransactionStatus:
         """Return the state of the transaction, or UNKNOWN for a broken connection."""
         return connection.info.transaction_status
@@ -212,6 +231,9 @@ class Blocking(AsyncAdapter):
 
     async def run(self, connection: Any, *statements: str) -> list[Any]:
         return self.inner.execute(connection, ";".join(statements))
+
+    async def command(self, connection: Any, *statements: str) -> Any:
+        return command(connection, ";".join(statements))
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -16,7 +16,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
-from ..database.adapters import execute
+from ..database.adapters import command
 from ..database.network import with_connect_timeout
 from ..database.pool import Permits
 from ..execution import attempts
@@ -46,7 +46,7 @@ class Pool:
             except IndexError:
                 return None
             with suppress(psycopg.Error):
-                if execute(connection, "SHOW transaction_read_only") == [("off",)]:
+                if command(connection, "SHOW transaction_read_only") == "off":
                     return connection
             connection.close()
 

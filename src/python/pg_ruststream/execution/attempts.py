@@ -358,7 +358,7 @@ class Attempt:
                 statements = [_MAY_IDLE, _OPEN_GUARD, show]
                 if self.subscription.can_check_client:
                     statements.insert(0, _CHECK_CLIENT)
-                [(read_only,)] = await self.adapter.run(connection, *statements)
+                read_only = await self.adapter.command(connection, *statements)
                 if read_only == "on":
                     # After a failover, only a new connection can reach the new primary.
                     is_useless = True
@@ -379,7 +379,7 @@ class Attempt:
             raise RuntimeError("the worker has stopped the task")
         statements = _CLOSE_GUARD, settlement(self.delivery), *self.records
         try:
-            await self.adapter.run(self.connection, *statements)
+            await self.adapter.command(self.connection, *statements)
         except Exception as error:
             if sqlstate(error) == _NO_SUCH_CURSOR:
                 raise TransactionEnded from error

@@ -117,8 +117,10 @@ class Executor(ABC):
         match message:
             case End():
                 self.on_end(job, message)
+            case Closing(needs_token=True):
+                self.send_token(job)
             case Closing():
-                self.on_closing(job)
+                job.close()
             case Deadline():
                 job.deadline = message.at
             case Found():
@@ -132,8 +134,8 @@ class Executor(ABC):
         job.delivery.id, job.delivery.attempt = claim.id, claim.attempt
         self.mailbox.post(job.on_claim, job)
 
-    def on_closing(self, job: Job) -> None:
-        """Send the token.  Only here does a task get the permission to commit."""
+    def send_token(self, job: Job) -> None:
+        """End the extensions, and send the latest token, unless the task must stop."""
         if job.stop_reason:
             self.send(job, Token(job.number, None))
         elif extension := job.close():

@@ -73,6 +73,7 @@ class Job:
         self.is_async = bool(handler and handler.is_async)
         self.has_coroutine = bool(handler and handler.has_coroutine)
         self.keys = subscription.keys(self.delivery) if self.has_lease else {}
+        self.token_lasts_until = 0.0
         self.crashes: dict[str, str] = {}
 
         self.holds_keys = False
@@ -105,7 +106,13 @@ class Job:
         self.is_started, self.started_at = True, time.monotonic()
         name = self.subscription.name
         return Run(
-            self.number, name, self.is_async, self.is_known, self.row, self.crashes
+            self.number,
+            name,
+            self.is_async,
+            self.is_known,
+            self.row,
+            self.token_lasts_until,
+            self.crashes,
         )
 
     def reset(self) -> None:

@@ -28,6 +28,7 @@ from .jobs import Ending, Job, Reason
 from .sessions import RETRY_DELAY, Session
 
 _CANCEL_INTERVAL = 1  # seconds between two searches for cancelled tasks
+_CLOSING_MARGIN = 2  # seconds for the message Closing to prevent the first extension
 
 
 class Lease:
@@ -42,6 +43,7 @@ class Lease:
         self.extend_at = self.ends_at = 0.0
         self.settle_at: float | None = None  # is set if it cannot be acked in a set
         self.renew()
+        job.token_lasts_until = self.extend_at - _CLOSING_MARGIN
         # An expired lease suggests that the task has crashed a whole worker, as when a
         # container runs out of memory.  Another such crash would make this task dead.
         self.has_expired_before = self.subscription.has_crashed(self.delivery)

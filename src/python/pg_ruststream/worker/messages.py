@@ -1,6 +1,6 @@
 """The messages between an executor and its runners.
 
-    executor:  Run                                 Token
+    executor:  Run                                [Token]
     runner:        [Claim] [Found] [Deadline ..] Closing   ack; COMMIT; End
 
 The runner sends Closing only if the task has a transaction and a lease.  Stop can come
@@ -44,6 +44,7 @@ class Run(NamedTuple):
     is_async: bool
     is_known: bool  # The dispatcher has found the handler, and so has its policy.
     row: Any
+    token_lasts_until: float  # Until then, the ack can use the token in the row.
     crashes: dict[str, str]  # by id, the rows to fail because they crashed a process
 
 
@@ -88,9 +89,10 @@ class Refusal(NamedTuple):
 
 
 class Closing(NamedTuple):
-    """The handler has returned, and the ack needs the latest token."""
+    """The handler has returned, so no further extension may change the token."""
 
     job: int
+    needs_token: bool
 
 
 class End(NamedTuple):

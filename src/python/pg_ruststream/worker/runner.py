@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -83,8 +84,12 @@ class Slot(Observer):
     async def may_ack(self, attempt: Attempt) -> bool:
         if self.job.row is None:
             return True
+        # A short task, which is the common one, saves the wait for the executor.
+        if time.monotonic() < min(self.job.token_lasts_until, attempt.deadline):
+            self.runner.send(Closing(self.job.job, needs_token=False))
+            return True
         self.token = Future()
-        self.runner.send(Closing(self.job.job))
+        self.runner.send(Closing(self.job.job, needs_token=True))
         await self.wait_for_token(attempt.adapter, self.token)
         attempt.delivery.lease = self.token.result()
         return attempt.delivery.lease is not None
