@@ -1,4 +1,4 @@
-"""The settings of examples/django, with an option and a template for the tests."""
+"""The settings of examples/django, with options and a template for the tests."""
 
 import os
 
@@ -8,4 +8,4 @@ __all__ = ["DATABASES", "DEFAULT_AUTO_FIELD", "INSTALLED_APPS", "TASKS", "TIME_Z
 
 DATABASES["default"]["TEST"] = {"TEMPLATE": os.environ["TEMPLATE"]}
 DATABASES["other"] = DATABASES["default"] | {"TEST": {"MIRROR": "default"}}
-TASKS["default"]["OPTIONS"] = {"max_attempts": 9}
+TASKS["default"]["OPTIONS"] = {"max_attempts": 9, "atomic": True}

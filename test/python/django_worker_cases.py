@@ -76,7 +76,7 @@ class Worker(TransactionTestCase):
             until(lambda: result.refresh() or result.is_finished)
             self.assertEqual(result.status, status, failures())
 
-    def test_tasks_are_atomic_by_default(self):
+    def test_an_atomic_backend_undoes_failed_attempts(self):
         self.work(concurrency=2, max_attempts=2)
         with self.assertLogs("ruststream"):
             self.finish(fail_once.enqueue(), fail_once_async.enqueue())

@@ -65,7 +65,8 @@ class Project(Application):
         return process
 
     def define(self, code, **options):
-        values = self.db.connection.info.dbname, {"max_attempts": 1} | options
+        defaults = {"max_attempts": 1, "atomic": True}
+        values = self.db.connection.info.dbname, defaults | options
         (self.directory / "settings.py").write_text(SETTINGS % values)
         (self.directory / "shop").mkdir()
         module = PRELUDE + TASKS + textwrap.dedent(code)

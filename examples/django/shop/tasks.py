@@ -1,5 +1,6 @@
 import pg_ruststream.django
 from django.utils.text import slugify
+from pg_ruststream.django import options
 
 from .models import Invoice, Message, Order, Product
 
@@ -9,6 +10,8 @@ except ImportError:  # Django 5.2
     from django_tasks import task
 
 
+# The message commits with the end of the task, so a crash cannot repeat it.
+@options(atomic=True)
 @task(queue_name="mail")
 def confirm(order_id):
     order = Order.objects.get(pk=order_id)
@@ -28,6 +31,6 @@ def bill(order):
     Invoice.objects.create(order=order, amount=order.quantity * order.product.price)
 
 
-@pg_ruststream.cron("0 3 * * *")
+@pg_ruststream.cron("0 3 * * *", atomic=True)
 def report(at):
     Message.objects.create(text=f"{Order.objects.count()} orders until {at:%F}")

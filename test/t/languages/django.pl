@@ -107,7 +107,9 @@ PYTHON
 
 # The other cases test only the Python code, or need the extension.
 my %cases = (
-	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases django_worker_cases)],
+	extension => [
+		qw(--exclude-tag=plain django_cases django_option_cases django_rederive django_result_cases django_worker_cases)
+	],
 	plain => [qw(--exclude-tag=extension django_cases.Refusals django_result_cases)]);
 foreach my $edition (sort keys %cases)
 {

@@ -49,12 +49,15 @@ class Handler:
     function: Function
     max_attempts: int | None = None
     timeout: float | None = None
+    atomic: bool | None = None  # begin() before the call.  None: the adapter decides.
     wraps_coroutine: bool = False  # as in Django, whose queries need a thread
 
     def __post_init__(self) -> None:
         # Otherwise only the worker would notice, and each attempt would fail.
         if not isinstance(self.timeout, int | float | None):
             raise TypeError("timeout takes a number of seconds")
+        if not isinstance(self.atomic, bool | None):
+            raise TypeError("atomic takes True or False")
 
     @cached_property
     def is_async(self) -> bool:
@@ -169,15 +172,7 @@ class Task(Handler):
     def _payloads(self, items: Iterable[Arguments]) -> list[Any]:
         if self.unique_key is not None:
             raise ValueError("a unique_key belongs to one task: call enqueue for each")
-        payloads = []
-        for item in items:
-            if isinstance(item, Mapping):
-                payloads.append(self.payload((), dict(item)))
-            elif isinstance(item, tuple):
-                payloads.append(self.payload(item, {}))
-            else:
-                raise TypeError("pass a dict or a tuple of arguments for each task")
-        return payloads
+        return [self.payload(*split(item)) for item in items]
 
     def _publish(self, connection: Any, payloads: list[Any]) -> list[Any]:
         call = hooks.Call("enqueue", self.name, self.queue)
@@ -260,6 +255,15 @@ class Task(Handler):
             connection, create.format(sql.SQL(signature), body.as_string(connection))
         )
         return signature
+
+
+def split(item: Arguments) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the args and kwargs for an item of enqueue_many."""
+    if isinstance(item, Mapping):
+        return (), dict(item)
+    if isinstance(item, tuple):
+        return item, {}
+    raise TypeError("pass a dict or a tuple of arguments for each task")
 
 
 @contextmanager

@@ -82,6 +82,9 @@ class Adapter(ABC):
     #: If true, the adapter enforces pool_size, and the worker does not.
     has_own_limit = False
 
+    #: The default for the option atomic of a def.
+    atomic = False
+
     @abstractmethod
     def connection(self) -> AbstractContextManager[Any]:
         """Lend a psycopg connection to this thread, usually for one task.
@@ -141,6 +144,9 @@ class AsyncAdapter:
 
     The library uses a connection only through these methods, so any driver can work.
     """
+
+    #: The default for the option atomic.
+    atomic = False
 
     def connection(self) -> AbstractAsyncContextManager[Any]:
         """Lend a connection.  At the exit, drop it if it is broken."""
@@ -216,6 +222,7 @@ class Blocking(AsyncAdapter):
 
     def __init__(self, adapter: Adapter) -> None:
         self.inner = adapter
+        self.atomic = adapter.atomic
 
     def connection(self) -> AbstractAsyncContextManager[Any]:
         return entered(self.inner.connection())

@@ -8,6 +8,7 @@ from weakref import WeakSet
 
 import psycopg
 from asgiref.sync import async_to_sync, sync_to_async
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 from django.db import connection as wrapper
@@ -34,6 +35,8 @@ class Django(Adapter):
     def __init__(self) -> None:
         self.depth = len(wrapper.atomic_blocks)  # A TestCase has some.
         self.pool: Pool | None = None
+        options = settings.TASKS.get("default", {}).get("OPTIONS", {})
+        self.atomic = options.get("atomic", False)
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
         parameters = with_connect_timeout(wrapper.get_connection_params())
@@ -46,8 +49,8 @@ class Django(Adapter):
         self.pool = Pool(pool_size, super().interrupt)
         connection_created.connect(_watch)
         # Another alias may have a pool of Django, whose connections outlive a task.
-        for settings in connections.settings.values():
-            settings["CONN_HEALTH_CHECKS"] = True
+        for database in connections.settings.values():
+            database["CONN_HEALTH_CHECKS"] = True
 
     def close(self) -> None:
         if self.pool:

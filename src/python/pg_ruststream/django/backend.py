@@ -4,10 +4,12 @@ import inspect
 import json
 import re
 import sys
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection as wrapper
@@ -17,7 +19,7 @@ from django.utils.module_loading import import_string
 
 from ..api import definitions, tasks
 from ..api.outcomes import DeadLetter
-from ..api.running import begin, delivery
+from ..api.running import delivery
 from ..execution import results
 from .adapter import call
 
@@ -30,18 +32,100 @@ except ImportError:  # Django 5.2
     from django_tasks import base, exceptions, signals
     from django_tasks.backends.base import BaseTaskBackend
 
+_T = TypeVar("_T", bound=base.Task)
+
+# The options of the library that Django has too, with their names there.
+_IN_DJANGO = {"queue": "queue_name", "priority": "priority", "run_at": "run_after"}
+
+# The fields of the library's Task that `options` has set, by the function's path.  They
+# are not in our Task, because a task of another backend can move here with using.
+_fields: dict[str, dict[str, Any]] = {}
+
+# The paths of these functions by the name in their payloads, which is an option too.
+_paths: dict[str, str] = {}
+
 
 @dataclass(frozen=True, kw_only=True)
 class Task(base.Task):
-    """A task of Django that can have a partition key."""
+    """A task of Django with the library's ways to enqueue."""
 
-    partition_key: Any = None
+    partition_key: str | None = None
+    unique_key: str | None = None
+    run_in: float | timedelta | None = None  # the option "delay"
 
-    def using(self, *, partition_key: Any = None, **options: Any) -> Self:
-        task = super().using(**options)
-        if partition_key is None:
-            return task
-        return replace(task, partition_key=str(partition_key))
+    def using(
+        self,
+        *,
+        partition_key: Any = None,
+        unique_key: Any = None,
+        delay: float | timedelta | None = None,
+        **options: Any,
+    ) -> Self:
+        keys = {"partition_key": partition_key, "unique_key": unique_key}
+        changes: dict[str, Any] = {k: str(v) for k, v in keys.items() if v is not None}
+        if delay is not None:
+            if options.get("run_after"):
+                raise ValueError("pass either delay or run_after")
+            changes.update(run_in=delay, run_after=None)
+        return replace(super().using(**options), **changes)
+
+    def enqueue_many(self, items: Iterable[tasks.Arguments]) -> list[Any]:
+        """Add a task for each dict or tuple of arguments, in one statement.
+
+        Return the results in the same order.  Raise ValueError if there is a unique key.
+        """
+        return self.get_backend().enqueue_many(self, items)
+
+    async def aenqueue_many(self, items: Iterable[tasks.Arguments]) -> list[Any]:
+        """Do the same as enqueue_many, in async code."""
+        return await sync_to_async(self.enqueue_many)(items)
+
+
+def options(**values: Any) -> Callable[[_T], _T]:
+    """Give a task of Django the options of pg_ruststream.task.  Put this above @task.
+
+    Django 6.0 passes no further arguments of @task to a backend.
+    """
+    for ours, theirs in _IN_DJANGO.items():
+        if ours in values:
+            raise TypeError(f"options takes no {ours}: use Django's own {theirs}")
+    if "delay" in values:
+        values["run_in"] = values.pop("delay")
+
+    def decorate(task: _T) -> _T:
+        if not isinstance(task, base.Task):
+            raise TypeError("put @options above Django's @task")
+        path, backend = task.module_path, task.get_backend()
+        own = tasks.Task(function=task.func, **_fields_of(task) | values)
+        if own.name in tasks.tasks or _paths.setdefault(own.name, path) != path:
+            raise ValueError(f"two tasks have the name {own.name}, so pass another")
+        _fields.setdefault(path, {}).update(values)
+        if isinstance(backend, Backend):
+            for queue in sorted(backend.queues):  # using can choose any of them.
+                definitions.queue(queue, max_attempts=own.max_attempts)
+        return task
+
+    return decorate
+
+
+def _fields_of(task: Any) -> dict[str, Any]:
+    """Return the fields of the library's Task: from the backend, options and using."""
+    defaults = task.get_backend().options
+    fields = {
+        "name": task.module_path,
+        "queue": task.queue_name,
+        "priority": -task.priority,  # Django runs the larger number first.
+        "atomic": defaults.get("atomic", False),
+        "max_attempts": defaults.get("max_attempts", definitions.MAX_ATTEMPTS),
+        "timeout": defaults.get("timeout"),
+    } | _fields.get(task.module_path, {})
+    for name in "partition_key", "unique_key", "run_in":
+        # A task that was defined for another backend lacks these.
+        if (value := getattr(task, name, None)) is not None:
+            fields[name] = value
+    if task.run_after:
+        fields["run_in"] = max(task.run_after - timezone.now(), timedelta())
+    return fields
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,7 +156,7 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured('Add "pg_ruststream.django" to INSTALLED_APPS.')
         if not self.queues:
             raise ImproperlyConfigured(f'List the QUEUES of TASKS["{alias}"].')
-        if not isinstance(self.options.get("atomic", True), bool):
+        if not isinstance(self.options.get("atomic", False), bool):
             raise ImproperlyConfigured("Set the option atomic to True or False.")
 
     @property
@@ -91,10 +175,33 @@ class Backend(BaseTaskBackend):
             definitions.queue(name, **options)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        self.validate_task(task)
-        if not find(task.module_path):
-            raise LookupError(f"a worker cannot import the task {task.module_path}")
+        """Return the TaskResult of a new task, or None if its unique key is taken."""
+        own = self._publisher(task)
         result = _result(task, "", args, kwargs, attempts=0)
+        with transaction.mark_for_rollback_on_error():
+            id = own.enqueue(wrapper, *result.args, **result.kwargs)
+        return None if id is None else self._announce(result, id)
+
+    def enqueue_many(self, task: Any, items: Iterable[tasks.Arguments]) -> list[Any]:
+        """Return the TaskResults of a new task for each dict or tuple of arguments."""
+        own = self._publisher(task)
+        new = [_result(task, "", *tasks.split(item), attempts=0) for item in items]
+        with transaction.mark_for_rollback_on_error():
+            # A TaskResult has converted its arguments to JSON values.
+            ids = own.enqueue_many(wrapper, [r.kwargs or tuple(r.args) for r in new])
+        return [self._announce(result, id) for result, id in zip(new, ids)]
+
+    def _announce(self, result: Any, id: str) -> Any:
+        """Give a new TaskResult its id, send Django's signal, and return the result."""
+        object.__setattr__(result, "id", id)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _publisher(self, task: Any) -> tasks.Task:
+        """Return the library's task that enqueues a task of Django."""
+        self.validate_task(task)
+        if not _import(task.module_path):
+            raise LookupError(f"a worker cannot import the task {task.module_path}")
         # A task that was defined for another backend has no key.
         key = getattr(task, "partition_key", None)
         using = {
@@ -103,20 +210,11 @@ class Backend(BaseTaskBackend):
             "priority": task.priority,
             "run_after": task.run_after and task.run_after.isoformat(),
         } | ({} if key is None else {"partition_key": str(key)})
-        own = _WithResult(
+        return _WithResult(
             function=task.func,
-            name=task.module_path,
-            queue=task.queue_name,
-            priority=-task.priority,  # Django runs the larger number first.
-            run_in=task.run_after and max(task.run_after - timezone.now(), timedelta()),
-            partition_key=key,
             result=using if self.supports_get_result else None,
+            **_fields_of(task),
         )
-        with transaction.mark_for_rollback_on_error():
-            id = own.enqueue(wrapper, *result.args, **result.kwargs)
-        object.__setattr__(result, "id", id)
-        signals.task_enqueued.send(type(self), task_result=result)
-        return result
 
     def get_result(self, result_id: str) -> Any:
         if not self.supports_get_result:
@@ -208,7 +306,7 @@ def _result(task: Any, id: str, args: Any, kwargs: Any, attempts: int) -> Any:
 def _import(name: str) -> Any:
     """Import a task of Django.  Return None if the name is anything else."""
     try:
-        task = import_string(name)
+        task = import_string(_paths.get(name, name))
     except ImportError:
         return None
     return task if isinstance(task, base.Task) else None
@@ -216,15 +314,14 @@ def _import(name: str) -> Any:
 
 def find(name: str, may_import: bool = True) -> tasks.Task | None:
     """Return the library's task that runs the task of Django with this name, or None."""
-    if not may_import and name.rpartition(".")[0] not in sys.modules:
+    module = _paths.get(name, name).rpartition(".")[0]
+    if not may_import and module not in sys.modules:
         return None
     task = _import(name)
     if not task:
         return None
 
     def run(*args: Any, **kwargs: Any) -> Any:
-        if options.get("atomic", True):
-            begin()
         id, is_kept = delivery().id, "result" in delivery().row["payload"]
         if task.takes_context:
             attempt = delivery().attempt
@@ -235,14 +332,10 @@ def find(name: str, may_import: bool = True) -> tasks.Task | None:
         value = call(task.func, *args, **kwargs)
         return _storable(value) if is_kept else value
 
-    options = task.get_backend().options
     return tasks.Task(
         function=run,
         wraps_coroutine=inspect.iscoroutinefunction(task.func),
-        name=name,
-        queue=task.queue_name,
-        max_attempts=options.get("max_attempts", definitions.MAX_ATTEMPTS),
-        timeout=options.get("timeout"),
+        **_fields_of(task),
     )
 
 

@@ -92,6 +92,8 @@ def each(
 
 def _task(function: Function, run: Function, options: dict[str, Any]) -> tasks.Task:
     """Return the task whose function `run` calls the user's function."""
+    if options.get("atomic") is False:
+        raise ValueError("on_change and each are always atomic: enqueue another task")
     named = {"name": tasks.name_of(function), **options}
     is_async = inspect.iscoroutinefunction(function)
     return tasks.InTurn(function=run, wraps_coroutine=is_async, **named)

@@ -213,7 +213,8 @@ class Attempt:
         if handler.timeout:
             self.set_deadline(time.monotonic() + handler.timeout)
         opening = [each.as_string(None) for each in handler.opening(self.delivery)]
-        if opening or self.locking is not None:
+        is_atomic = self.adapter.atomic if handler.atomic is None else handler.atomic
+        if is_atomic or opening or self.locking is not None:
             await self.begin()
         if opening:
             rows = await self.adapter.run(self.connection, *opening)

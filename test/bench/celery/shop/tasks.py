@@ -2,10 +2,12 @@
 
 import work
 from django_tasks import task
+from pg_ruststream.django import options
 
 from .models import Result
 
 
+@options(atomic=True)
 @task
 def create():
     Result.objects.create(task=1)

@@ -1,0 +1,102 @@
+"""The options of tasks in Django.  django.pl runs this in the project examples/django."""
+
+from unittest.mock import patch
+
+from asgiref.sync import async_to_sync
+from django.db import connection
+from django.test import TestCase
+from django_cases import query, texts, write
+from shop.models import Product
+from shop.tasks import task
+
+import pg_ruststream
+from pg_ruststream.api import tasks
+from pg_ruststream.django import on_change, options, run_pending
+
+
+def write_and_fail(text):
+    write.call(text)
+    raise pg_ruststream.Discard
+
+
+@task
+def follows(text):
+    write_and_fail(text)
+
+
+@options(atomic=True)
+@task
+def asks(text):
+    write_and_fail(text)
+
+
+@options(atomic=False)
+@task
+def declines(text):
+    write_and_fail(text)
+
+
+@options(name="old name", max_attempts=12, timeout=5, delay=60, partition_key="k")
+@task
+def renamed():
+    raise pg_ruststream.Retry(delay=0)
+
+
+class Options(TestCase):
+    def kept_writes(self, **backend):
+        """Run a failing task of each kind, and return the writes that have stayed."""
+        self.enterContext(patch.dict(write.get_backend().options, backend, clear=True))
+        self.enterContext(patch.dict(tasks.tasks))
+        for theirs, atomic in (follows, None), (asks, True), (declines, False):
+            theirs.enqueue(theirs.name)
+            ours = pg_ruststream.task(name=theirs.name, atomic=atomic)(write_and_fail)
+            ours.enqueue(connection, theirs.name)
+        run_pending()
+        return texts()
+
+    def test_a_task_has_no_transaction_unless_it_asks(self):
+        self.assertEqual(self.kept_writes(), ["follows"] * 2 + ["declines"] * 2)
+
+    def test_both_decorators_follow_the_backend(self):
+        self.assertEqual(self.kept_writes(atomic=True), ["declines"] * 2)
+
+    def test_options_of_the_library(self):
+        later, now = (
+            renamed.enqueue(),
+            renamed.using(delay=0, partition_key=7).enqueue(),
+        )
+        with self.assertLogs("ruststream"):
+            run_pending(raise_errors=False)
+        attempts = [renamed.get_result(each.id).attempts for each in (later, now)]
+        self.assertEqual(attempts, [0, 12])
+        rows = query(
+            "SELECT payload->>'task', partition_key FROM ruststream_tasks.task"
+        )
+        self.assertCountEqual(rows, [("old name", "k"), ("old name", "7")])
+        self.assertEqual(tasks.find("old name", may_import=False).timeout, 5)
+
+    def test_unique_key(self):
+        once = write.using(unique_key=7)
+        self.assertIsNotNone(once.enqueue("first"))
+        self.assertIsNone(once.enqueue("second"))
+        self.assertRaisesRegex(ValueError, "unique_key", once.enqueue_many, [("a",)])
+
+    def test_enqueue_many(self):
+        with self.assertNumQueries(1):
+            results = write.enqueue_many([("a",), {"text": "b"}])
+        results += async_to_sync(write.aenqueue_many)([("c",)])
+        self.assertEqual(write.enqueue_many([]), [])
+        self.assertRaisesRegex(TypeError, "dict or a tuple", write.enqueue_many, ["d"])
+        run_pending()
+        self.assertEqual(texts(), ["a", "b", "c"])
+        stored = [write.get_result(each.id).args for each in results]
+        self.assertEqual(stored, [["a"], [], ["c"]])
+
+    def test_refusals(self):
+        self.assertRaisesRegex(TypeError, "queue_name", options, queue="mail")
+        self.assertRaisesRegex(TypeError, "above", options(), write_and_fail)
+        self.assertRaisesRegex(TypeError, "atomik", options(atomik=True), follows)
+        self.assertRaisesRegex(TypeError, "True or", options(atomic="no"), follows)
+        self.assertRaisesRegex(ValueError, "two", options(name="old name"), follows)
+        with self.assertRaisesRegex(ValueError, "always atomic"):
+            on_change(Product, fields=["title"], atomic=False)(write_and_fail)
