@@ -79,15 +79,14 @@ CREATE OR REPLACE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAI
 SELECT ruststream.cancel('jobs', 7);
 DROP TRIGGER keep ON jobs;
 
--- The older rows of a failed run wait for its newest row, and come due when that one is cancelled.
+-- With coalescing, the rows that a cancelled task has replaced do not come back.
 SELECT ruststream.subscribe('runs', ruststream.create_queue('runs', groups => true, partition_key => true), 'work',
 	workers => 0, coalescing => true, retry_delay => '1 h');
 INSERT INTO runs (payload, group_name, partition_key) SELECT '"fail"', 'runs', unnest('{a,a,a,b,b}'::text[]);
 CALL ruststream.drain('runs');
 SELECT ruststream.cancel('runs', 2);
-SELECT id FROM runs WHERE retry_after <= now();
 SELECT ruststream.cancel('runs', 3);
-SELECT id FROM runs WHERE retry_after <= now();
+SELECT id, outcome FROM runs ORDER BY id;
 
 -- A worker outside the server loses its lease.
 SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), handler => NULL);
@@ -164,11 +163,12 @@ GRANT USAGE ON SCHEMA rs_cancel TO regress_rs_canceller;
 SET ROLE regress_rs_canceller;
 SELECT ruststream.cancel('runs', 1);
 RESET ROLE;
+INSERT INTO runs (payload, group_name, partition_key) VALUES ('1', 'runs', 'a');
 GRANT SELECT, UPDATE ON runs TO regress_rs_canceller;
 ALTER TABLE runs ENABLE ROW LEVEL SECURITY;
 CREATE POLICY only_a ON runs USING (partition_key = 'a');
 SET ROLE regress_rs_canceller;
-SELECT ruststream.cancel('runs', 1), ruststream.cancel('runs', 4);
+SELECT ruststream.cancel('runs', 6), ruststream.cancel('runs', 5);
 RESET ROLE;
 DROP OWNED BY regress_rs_canceller;
 DROP ROLE regress_rs_canceller;

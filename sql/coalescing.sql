@@ -1,4 +1,4 @@
--- Coalescing: the due rows of a partition key share one run, with the newest of them.
+-- Coalescing: the newest due row of a partition key replaces the older ones.
 -- test/t/order/coalescing.pl tests the lease form.
 \set VERBOSITY terse
 SET client_min_messages = error;
@@ -40,9 +40,6 @@ LANGUAGE sql AS $$
 CREATE VIEW left_over AS
 	SELECT payload->>'job' AS job, attempt, retry_after > clock_timestamp() AS waits
 	FROM jobs ORDER BY 1;
--- Let an hour pass for the rows that a failure has parked, so that a new row starts a run.
-CREATE PROCEDURE rest() LANGUAGE sql AS $$
-	UPDATE rs_coalescing.jobs SET retry_after = now() + interval '1 hour' WHERE retry_after > now() + interval '1 day' $$;
 
 SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, retry_delay => '1 hour', coalescing => true);
 
@@ -61,31 +58,31 @@ UPDATE jobs SET retry_after = now();
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 
--- after a failure, all rows of the run wait; a new change makes them due, as a first attempt
+-- after a failure, only the newest row is left, and a new row waits for its first retry
 SELECT add('a1'), add('a2', '{"do": "fail"}');
 SET client_min_messages = error;
 CALL ruststream.drain('jobs');
-SELECT * FROM left_over;
-CALL rest();
 SELECT add('a3', '{"do": "fail"}');
 CALL ruststream.drain('jobs');
-CALL rest();
-UPDATE jobs SET retry_after = now() - interval '1 s' WHERE payload->>'job' = 'a1';
+SELECT * FROM left_over;
+UPDATE jobs SET retry_after = now();
+CALL ruststream.drain('jobs');
+UPDATE jobs SET retry_after = now();
 CALL ruststream.drain('jobs');
 RESET client_min_messages;
 SELECT * FROM left_over;
-CALL rest();
+-- a new row does not wait for a later retry, and is a first attempt
 SELECT add('a4');
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 
--- retry makes the whole run due immediately, including rows that were waiting
+-- retry makes the newest row due immediately, even if it was waiting
 SELECT add('a1'), add('a2', '{"do": "retry", "times": 1}');
-UPDATE jobs SET attempt = 2, retry_after = now() + interval '1 hour' WHERE payload->>'job' = 'a1';
+UPDATE jobs SET attempt = 3, retry_after = now() + interval '1 hour' WHERE payload->>'job' = 'a1';
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 SELECT add('a1', delay => '1 us'), add('a2');
-UPDATE jobs SET attempt = 2, retry_after = now() + interval '1 hour', payload = payload || '{"do": "retry", "times": 2}' WHERE payload->>'job' = 'a2';
+UPDATE jobs SET attempt = 3, retry_after = now() + interval '1 hour', payload = payload || '{"do": "retry", "times": 3}' WHERE payload->>'job' = 'a2';
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 
@@ -95,8 +92,7 @@ CALL ruststream.drain('jobs');
 SELECT handled(), count(*) - count(outcome) AS left, string_agg(payload->>'job', ' ') FILTER (WHERE outcome = 'dead') AS dead FROM jobs;
 DELETE FROM jobs WHERE outcome = 'dead';
 
--- if that row cannot become a dead letter, the whole run is quarantined, and a new change has its
--- own run
+-- if that row cannot become a dead letter, it is quarantined, and a new change has its own run
 ALTER TABLE jobs ADD CONSTRAINT alive CHECK (outcome IS NULL);
 SELECT ruststream.alter_subscription('jobs', max_attempts => 1);
 SELECT add('a1'), add('a2', '{"do": "fail"}'), add('b1');
@@ -123,6 +119,7 @@ SELECT ruststream.subscribe('kept', 'kept', 'work', workers => 0, deliveries_per
 SELECT count(add(k || i, queue => 'kept')) FROM generate_series(1, 3) AS i, unnest('{a,b,c}'::text[]) AS k;
 CALL ruststream.drain('kept');
 SELECT handled(), count(*) FILTER (WHERE processed_at IS NULL) AS left, count(*) AS kept FROM kept;
+SELECT id, outcome, headers ->> 'ruststream-reason' AS reason FROM kept WHERE partition_key = 'a' ORDER BY id;
 
 -- a batch has the newest row of each key
 CREATE FUNCTION work_all(jobs[]) RETURNS void
@@ -131,6 +128,21 @@ SELECT ruststream.subscribe('jobs', 'jobs', 'work_all', workers => 0, batch_size
 SELECT add('a1'), add('b1'), add('a2'), add('b2');
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
+
+-- with leases and a worker outside the server, claim replaces rows, but wait and why do not
+SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease', partition_key => true), NULL, coalescing => true);
+INSERT INTO leased (payload, partition_key, priority) VALUES ('1', 'a', 1), ('2', 'b', 3), ('3', 'a', 5), ('4', 'b', 2);
+CALL ruststream.wait('leased', '1 h');
+SELECT count(*) FROM ruststream.why('leased', '1');
+SELECT count(processed_at) FROM leased;
+CREATE TABLE claimed AS SELECT id, lease FROM ruststream.claim('leased', 10);
+SELECT id, priority, outcome, locked_until IS NOT NULL AS leased FROM leased ORDER BY id;
+-- a new task with the id of a replaced row does not end with the newest row
+DELETE FROM leased WHERE id = 1;
+INSERT INTO leased (id, payload, partition_key) OVERRIDING SYSTEM VALUE VALUES (1, '5', 'a');
+SELECT id FROM ruststream.claim('leased', 10);
+SELECT id, ruststream.settle('leased', id, lease => lease) FROM claimed ORDER BY id;
+SELECT id, payload FROM ruststream.claim('leased', 10);
 
 -- queues and subscriptions that cannot coalesce
 \set VERBOSITY default

@@ -133,21 +133,4 @@ FROM limits \gexec
 \set ECHO all
 SELECT q, effects(q), failures(q), (SELECT array_agg(attempt) FROM ruststream.failure WHERE subscription = q) FROM limits ORDER BY 1;
 
--- a failure of a coalesced run does not write or lock the rows of earlier failures
-SELECT ruststream.create_queue('hot', partition_key => true, retention => '0');
-SELECT ruststream.subscribe('hot', 'hot', 'work', workers => 0, coalescing => true, retry_delay => '1 hour');
-INSERT INTO hot (payload, partition_key) SELECT 'true', 'a' FROM generate_series(1, 5);
-CALL ruststream.drain('hot');
-CREATE TABLE before AS SELECT id, ctid AS tid, xmax::text AS locker FROM hot;
-UPDATE hot SET retry_after = now() WHERE id = 5;
-CALL ruststream.drain('hot');
-SELECT id, attempt FROM hot JOIN before USING (id) WHERE (hot.ctid, hot.xmax::text) <> (tid, locker);
--- a new row gives the key a new chance only after retry_delay
-INSERT INTO hot (payload, partition_key) VALUES ('false', 'a'), ('false', 'b');
-CALL ruststream.drain('hot');
-SELECT effects('hot'), count(*) FROM hot;
-UPDATE hot SET retry_after = retry_after - interval '61 min' WHERE id < 5;
-CALL ruststream.drain('hot');
-SELECT effects('hot'), count(*) FROM hot;
-
 DROP SCHEMA rs_failing CASCADE;

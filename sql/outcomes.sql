@@ -61,12 +61,11 @@ SELECT payload, ruststream.settle('outside', id, CASE payload WHEN '"fail"' THEN
 FROM claimed;
 :show leased ORDER BY id;
 
--- Only the newest row of a run is dead.  A snooze gives all rows of its run one time.
+-- With coalescing, only the newest row of a key gets the outcome.
 SELECT FROM ruststream.create_queue('runs', partition_key => true);
 SELECT FROM ruststream.subscribe('runs', 'runs', 'handle', :options, coalescing => true);
 INSERT INTO runs (partition_key, payload) SELECT a, to_jsonb(a) FROM unnest('{ack,ack,fail,fail,snooze,snooze}'::text[]) AS a;
 CALL ruststream.drain('runs'); :show runs ORDER BY id;
-SELECT count(DISTINCT retry_after) FROM runs WHERE processed_at IS NULL;
 
 -- A batch.  One ack violates a constraint, which must not affect the other rows.
 SELECT FROM ruststream.create_queue('batched');

@@ -176,7 +176,6 @@ TABLE open_job;
 CALL begin_again(key => 'key');
 INSERT INTO job (id, tenant, key, due) VALUES (100, 1, 'a', DEFAULT), (101, 1, 'a', DEFAULT), (100, 4, 'b', 'infinity');
 CALL ruststream.drain('job', 1);
-SELECT DISTINCT sqlstate FROM ruststream.failure WHERE subscription = 'job';
 SELECT id, tenant FROM open_job;
 -- A duplicate that appears after the claim.
 CALL begin_again();

@@ -237,14 +237,31 @@ BEGIN
 	RETURN cursor;
 END $$;
 
+-- With coalescing, end the older rows of the partition key of a locked row.  Return its changed delivery.
+CREATE OR REPLACE FUNCTION ruststream_internal.replace_older(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.delivery
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF d.ordering_group IS NOT NULL THEN
+		EXECUTE format('SELECT * FROM ruststream_internal.replace_%s($1, $2, $3)', s.id)
+			INTO d USING d, coalesce(s.quarantined, '{}'), state.path;
+		-- A trigger's SET would outlast the SET clauses of our functions.
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+	END IF;
+	RETURN d;
+END $$;
+
 /*
  * Lock up to max_rows due rows, apart from the rows, ordering groups and keys that the session has in "held".  Return
  * the state with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they
- * are candidates whose keys are free.
+ * are candidates whose keys are free.  With coalescing, they replace older rows, unless only_peeks is true.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.claim(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
-	max_rows integer, held ruststream_internal.delivery[] DEFAULT NULL)
+	max_rows integer, held ruststream_internal.delivery[] DEFAULT NULL, only_peeks boolean DEFAULT false)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -347,6 +364,11 @@ BEGIN
 			EXIT;
 		END IF;
 	END LOOP;
+	IF s.coalescing AND NOT only_peeks THEN
+		FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
+			state.deliveries[i] := ruststream_internal.replace_older(state, s, state.deliveries[i]);
+		END LOOP;
+	END IF;
 	state.cursor := cursor;
 	state.cursor.last_row := NULL;
 	IF cardinality(avoided) > 0 AND queue.partition_key_column IS NULL AND held_ids = '{}'

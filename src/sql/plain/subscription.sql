@@ -336,7 +336,7 @@ BEGIN
 	PERFORM ruststream_internal.check_superuser(owner, s.queue, s.handler_oid);
 	PERFORM ruststream_internal.check_subscription(s, queue);
 	IF s.handler = '' THEN
-		PERFORM ruststream_internal.check_claimable(s, queue);
+		PERFORM ruststream_internal.check_claimable(queue);
 	END IF;
 	-- This comes first, because a new column lacks the index too.
 	IF replaced IS NOT NULL AND numbers -> 'origin' = queue.column_numbers -> 'origin' THEN

@@ -89,6 +89,21 @@ ORDER BY n
 LIMIT 1;
 $$;
 
+-- With coalescing, return the task that holds back a task's partition key: it is leased, or waits for its first retry.
+CREATE OR REPLACE FUNCTION ruststream_internal.awaited_task(
+	queue ruststream_internal.queue, task ruststream_internal.task, s ruststream_internal.subscription, OUT id text)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	EXECUTE format('SELECT q.%I::text FROM %s AS q WHERE %s AND q.%I = %L AND q.%1$I::text <> ALL ($1)
+			AND (q.%6$I = 2 AND q.%I > clock_timestamp()%s) LIMIT 1',
+			queue.id_column, ruststream_internal.only(queue.relation), ruststream_internal.own_rows(s, queue),
+			queue.partition_key_column, task.ordering_group, queue.attempt_column, queue.retry_after_column,
+			' OR q.' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
+		INTO id USING coalesce(s.quarantined, '{}');
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream_internal.read_task(queue ruststream_internal.queue, id text)
 RETURNS ruststream_internal.task
 LANGUAGE plpgsql
@@ -305,6 +320,8 @@ BEGIN
 		task.first_id := NULL;
 		task.ordering_group_holder := NULL;
 		key_cause := ruststream_internal.key_cause(queue, task, s);
+	ELSIF s.coalescing THEN
+		task.first_id := ruststream_internal.awaited_task(queue, task, s);
 	END IF;
 	cause := CASE WHEN NOT is_first THEN ruststream_internal.subscription_cause(s, task.id) END;
 	IF cause IS NOT NULL THEN
@@ -317,7 +334,7 @@ BEGIN
 				'Use the remedy only after a crash, because it starts the task again.',
 				task.id, date_trunc('second', task.locked_until)),
 			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
-	ELSIF task.first_id <> task.id AND NOT is_first AND NOT s.coalescing
+	ELSIF task.first_id <> task.id AND NOT is_first
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN
 		first := ruststream_internal.read_task(queue, task.first_id);

@@ -25,10 +25,7 @@ $$;
  * further condition for each row.  The steps are:
  *
  *	find	return a row if the task is waiting, running or dead.  Its column is true if the task has a lease
- *	end		end such a task, and return a partition key and a group.  The key is NULL unless a coalesced run of the
- *			task may have failed
- *	unpark	make the older rows of that run due, with the key $3 and the group $4.  They were parked for a day to wait
- *			for the retry of their newest row, so they stay parked if a newer row still has a retry to come
+ *	end		end such a task
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.cancel_statement(relation regclass, step text, reason text, guard text)
 RETURNS text
@@ -39,18 +36,13 @@ DECLARE
 	queue ruststream_internal.queue := (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
 	target pg_catalog.text := (SELECT concat(CASE WHEN c.relkind <> 'p' THEN 'ONLY ' END, $1, ' AS q')
 		FROM pg_class AS c WHERE c.oid = $1);
-	coalescing_groups pg_catalog.text[] := (SELECT array_agg(coalesce(s.group_name, s.name))
-		FROM ruststream_internal.subscription AS s WHERE s.queue = $1 AND s.coalescing);
 
 	-- Each of these is NULL if the queue lacks the column.
 	is_open pg_catalog.text := 'q.' || quote_ident(queue.processed_at_column) || ' IS NULL';
 	is_dead pg_catalog.text :=
 		'q.' || quote_ident(queue.outcome_column) || ' OPERATOR(pg_catalog.=) ''dead''::pg_catalog.text';
-	is_retried pg_catalog.text := 'q.' || quote_ident(queue.attempt_column) || ' OPERATOR(pg_catalog.>) 1';
-	its_group pg_catalog.text := 'q.' || quote_ident(queue.group_column);
 
 	condition pg_catalog.text;
-	key pg_catalog.text := 'NULL';
 	change pg_catalog.text;
 BEGIN
 	IF queue.relation IS NULL THEN
@@ -64,14 +56,6 @@ BEGIN
 			HINT = 'Add an integer column, and attach the queue with attempt_column.';
 	END IF;
 
-	IF step = 'unpark' THEN
-		condition := concat_ws(' AND ', guard, is_open, is_retried, its_group || ' OPERATOR(pg_catalog.=) $4',
-			format('q.%I OPERATOR(pg_catalog.=) $3', queue.partition_key_column));
-		RETURN format('UPDATE %1$s SET %2$I = $2 WHERE %3$s AND q.%2$I OPERATOR(pg_catalog.>) $2
-			AND NOT EXISTS (SELECT FROM %1$s WHERE %3$s AND q.%4$I OPERATOR(pg_catalog.>) $1)',
-			target, queue.retry_after_column, condition, queue.id_column);
-	END IF;
-
 	-- With IS NULL, the planner could search for the id in the whole index of the claims.
 	is_open := 'pg_catalog.num_nulls(q.' || quote_ident(queue.processed_at_column) || ') OPERATOR(pg_catalog.=) 1';
 	condition := concat_ws(' AND ', guard, format('q.%I OPERATOR(pg_catalog.=) $1', queue.id_column),
@@ -82,11 +66,6 @@ BEGIN
 	END IF;
 
 	ASSERT step = 'end';
-	IF num_nulls(coalescing_groups, queue.partition_key_column, queue.retry_after_column, is_retried) = 0 THEN
-		key := format('CASE WHEN %s%s THEN q.%I END', is_retried,
-			' AND ' || its_group || format(' OPERATOR(pg_catalog.=) ANY (%L::pg_catalog.text[])', coalescing_groups),
-			queue.partition_key_column);
-	END IF;
 	IF queue.processed_at_column IS NULL OR queue.retention = '0' THEN
 		change := 'DELETE FROM ' || target;
 	ELSE
@@ -100,6 +79,5 @@ BEGIN
 			quote_ident(queue.unique_key_column) || ' = NULL',
 			ruststream_internal.store_reason(queue, reason));
 	END IF;
-	RETURN format('%s WHERE %s RETURNING %s AS key, %s AS group_name',
-		change, condition, key, coalesce(its_group, 'NULL'));
+	RETURN format('%s WHERE %s', change, condition);
 END $$;

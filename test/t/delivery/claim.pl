@@ -170,7 +170,7 @@ is( run_as(
 		q{SELECT ruststream.settle('changes', i) FROM unnest('{4,5}'::text[]) AS i},
 		'COMMIT', 'SELECT count(*) FROM app.changes'),
 	"4\n5\nt\nt\n0",
-	'the rows of a partition key share a run, and end with it');
+	'the newest row of each partition key replaces the others');
 
 # ------------------------------------------------------------------------ waiting
 

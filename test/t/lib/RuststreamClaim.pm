@@ -383,15 +383,6 @@ sub test_refusals
 		],
 		[ 'locked_keys cannot be claimed', queue('locked_keys', q{, 'advisory_lock', lock_key => '{id}'}) ],
 		[
-			'"leased_runs" cannot be claimed',
-			queue('leased_runs', q{, 'lease', partition_key => true}, ', coalescing => true')
-		],
-		[
-			'"later_runs" cannot be claimed',
-			queue('later_runs', q{, 'lease', partition_key => true}),
-			q{SELECT ruststream.alter_subscription('later_runs', coalescing => true)}
-		],
-		[
 			'must be claimed at repeatable read',
 			queue('steady', q{, isolation => 'repeatable_read'}),
 			q{SELECT ruststream.claim('steady')}

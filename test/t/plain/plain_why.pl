@@ -267,6 +267,11 @@ sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL);
 );
 remedy('refusing', 1, qr/^broken: .* "no_lease"/);
 
+make('merged', 'partition_key => true', 'coalescing => true', "partition_key => 1, delay => '1 h'");
+sql("UPDATE merged SET attempt = 2; SELECT ruststream.publish('merged', '{}', partition_key => 1)");
+is_cured('merged', 2, qr/^partition_key: Task 2 waits for task 1,/);
+remedy('merged', 1, qr/^discarded: .*replaced by task 2/);
+
 sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");
 remedy('slow', 2, qr/^broken: .* does not exist/);
 
