@@ -60,7 +60,8 @@ def test_bad_input_spares_the_transaction(db, insert):
             ("seconds or a timedelta", insert.using(delay="1 h"), (1,)),
             ("one task", insert.using(unique_key=1), (1,)),
             ("dict or a tuple", insert, "text"),
-            ("JSON", insert, (datetime.now(),)),
+            ("JSON", insert, ([{1}],)),
+            ("keys", insert, ({datetime.now(): 1},)),
             ("JSON", insert, (float("nan"),)),
         ]:
             with pytest.raises((TypeError, ValueError), match=message):

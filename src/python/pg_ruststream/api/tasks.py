@@ -16,7 +16,7 @@ from psycopg import sql
 
 from ..database import callers
 from ..database.adapters import execute, sqlstate
-from . import definitions, hooks
+from . import arguments, definitions, hooks
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .running import Delivery
 
@@ -107,8 +107,7 @@ class Task(Handler):
     unique_key: str | int | None = None
 
     def call(self, delivery: Delivery, *connection: Any) -> Any:
-        payload = delivery.row["payload"]
-        args, kwargs = payload.get("args", []), payload.get("kwargs", {})
+        args, kwargs = arguments.decode(delivery.row["payload"])
         return self.function(*connection, *args, **kwargs)
 
     def using(
@@ -133,7 +132,7 @@ class Task(Handler):
         """Add a task in the transaction of a connection or session.
 
         Return its id, or None if its unique key is taken.  Raise LookupError if the
-        queue was not applied, and TypeError or ValueError if an argument is not JSON.
+        queue was not applied, and TypeError or ValueError for bad arguments.
         """
         return self._publish(connection, [self.payload(args, kwargs)])[0]
 
@@ -167,7 +166,7 @@ class Task(Handler):
 
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
-        return {"task": self.name, "args": args, "kwargs": kwargs}
+        return {"task": self.name, **arguments.encode(args, kwargs)}
 
     def _payloads(self, items: Iterable[Arguments]) -> list[Any]:
         if self.unique_key is not None:

@@ -1,0 +1,78 @@
+"""The arguments of tasks.  typed_calls.py has the cases for a type checker."""
+
+import json
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+
+import pg_ruststream
+from pg_ruststream.api import arguments
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+VALUES = [
+    UUID(int=7),
+    date.min,
+    datetime.max,
+    datetime(2030, 1, 1, tzinfo=UTC),
+    datetime(2030, 1, 1, tzinfo=timezone(-timedelta(hours=3, seconds=1))),
+    datetime.min.replace(tzinfo=BERLIN),
+    datetime(2024, 3, 31, 2, 30, tzinfo=BERLIN),  # The clocks skip this time.
+    datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN),
+    datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN, fold=1),
+    timedelta.max,
+    timedelta(microseconds=-1),
+    *map(Decimal, ["9.90", "-0", "1E+400", "NaN", "0." + "1" * 50]),
+    "2030-01-01",
+    {"args": ["1"], "types": {"args": {"0": "decimal"}}},
+]
+
+
+@pytest.fixture
+def seen():
+    return []
+
+
+@pytest.fixture
+def record(db, seen):
+    @pg_ruststream.task(name="record", max_attempts=1)
+    def record(*args, **kwargs):
+        seen.append((args, kwargs))
+
+    pg_ruststream.apply(db.connection)
+    return record
+
+
+def test_values_arrive_as_they_were_given(db, record, seen):
+    record.enqueue(db.connection, *VALUES, types={"0": [VALUES]})
+    record.enqueue_many(db.connection, [({None: (date.max,)},)])
+    pg_ruststream.run_pending(db.connection)
+    assert repr(seen[0]) == repr((tuple(VALUES), {"types": {"0": [VALUES]}}))
+    assert seen[1] == (({"null": [date.max]},), {})
+
+
+@pytest.mark.long
+def test_payloads_from_sql(db, record, seen):
+    bad = "os.system", "fractions.Fraction", "uuid", {"x": "date"}, None
+    for fields in [
+        {},
+        {"args": VALUES[-2:]},
+        *({"args": ["1"], "types": {"args": {"0": t}}} for t in ("decimal", *bad)),
+    ]:
+        db.execute(
+            "SELECT ruststream.publish('ruststream_tasks.task', %s::jsonb, 'default')",
+            [json.dumps({"task": "record"} | fields)],
+        )
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert [list(args) for args, _ in seen] == [[], VALUES[-2:], [Decimal(1)]]
+    assert ['"types"' in message for message in db.failures()] == [True] * len(bad)
+
+
+@pytest.mark.long
+def test_other_rules_for_a_zone_keep_the_instant():
+    payload = arguments.encode([datetime.now(BERLIN)], {})
+    [at], _ = arguments.decode(payload | {"args": ["2024-01-01T00:00+00:00"]})
+    assert repr(at) == repr(datetime(2024, 1, 1, 1, tzinfo=BERLIN))
