@@ -1,5 +1,6 @@
 """The arguments of tasks.  typed_calls.py has the cases for a type checker."""
 
+import functools
 import json
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -76,3 +77,36 @@ def test_other_rules_for_a_zone_keep_the_instant():
     payload = arguments.encode([datetime.now(BERLIN)], {})
     [at], _ = arguments.decode(payload | {"args": ["2024-01-01T00:00+00:00"]})
     assert repr(at) == repr(datetime(2024, 1, 1, 1, tzinfo=BERLIN))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda a, *, b=0: None,
+        pytest.param(lambda connection, a, *, b=0: None, marks=pytest.mark.long),
+        pytest.param(lambda session, a, *, b=0: None, marks=pytest.mark.long),
+    ],
+)
+def test_arguments_must_fit(db, function):
+    task = pg_ruststream.task(function)
+    pg_ruststream.apply(db.connection)
+    with db.connection.transaction():
+        with pytest.raises(TypeError, match="do not fit.*missing"):
+            task.enqueue(db.connection)
+        for item in (1, 2), {"a": 1, "c": 2}, {"a": 1, "connection": 2}:
+            with pytest.raises(TypeError, match="do not fit"):
+                task.enqueue_many(db.connection, [(1,), item])
+        task.enqueue(db.connection, 1, b=2)
+    assert db.groups() == ["default"]
+
+
+@pytest.mark.long
+def test_a_decorator_can_supply_arguments(db, seen):
+    def send(client, n):
+        seen.append((client, n))
+
+    task = pg_ruststream.task(functools.wraps(send)(lambda n: send("client", n)))
+    pg_ruststream.apply(db.connection)
+    task.enqueue(db.connection, 1)
+    pg_ruststream.run_pending(db.connection)
+    assert seen == [("client", 1)]

@@ -17,10 +17,10 @@ if (long_run())
 {
 	my $python =
 	  python_with('mypy>=2.5,<2.6', 'types-psutil>=7,<8', 'sqlalchemy>=2,<3', 'alembic>=1.13,<2', 'asgiref>=3,<4');
-	my ($output, $errors) =
-	  run_command([ 'env', '-C', source_dir() . '/src/python', $python, qw(-m mypy --cache-dir /dev/null) ]);
+	my @mypy = ($python, qw(-m mypy --cache-dir /dev/null pg_ruststream ../../test/python/typed_calls.py));
+	my ($output, $errors) = run_command([ 'env', '-C', source_dir() . '/src/python', @mypy ]);
 
-	like($output, qr/^Success/m, 'mypy finds no error in the package') or diag($errors);
+	like($output, qr/^Success/m, 'mypy accepts the package, and refuses wrong arguments') or diag($errors);
 }
 
 done_testing();

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NoReturn, Self, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, overload
 
 from psycopg import sql
 
@@ -20,7 +20,13 @@ from . import arguments, definitions, hooks
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .running import Delivery
 
+if TYPE_CHECKING:
+    from .signatures import Decorator, WithConnection, WithSession
+
 Function = Callable[..., Any]
+
+# The parameters of a task's function that enqueue fills.
+P = ParamSpec("P")
 
 # The tasks of a backfill, a refresh or a large update run behind all others.
 BULK_PRIORITY = 32767
@@ -94,7 +100,7 @@ class Handler:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task(Handler):
+class Task(Handler, Generic[P]):
     """A function that a worker calls with the arguments of enqueue."""
 
     name: str
@@ -128,7 +134,9 @@ class Task(Handler):
             options.update(run_in=delay, run_at=run_at)
         return replace(self, **options)
 
-    def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str | None:
+    def enqueue(
+        self, connection: Any, /, *args: P.args, **kwargs: P.kwargs
+    ) -> str | None:
         """Add a task in the transaction of a connection or session.
 
         Return its id, or None if its unique key is taken.  Raise LookupError if the
@@ -137,7 +145,7 @@ class Task(Handler):
         return self._publish(connection, [self.payload(args, kwargs)])[0]
 
     async def enqueue_async(
-        self, connection: Any, /, *args: Any, **kwargs: Any
+        self, connection: Any, /, *args: P.args, **kwargs: P.kwargs
     ) -> str | None:
         """Do the same as enqueue, for an async connection or session."""
         return (await self._publish_async(connection, [self.payload(args, kwargs)]))[0]
@@ -164,8 +172,25 @@ class Task(Handler):
 
     apply_async = delay
 
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        # Another decorator may supply arguments, so the wrapped function proves nothing.
+        return inspect.signature(self.function, follow_wrapped=False)
+
+    def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if a worker could not call the function with these arguments."""
+        connection = [None] if self.takes_connection else []
+        try:
+            self._signature.bind(*connection, *args, **kwargs)
+        except TypeError as error:
+            raise TypeError(
+                f"the arguments do not fit the task {self.name}: {error}."
+                " Pass your connection, and then the task's own arguments"
+            ) from None
+
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
+        self.check(args, kwargs)
         return {"task": self.name, **arguments.encode(args, kwargs)}
 
     def _payloads(self, items: Iterable[Arguments]) -> list[Any]:
@@ -424,12 +449,22 @@ def find(name: str, may_import: bool = True) -> Task:
 
 
 @overload
-def task(function: Function, /) -> Task:
+def task(function: "WithConnection[P]", /) -> Task[P]:
     ...
 
 
 @overload
-def task(**options: Any) -> Callable[[Function], Task]:
+def task(function: "WithSession[P]", /) -> Task[P]:
+    ...
+
+
+@overload
+def task(function: Callable[P, Any], /) -> Task[P]:
+    ...
+
+
+@overload
+def task(**options: Any) -> "Decorator":
     ...
 
 

@@ -134,6 +134,9 @@ class _WithResult(tasks.Task):
 
     result: dict[str, Any] | None
 
+    def check(self, args: Any, kwargs: Any) -> None:
+        """Accept any arguments, as Django's other backends do."""
+
     def payload(self, args: Any, kwargs: Any) -> dict[str, Any]:
         fields = super().payload(args, kwargs)
         return fields | {"result": self.result} if self.result else fields

@@ -1,0 +1,58 @@
+"""Input for mypy, which must refuse exactly the calls with an "ignore" comment."""
+
+from uuid import UUID
+
+from psycopg import Connection
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from pg_ruststream import task
+
+
+@task
+def only_arguments(id: UUID, n: int = 1) -> None:
+    pass
+
+
+@task
+def with_connection(connection: Connection, id: UUID, n: int = 1) -> None:
+    pass
+
+
+@task
+async def with_session(session: AsyncSession, id: UUID, n: int = 1) -> None:
+    pass
+
+
+@task(queue="mail")
+def only_arguments_and_options(id: UUID, n: int = 1) -> None:
+    pass
+
+
+@task(queue="mail")
+def with_connection_and_options(connection: Connection, id: UUID, n: int = 1) -> None:
+    pass
+
+
+@task(queue="mail")
+async def with_session_and_options(session: AsyncSession, id: UUID, n: int = 1) -> None:
+    pass
+
+
+async def calls(c: Connection, id: UUID) -> None:
+    only_arguments.enqueue(c, id, n=2)
+    only_arguments.enqueue(c, "7")  # type: ignore[arg-type]
+    with_connection.enqueue(c, id, n=2)
+    with_connection.enqueue(c, "7")  # type: ignore[arg-type]
+    with_session.enqueue(c, id, n=2)
+    with_session.enqueue(c, "7")  # type: ignore[arg-type]
+    only_arguments_and_options.enqueue(c, id, n=2)
+    only_arguments_and_options.enqueue(c, "7")  # type: ignore[arg-type]
+    with_connection_and_options.enqueue(c, id, n=2)
+    with_connection_and_options.enqueue(c, "7")  # type: ignore[arg-type]
+    with_session_and_options.enqueue(c, id, n=2)
+    with_session_and_options.enqueue(c, "7")  # type: ignore[arg-type]
+
+    only_arguments.enqueue(c)  # type: ignore[call-arg]
+    with_connection.using(delay=1).enqueue(c, id, m=2)  # type: ignore[call-arg]
+    await with_session.enqueue_async(c, id=id)
+    await with_session.enqueue_async(c, id, 2, 3)  # type: ignore[call-arg]
