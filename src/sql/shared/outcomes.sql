@@ -43,8 +43,10 @@ AS $$ SELECT ROW('dead_letter', NULL, reason)::ruststream.outcome $$;
 /*
  * For workers outside the server: the handler raised an error.  The field "action" also carries the SQLSTATE, and the
  * detail after a line break.  A long detail keeps its end, because a traceback names the error there.
+ * If on_error delays the row, "delay" replaces the backoff.
  */
-CREATE OR REPLACE FUNCTION ruststream.failed(message text, sqlstate text DEFAULT NULL, detail text DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream.failed(
+	message text, sqlstate text DEFAULT NULL, detail text DEFAULT NULL, delay interval DEFAULT NULL)
 RETURNS ruststream.outcome
 LANGUAGE sql IMMUTABLE PARALLEL SAFE
 SET search_path = pg_catalog, pg_temp
@@ -53,5 +55,5 @@ SELECT ROW(concat_ws(E'\n', concat_ws(' ', 'failed', sqlstate), (
 	SELECT right(detail, n) FROM generate_series(8000, 2000, -100) AS n
 	WHERE detail <> '' AND octet_length(right(detail, n)) <= 8000
 	ORDER BY n DESC LIMIT 1
-)), NULL, coalesce(message, ''))::ruststream.outcome
+)), delay, coalesce(message, ''))::ruststream.outcome
 $$;

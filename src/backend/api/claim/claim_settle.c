@@ -55,6 +55,11 @@ read_answer(RsDelivery *delivery, Datum outcome)
 	}
 	value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 3, &isnull);
 	delivery->error->message = isnull ? "" : TextDatumGetCString(value);
+	value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 2, &isnull);
+	delivery->answer.has_delay = !isnull;
+	if (!isnull)
+		delivery->answer.delay =
+			rs_interval_microseconds(DatumGetIntervalP(value), "delay", 0, RS_MAX_INTERVAL);
 }
 
 /*
@@ -126,6 +131,9 @@ apply_answer(RsDelivery *delivery)
 	delivery->is_unsettled = false;
 	rs_fence_commit();
 	rs_decide(delivery);
+	/* Unlike an error inside the server, ruststream.failed can have its own delay. */
+	if (delivery->status == RS_ATTEMPT_ERROR)
+		delivery->settlement.delay_is_given = delivery->answer.has_delay;
 	if (delivery->settlement.outcome == RS_OUTCOME_ACK)
 		is_kept = rs_write_settlement(delivery);
 	else

@@ -14,6 +14,7 @@ class Delivery:
     attempt: int
     row: dict[str, Any]
     lease: str | None
+    is_last_attempt: bool = False  # An error would end the task.
 
 
 class Running(Protocol):

@@ -56,6 +56,7 @@ class Handler:
     max_attempts: int | None = None
     timeout: float | None = None
     atomic: bool | None = None  # begin() before the call.  None: the adapter decides.
+    retry_delay: float | None = None  # seconds before the first retry
     wraps_coroutine: bool = False  # as in Django, whose queries need a thread
 
     def __post_init__(self) -> None:
@@ -64,6 +65,10 @@ class Handler:
             raise TypeError("timeout takes a number of seconds")
         if not isinstance(self.atomic, bool | None):
             raise TypeError("atomic takes True or False")
+        if not isinstance(self.retry_delay, int | float | None):
+            raise TypeError("retry_delay takes a number of seconds")
+        if self.retry_delay is not None and not self.retry_delay >= 0:
+            raise ValueError("retry_delay must be zero or more")
 
     @cached_property
     def is_async(self) -> bool:

@@ -106,6 +106,7 @@ class Attempt:
         except Exception as error:
             self.error = self.error or error
         self.policy = subscription.policy(self.handler)
+        self.delivery.is_last_attempt = subscription.is_last(self.delivery, self.policy)
         if subscription.is_spent(self.delivery, self.policy):
             self.error = DeadLetter("the worker was lost during the last attempt")
         self.is_acked = False

@@ -3,6 +3,7 @@
 import codecs
 import json
 import math
+import random
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -27,6 +28,7 @@ class Policy(NamedTuple):
 
     max_attempts: float  # infinite without a limit
     timeout: float | None
+    retry_delay: float | None
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,8 @@ class Subscription:
     group_column: str | None
     key_column: str | None
     workers_per_key: int
+    backoff: str
+    max_retry_delay: float  # in seconds
     can_check_client: bool
 
     def handler(self, delivery: Delivery, may_import: bool = True) -> Handler:
@@ -70,7 +74,28 @@ class Subscription:
     def policy(self, handler: Handler | None) -> Policy:
         own = handler.max_attempts if handler else definitions.MAX_ATTEMPTS
         most = min(filter(None, [own, self.max_attempts]), default=math.inf)
-        return Policy(most, handler.timeout if handler else None)
+        if not handler:
+            return Policy(most, None, None)
+        return Policy(most, handler.timeout, handler.retry_delay)
+
+    def is_last(self, delivery: Delivery, policy: Policy) -> bool:
+        """Return true if no retry follows an error in this attempt."""
+        never_retries = self.on_error in ("discard", "dead_letter")
+        return never_retries or delivery.attempt >= policy.max_attempts
+
+    def delay(self, delivery: Delivery, policy: Policy) -> str | None:
+        """Return the interval until a retry, or None if the server chooses it.
+
+        This is the server's backoff with its jitter, but from the task's retry_delay.
+        """
+        if policy.retry_delay is None:
+            return None
+        seconds = policy.retry_delay
+        if self.backoff == "linear":
+            seconds *= delivery.attempt
+        elif self.backoff == "exponential":
+            seconds *= 2 ** min(delivery.attempt - 1, 100)
+        return f"{min(seconds, self.max_retry_delay) * random.uniform(0.75, 1):f} s"
 
     def keys(self, delivery: Delivery) -> dict[Hashable, int]:
         """Return the keys that a running task holds, and how many tasks can hold each."""
@@ -131,6 +156,7 @@ _DESCRIBE = f"""
         CASE WHEN current_setting('server_encoding') IN ('UTF8', 'SQL_ASCII', client)
             THEN client ELSE 'ascii' END,
         q.fifo, q.group_column, q.partition_key_column, s.workers_per_key,
+        s.backoff::text, extract(epoch FROM s.max_retry_delay)::float8,
         {CAN_CHECK_CLIENT}
     FROM ruststream.subscriptions AS s, current_setting('client_encoding') AS client,
         jsonb_to_record(s.queue_settings)

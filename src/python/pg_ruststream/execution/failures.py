@@ -103,6 +103,7 @@ def _outcome(
     """Return the name and the arguments of the outcome in SQL."""
     reason = subscription.storable(failure.reason)
     detail = subscription.storable(failure.detail)
+    delay = failure.delay or subscription.delay(delivery, policy)
     is_last = delivery.attempt >= policy.max_attempts
     is_last |= failure.is_final and subscription.has_dead_letters
     if failure.outcome == "snooze":
@@ -112,11 +113,11 @@ def _outcome(
     if failure.outcome == "retry_after":
         if is_last:
             return "dead_letter", reason
-        return "retry_after", failure.delay, reason
+        return "retry_after", delay, reason
     if is_last and delivery.attempt != subscription.max_attempts:
         # The server would retry, and only the outcome "failed" has a detail.
         return "dead_letter", f"{reason}\n{detail}"
-    return "failed", reason, failure.sqlstate, detail
+    return "failed", reason, failure.sqlstate, detail, delay
 
 
 async def fail(

@@ -1,0 +1,74 @@
+"""The options and the information that a task has for its own retries."""
+
+import asyncio
+
+import pytest
+
+import pg_ruststream
+
+HOUR = 3600
+HOURS_LEFT = "ceil(extract(epoch FROM retry_after - now()) / 3600)"
+
+
+def test_retry_delay_covers_each_kind_of_failure(db, work):
+    pg_ruststream.queue(retry_delay="1 ms", max_retry_delay="1 day")
+
+    @pg_ruststream.task(retry_delay=2 * HOUR)
+    def divide(connection):
+        connection.execute("SELECT 1 / 0")
+
+    @pg_ruststream.task(retry_delay=2 * HOUR, timeout=0.01)
+    async def hang():
+        await asyncio.Event().wait()
+
+    @pg_ruststream.task(retry_delay=2 * HOUR)
+    def ask(delay=None):
+        raise pg_ruststream.Retry("later", delay=delay)
+
+    work()
+    for task in divide, hang, ask:
+        task.enqueue(db.connection)
+    ask.enqueue(db.connection, HOUR)
+    db.until(lambda: db.tasks(HOURS_LEFT) == [2, 2, 2, 1])
+    assert "22012" in db.failures("sqlstate")
+    assert "in divide" in str(db.failures("detail"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "backoff, attempt, hours",
+    [("linear", 3, 3), ("exponential", 2, 2), ("exponential", 9, 3)],
+)
+def test_the_backoff_and_its_maximum_apply(db, work, url, backoff, attempt, hours):
+    pg_ruststream.queue(backoff=backoff, max_retry_delay="3 h")
+    task = pg_ruststream.task(retry_delay=HOUR)(lambda: 1 / 0)
+    pg_ruststream.apply(url)
+    task.enqueue(db.connection)
+    db.execute(f"UPDATE ruststream_tasks.task SET attempt = {attempt}")
+    work()
+    db.until(lambda: db.tasks(HOURS_LEFT) == [hours])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "on_error, expected", [("retry_after", [False, True]), ("dead_letter", [True])]
+)
+def test_a_task_knows_its_last_attempt(db, url, on_error, expected):
+    pg_ruststream.queue(max_attempts=5, on_error=on_error)
+    seen = []
+
+    @pg_ruststream.task(max_attempts=2)
+    def fail():
+        seen.append(pg_ruststream.delivery().is_last_attempt)
+        raise ValueError
+
+    pg_ruststream.apply(url)
+    fail.enqueue(db.connection)
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert seen == expected
+
+
+@pytest.mark.parametrize("delay", ["30 s", -1, float("nan")])
+def test_a_bad_retry_delay_is_refused(delay):
+    with pytest.raises((TypeError, ValueError), match="retry_delay (takes|must)"):
+        pg_ruststream.task(retry_delay=delay)(print)
