@@ -29,7 +29,7 @@
 	"[!row_lock:[attempt:, {attempt} = {attempt} - 1]][locked_until:, " END_LEASE "]"
 
 #define FIND_TASK                                                                                  \
-	"SELECT {id}, [group:{group}][!group:NULL], [attempt:{attempt}][!attempt:1],"                  \
+	"SELECT {id},"                                                                                 \
 	" [locked_until:{locked_until} IS NOT NULL][!locked_until:0]"                                  \
 	" FROM {table} WHERE {id} = :id"
 #define CANCELLABLE "[processed_at: AND ({processed_at} IS NULL[outcome: OR {outcome} = 'dead'])]"
@@ -42,6 +42,19 @@
 	"[keeps_ended:UPDATE {table}" SET_ENDED("'cancelled'") SET_REASON                              \
 	"[advisory_lock:[attempt:, {attempt} = {attempt} - ({attempt} > 1)]]"                          \
 	"[unique_key:, {unique_key} = NULL]][!keeps_ended:DELETE FROM {table}] WHERE {id} = :id"
+/* clang-format on */
+
+/* With coalescing, the newest row of a run replaces the others (client/delivery/coalesce.c). */
+/* clang-format off */
+#define RUN_COLUMNS                                                                                \
+	"ruststream_row.{id}, [!priority:NULL]"                                                        \
+	"[priority:FIRST_VALUE(ruststream_row.{priority}) OVER (ORDER BY ruststream_row.{priority})]"
+#define END_REPLACED                                                                               \
+	"[keeps_ended:UPDATE {table}" SET_ENDED("'discarded'")                                         \
+	"[outcome:" SET_REASON "]][!keeps_ended:DELETE FROM {table}] WHERE {id} = :id"
+#define PROMOTE_NEWEST                                                                             \
+	"UPDATE {table} SET [priority:{priority} = :priority, ]{retry_after} ="                        \
+	" CASE WHEN {due} > {due:now} THEN {retry_after:now} ELSE {retry_after} END WHERE {id} = :id"
 /* clang-format on */
 
 /* The dead rows of :group, or of all groups if it is NULL. */

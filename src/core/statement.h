@@ -96,12 +96,15 @@
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
 	X(RS_OP_CANCEL, "cancel") /* client: lock a task that can be cancelled, and end it */          \
 	X(RS_OP_IS_CANCELLED, "is_cancelled")       /* client: test whether a delivery must give up */ \
-	X(RS_OP_FIND_TASK, "find_task")             /* client: a row's id, group and attempt */        \
+	X(RS_OP_FIND_TASK, "find_task")             /* client: a row's id, and if it is leased */      \
 	X(RS_OP_FIND_UNIQUE_KEY, "find_unique_key") /* test whether the key is taken */                \
-	X(RS_OP_REOPEN, "reopen")               /* client: redrive the rows with the outcome dead */   \
-	X(RS_OP_COUNT_DEAD, "count_dead")       /* client: count these rows, to a limit */             \
-	X(RS_OP_PRUNE_OUTCOME, "prune_outcome") /* client: find expired rows, and delete one */        \
-	X(RS_OP_UNREADABLE, "unreadable")       /* SQLite: find a row whose retry_after is no time */  \
+	X(RS_OP_REOPEN, "reopen")                 /* client: redrive the rows with the outcome dead */ \
+	X(RS_OP_COUNT_DEAD, "count_dead")         /* client: count these rows, to a limit */           \
+	X(RS_OP_PRUNE_OUTCOME, "prune_outcome")   /* client: find expired rows, and delete one */      \
+	X(RS_OP_LOCK_LISTED, "lock_listed")       /* MySQL: lock a row of a listed run */              \
+	X(RS_OP_END_REPLACED, "end_replaced")     /* client: end an older row of a run */              \
+	X(RS_OP_PROMOTE_NEWEST, "promote_newest") /* .. and make the newest due, with :priority */     \
+	X(RS_OP_UNREADABLE, "unreadable") /* SQLite: find a row whose retry_after is no time */        \
 	/* The statements of claims on MySQL and MariaDB (statement_mysql.c). */                       \
 	X(RS_OP_CLAIM_COME_DUE, "claim_come_due") /* the due rows of one priority */                   \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \

@@ -223,16 +223,20 @@
 	" CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                      \
 	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" order " LIMIT 1"
 
+#define JOINS_RUN                                                                                  \
+	" AND (ruststream_row.{retry_after} <= {retry_after:now} OR ruststream_row.{attempt} > 1)"
 #define LIST_RUN                                                                                   \
-	"SELECT ruststream_row.{id} FROM {table} AS ruststream_chosen"                                 \
+	"SELECT " RUN_COLUMNS " FROM {table} AS ruststream_chosen"                                     \
 	" STRAIGHT_JOIN {table} AS ruststream_row" WHERE                                               \
 	" ruststream_chosen.{id} = :id" READ_GROUP UNPROCESSED                                         \
 	" AND ruststream_row.{partition_key} = ruststream_chosen.{partition_key}"                      \
 	" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                  \
-	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)"                                 \
-	" AND (ruststream_row.{retry_after} <= {retry_after:now} OR ruststream_row.{attempt} > "       \
-	"1)" BY_ID
-#define OTHER_ROW THIS_ROW "[group: AND {group} = :group][processed_at: AND {processed_at} IS NULL]"
+	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" JOINS_RUN BY_ID
+
+/* Lock a listed row.  Since it was listed, a task of another key may have taken its id. */
+#define LOCK_IN_RUN                                                                                \
+	" FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED JOINS_RUN " AND " PARTITION  \
+	" COLLATE utf8mb4_bin = :key FOR UPDATE SKIP LOCKED"
 
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define UNKEYED (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
@@ -362,30 +366,13 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * that wait for a retry.  The session must lock the key before it takes its snapshot.
 	 */
 	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
+	[RS_OP_LOCK_LISTED] = {.statements = {"SELECT 1" LOCK_IN_RUN}, .of_runs = true},
 
 	/* Lock the newest row of a run, and return it like a claim. */
-	[RS_OP_CLAIM_RUN_ROW] = {.statements = {"SELECT " CLAIMED
-											" FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-												UNPROCESSED " FOR UPDATE SKIP LOCKED"},
-							 .of_runs = true},
+	[RS_OP_CLAIM_RUN_ROW] = {.statements = {"SELECT " CLAIMED LOCK_IN_RUN}, .of_runs = true},
 
-	/* The same as RS_OP_ACK, RS_OP_SNOOZE and RS_OP_RETRY_AFTER, for an older row of a run. */
-	/* clang-format off */
-	[RS_OP_END_OTHERS] = {
-		.statements = {
-			"[keeps_ended:UPDATE {table}" SET_ENDED(":outcome") "]"
-			"[!keeps_ended:DELETE FROM {table}]" OTHER_ROW},
-		.of_runs = true},
-	/* clang-format on */
-	[RS_OP_SNOOZE_OTHERS] = {.statements = {"UPDATE {table}"
-											" SET {retry_after} = {retry_after:until}" OTHER_ROW},
-							 .of_runs = true},
-	[RS_OP_DELAY_OTHERS] =
-		{.statements = {"UPDATE {table} SET {retry_after} = {retry_after:parked},"
-						" {attempt} = [!row_lock::attempt][row_lock:LEAST(:attempt, "
-						"{last_counted}) + 1]" OTHER_ROW
-						" AND {retry_after} <= {retry_after:until}"},
-		 .of_runs = true},
+	[RS_OP_END_REPLACED] = {.statements = {END_REPLACED}, .of_runs = true},
+	[RS_OP_PROMOTE_NEWEST] = {.statements = {PROMOTE_NEWEST}, .of_runs = true},
 
 	/*
 	 * UPDATE `db`.`table`
@@ -462,9 +449,10 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_UNSETTLED] = {.statements = {UNSETTLED " FOR UPDATE", UNSETTLED}},
 
 	/* SELECT 1 FROM .. WHERE `id` = :id AND .. it is in the group, unprocessed and due .. */
-	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW DUE
-										" FOR UPDATE"}},
-	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
+	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
+											READ_GROUP UNPROCESSED DUE " FOR UPDATE"}},
+	[RS_OP_UNFINISHED] =
+		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED}},
 
 	/*
 	 * UPDATE `db`.`table` SET `processed_at` = :now, `locked_until` = NULL

@@ -238,11 +238,10 @@
 #define TAKE_END "[attempt: RETURNING " CLAIMED("{bare}") "]"
 
 #define LIST_RUN                                                                                   \
-	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE       \
+	"SELECT " RUN_COLUMNS " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE           \
 	" ruststream_row.{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"     \
 	" AND ({due ruststream_row} <= {due:now} OR ruststream_row.{attempt} > 1)"                     \
 	" ORDER BY +ruststream_row.{id}"
-#define OTHER_ROW THIS_ROW READ_GROUP UNPROCESSED
 
 #define LEASED RS_IN_FORM(RS_FORM_LEASE)
 #define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
@@ -314,22 +313,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	/* Lease the newest row of a run.  sqlite_before_lease supplies the UPDATE before ":id". */
 	[RS_OP_CLAIM_RUN_ROW] = {.statements = {":id"}, .of_runs = true},
 
-	/* The same as RS_OP_ACK, RS_OP_SNOOZE and RS_OP_RETRY_AFTER, for an older row of a run. */
-	/* clang-format off */
-	[RS_OP_END_OTHERS] = {
-		.statements = {
-			"[keeps_ended:UPDATE {table} AS ruststream_row" SET_ENDED(":outcome") "]"
-			"[!keeps_ended:DELETE FROM {table} AS ruststream_row]" OTHER_ROW},
-		.of_runs = true},
-	/* clang-format on */
-	[RS_OP_SNOOZE_OTHERS] = {.statements = {"UPDATE {table} AS ruststream_row"
-											" SET {retry_after} = {retry_after:until}" OTHER_ROW},
-							 .of_runs = true},
-	[RS_OP_DELAY_OTHERS] =
-		{.statements = {"UPDATE {table} AS ruststream_row"
-						" SET {retry_after} = :parked, {attempt} = :attempt" OTHER_ROW
-						" AND {due ruststream_row} <= {due:until}"},
-		 .of_runs = true},
+	[RS_OP_END_REPLACED] = {.statements = {END_REPLACED}, .of_runs = true},
+	[RS_OP_PROMOTE_NEWEST] = {.statements = {PROMOTE_NEWEST}, .of_runs = true},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "attempt" = max(ifnull("attempt", 1), 1) + 1
@@ -391,9 +376,11 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
 										  UNPROCESSED OWNS_ROW "[!locked_until:[attempt:" WHERE
 									  " max(ifnull(ruststream_row.{attempt}, 1), 1) = :attempt]]"}},
-	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
-										"[retry_after: AND {due ruststream_row} <= {due:now}]"}},
-	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
+	[RS_OP_CLAIMABLE] =
+		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED
+						"[retry_after: AND {due ruststream_row} <= {due:now}]"}},
+	[RS_OP_UNFINISHED] =
+		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED}},
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
 											READ_GROUP UNPROCESSED OWNS_ROW}},
 

@@ -307,21 +307,17 @@ put_index_name(rendering *out, const char *purpose, const rs_role *roles, int co
 }
 
 /*
- * A new row does not start a run if a failure has just parked rows of its key, at a time between
- * :until and :parked, unless the key's retry is due.  The claim's index finds the failed rows.  If
- * that index begins with a priority, the index of the partition keys finds them instead.
+ * The rows of a key wait for its first retry.  Each new row begins at attempt 1, so a key that
+ * keeps failing runs once per retry_delay.  The CASE keeps the planner from reading all delayed
+ * rows in the claim's index, instead of the rows of the key.
  */
-#define KEY_HAS_FAILED_ROW(due)                                                                    \
-	"(ruststream_row.{partition_key} IN (SELECT +ruststream_failed.{partition_key}"                \
-	" FROM {table} AS ruststream_failed WHERE ruststream_failed.{attempt} > 1"                     \
+#define MAY_START_RUN                                                                              \
+	"(SELECT 1 FROM {table} AS ruststream_failed"                                                  \
+	" WHERE ruststream_failed.{partition_key} = ruststream_row.{partition_key}"                    \
 	"[group: AND ruststream_failed.{group} = :group]"                                              \
 	"[processed_at: AND ruststream_failed.{processed_at} IS NULL]"                                 \
-	"[priority: AND ruststream_failed.{partition_key} = ruststream_row.{partition_key}]"           \
-	" AND {due ruststream_failed} " due "))"
-#define JUST_PARKED KEY_HAS_FAILED_ROW("> {due:until} AND {due ruststream_failed} <= {due:parked}")
-#define RETRY_IS_DUE KEY_HAS_FAILED_ROW("<= {due:now}")
-#define MAY_START_RUN                                                                              \
-	"(ruststream_row.{attempt} > 1 OR " JUST_PARKED " IS NOT TRUE OR " RETRY_IS_DUE ")"
+	" AND CASE WHEN {due ruststream_failed} > {due:now} THEN ruststream_failed.{attempt} END = 2"  \
+	" LIMIT 1) IS NULL"
 
 static void put_template(rendering *out, const char *cursor);
 static const char *put_named_parameter(rendering *out, const char *name);

@@ -19,7 +19,6 @@ my %ENGINE = (
 		time => 'TEXT',
 		text => 'TEXT',
 		most => '9223372036854775807',
-		earlier => q{strftime('%Y-%m-%dT%H:%M:%fZ', due, '-61 minutes')},
 		span => '(julianday(max(at)) - julianday(min(at))) * 86400',
 		backlog => 'SELECT value AS seq FROM generate_series(1, 100000)',
 		undo =>
@@ -34,7 +33,6 @@ my %ENGINE = (
 		time => 'DATETIME',
 		text => 'VARCHAR(20)',
 		most => 32767,
-		earlier => 'due - INTERVAL 61 MINUTE',
 		span => 'TIMESTAMPDIFF(MICROSECOND, MIN(at), MAX(at)) / 1e6',
 		backlog => 'SELECT 100 * a.seq + b.seq AS seq FROM seq_1_to_200 AS a, seq_1_to_100 AS b',
 		undo => "BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = $PAST",
@@ -179,8 +177,8 @@ for my $name (sort keys %ENGINE)
 		run('work', $url, '--drain');
 		$sql->("UPDATE jobs SET due = $PAST WHERE id = 2");
 		run('work', $url, '--drain');
-		is($sql->('SELECT GROUP_CONCAT(attempt) FROM (SELECT attempt FROM jobs ORDER BY id) AS j'),
-			'2,3', "$name: a second failure of a run writes only its newest row");
+		is($sql->('SELECT GROUP_CONCAT(attempt) FROM jobs WHERE attempt > 1'),
+			3, "$name: only the newest row of a key counts its failures");
 
 		for my $roles ([], [qw(--priority urgency)])
 		{
@@ -199,8 +197,8 @@ for my $name (sort keys %ENGINE)
 				'7,8',
 				"$name: a new row gives a key that has just failed no new chance (@$roles)");
 			is($runs->("UPDATE jobs SET due = $PAST WHERE id = 2"), '5,7,8', "$name: .. but joins its retry");
-			is($runs->("UPDATE jobs SET due = $engine->{earlier} WHERE id = 3"),
-				'5,6,7,8', "$name: .. or runs after retry_delay");
+			is($runs->('UPDATE jobs SET attempt = 3 WHERE id = 4'),
+				'5,6,7,8', "$name: .. and waits for no later retry");
 		}
 
 		# One worker holds the key of a backlog, and the other one delivers the rows behind it.

@@ -509,20 +509,43 @@ sub without_outcome
 sub coalesced
 {
 	my ($form) = @_;
+	my $waits = "touch $place/started; until test -e $place/go; do sleep 0.02; done";
+
+	queue($form, @KEEPS);
+	ask('ALTER TABLE jobs ADD urgency INT NOT NULL DEFAULT 5');
+	must(
+		'attach', $url,
+		qw(jobs --id id --payload payload --headers headers --attempt attempt --retry-after due --create-index),
+		qw(--partition-key kind --priority urgency),
+		@{ $FORM{$form} }, @KEEPS);
+	subscribe('--handler', obeys(), '--coalescing');
+	ask(q{INSERT INTO jobs (urgency, attempt, due) VALUES (-1, 3, '2100-01-01')});
+	add(qw(ack snooze));
+	like(drain(), qr/delivered 1,/, "$form: a replaced row is no delivery");
+	is(ends() . failures(), '1 discarded,2 discarded,3 open', '.. and no failure');
+	is(ask(q{SELECT COUNT(*) FROM jobs WHERE headers LIKE '%"replaced by task 3"%'}), 2, '.. and names the newest row');
+	is(ask('SELECT urgency, attempt FROM jobs WHERE id = 3'),
+		'-1 1', '.. which takes its priority, but not its attempt');
 
 	queue($form, @KEEPS, qw(--partition-key kind));
-	subscribe('--handler', obeys(), '--coalescing');
-	add(qw(ack dead_letter retry_after));
-	drain();
-	cancel(3);
-	drain();
-	is( ends(),
-		'1 discarded,2 dead,3 cancelled',
-		"$form: the parked rows of a cancelled run still run, and only one is dead");
-	add(qw(ack snooze));
-	drain();
-	is(ask(q{SELECT COUNT(*), MAX(attempt) FROM jobs WHERE ended IS NULL AND due > '2100-01-01' GROUP BY due}),
-		'2 1', 'a snooze gives all rows of a run one time');
+	subscribe('--exec', $waits, '--coalescing');
+	add(1, 2);
+	my $worker = start({}, 'work', $url, '--drain');
+	appears("$place/started");
+	cancel(2);
+	rename "$place/started", "$place/go";
+	finish($worker);
+	is(ends(), '1 discarded,2 cancelled', 'cancelling a running task brings back no row that it has replaced');
+
+	queue($form, qw(--delete-finished --partition-key kind));
+	subscribe('--exec', $waits, '--coalescing');
+	add(1, 2);
+	$worker = start({}, 'work', $url, '--drain');
+	appears("$place/started");
+	cancel(1);
+	ask('INSERT INTO jobs (id) VALUES (1)');
+	rename "$place/started", "$place/go";
+	like((finish($worker))[2], qr/delivered 2,/, 'a task that reuses the id of a replaced row runs');
 	return;
 }
 

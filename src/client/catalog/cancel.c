@@ -22,8 +22,6 @@
 enum
 {
 	TASK_ID,
-	TASK_GROUP,
-	TASK_ATTEMPT,
 	TASK_IS_LEASED
 };
 
@@ -48,37 +46,6 @@ interrupt_listed(rs_session *session, const cancelling *work)
 					" AND subscription IN (SELECT name FROM ruststream_subscription"
 					" WHERE queue = ? AND batch_size IS NULL)",
 					RS_VALUES(rs_text(work->id_text), rs_text(work->plan.table.name)));
-}
-
-/*
- * The older rows of a failed coalesced run are parked until the retry of its newest row.  If the
- * task is that row, make the next older one due, whose run includes the others.
- */
-static bool
-wake_parked_rows(rs_session *session, rs_plan *plan, const rs_value *task)
-{
-	static const char coalesces[] =
-		"SELECT 1 FROM ruststream_subscription WHERE queue = ? AND coalescing <> 0"
-		" AND (? IS NULL OR COALESCE(group_name, name) = ?)";
-	rs_value group = rs_text(task[TASK_GROUP].text);
-	rs_binding with = rs_binding_of(session, plan);
-	rs_rows run = {.arena = &plan->arena};
-
-	if (task[TASK_ATTEMPT].integer <= 1)
-		return true;
-	if (!rs_query(session, NULL, coalesces, RS_VALUES(rs_text(plan->table.name), group, group)))
-		return false;
-	plan->table.coalescing = session->found > 0;
-	if (!plan->table.coalescing || rs_table_check(&plan->table).code != RS_OK)
-		return true;
-	with.value[RS_PARAM_ID] = task[TASK_ID];
-	with.value[RS_PARAM_GROUP] = group;
-	if (!rs_run(&with, RS_OP_LIST_RUN, &run))
-		return false;
-	if (run.count < 2 || !rs_value_equal(run.row[run.count - 1], &task[TASK_ID]))
-		return true;
-	with.value[RS_PARAM_ID] = run.row[run.count - 2][0];
-	return rs_bind_until(&with, 0) && rs_run(&with, RS_OP_SNOOZE_OTHERS, NULL);
 }
 
 /* End the locked row.  A null removes the header with which a dead task has ended. */
@@ -135,7 +102,7 @@ end_task(rs_session *session, void *arg)
 		return true;
 	if (!wait_for_new_tokens(session, task.row[0]))
 		return false;
-	if (!wake_parked_rows(session, &work->plan, task.row[0]) || !write_end(&with, work->reason))
+	if (!write_end(&with, work->reason))
 		return false;
 	if (!rs_run_one(&with, RS_OP_CANCEL, 0, NULL))
 		return false;

@@ -157,57 +157,6 @@ watch_leases(rs_claim *claim, rs_binding *with)
 					"no thread could be started to extend leases");
 }
 
-/* Return the delay of a row that is parked now, in microseconds. */
-int64_t
-rs_parking_delay(const rs_policy *policy)
-{
-	return RS_PARKING + MAX(policy->retry_delay, policy->max_retry_delay);
-}
-
-/*
- * Bind the range of due times that rows have if they were parked within retry_delay.  These rows
- * show all workers that their key has just failed.  A column may round a time up to a second.
- */
-static bool
-bind_just_parked(rs_binding *with, rs_time_text *latest)
-{
-	int64_t parking = rs_parking_delay(&with->plan->policy);
-
-	if (!rs_bind_until(with, parking + RS_SECOND))
-		return false;
-	*latest = with->until_text;
-	with->value[RS_PARAM_PARKED] = rs_text(latest->text);
-	return rs_bind_until(with, parking - with->plan->policy.retry_delay);
-}
-
-/*
- * Claim a coalesced run: all due rows that share the found row's partition key.  Claim only the
- * newest row, which replaces the found row, and list the others.  They need no locks or leases,
- * because the newest row holds the key.  If the found row has no key, or another session has
- * locked the newest one, claim only the found row.
- */
-static bool
-claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
-{
-	rs_value first = found->row[0][0];
-
-	found->count = 0;
-	with->value[RS_PARAM_ID] = first;
-	if (!rs_run(with, RS_OP_LIST_RUN, others))
-		return false;
-	if (others->count > 0)
-	{
-		with->value[RS_PARAM_ID] = others->row[--others->count][0];
-		if (!rs_run(with, RS_OP_CLAIM_RUN_ROW, found))
-			return false;
-	}
-	if (found->count > 0)
-		return true;
-	others->count = 0;
-	with->value[RS_PARAM_ID] = first;
-	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);
-}
-
 /*
  * Clear the expired leases in the ordering group of a claimed row.  Their deliveries may still run,
  * and must not extend or settle after ours has begun.  MySQL's search does this for FIFO groups.
@@ -233,21 +182,17 @@ claim_directly(rs_claim *claim)
 	ruststream_worker *worker = claim->worker;
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 	rs_rows found = {.arena = &worker->arena};
-	rs_rows others = {.arena = &worker->arena};
 	bool leases = !claim->one_transaction;
 	rs_time_text token = {""};
-	rs_time_text parked;
 
 	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY))
 		return false;
 	if (leases && !make_token(&with, &token))
 		return false;
-	if (worker->plan.table.coalescing && !bind_just_parked(&with, &parked))
-		return false;
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
 		return false;
-	if (found.count > 0 && worker->plan.table.coalescing && !claim_run(&with, &found, &others))
+	if (found.count > 0 && worker->plan.table.coalescing && !rs_coalesce(&with, &found))
 		return false;
 	/* Write the leases, if this database's search has only read the rows. */
 	for (int i = 0; i < found.count; i++)
@@ -263,7 +208,6 @@ claim_directly(rs_claim *claim)
 		return rs_commit(worker);
 	if (!create_rows(claim, &found))
 		return false;
-	claim->rows->others = others;
 	RS_FAILPOINT("after_claim");
 	if (!leases)
 		return true;

@@ -25,7 +25,6 @@ typedef struct rs_row
 	rs_value id;
 	rs_value payload;
 	int64_t attempt;
-	rs_rows others; /* with coalescing, the ids of the older rows of its run */
 
 	/* Lease form.  The watch's mutex guards these until rs_watch_stop. */
 	rs_time_text token;
@@ -195,9 +194,6 @@ struct ruststream_worker
 	char name[]; /* of the subscription */
 };
 
-/* How long after the latest possible retry a parked row comes due. */
-#define RS_PARKING (24 * 3600 * RS_SECOND)
-
 /* The result of an attempt to deliver. */
 typedef enum rs_progress
 {
@@ -226,9 +222,11 @@ extern bool rs_begin(ruststream_worker *worker, rs_purpose purpose);
 extern bool rs_commit(ruststream_worker *worker);
 extern bool rs_undo(ruststream_worker *worker);
 
+/* coalesce.c */
+extern bool rs_coalesce(rs_binding *with, rs_rows *found);
+
 /* claim.c */
 extern rs_binding rs_binding_of_row(rs_row *row);
-extern int64_t rs_parking_delay(const rs_policy *policy);
 extern int64_t rs_search_cost(const ruststream_worker *worker);
 extern bool rs_claim_rows(rs_claim *claim);
 extern bool rs_claim_again(rs_claim *claim);

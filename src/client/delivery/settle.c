@@ -213,39 +213,6 @@ delay_of(const rs_row *row)
 							rs_backoff_attempt(row), rs_random());
 }
 
-/* Run an operation for each older row of a coalesced run. */
-static bool
-run_for_others(const rs_row *row, rs_binding *with, rs_operation operation)
-{
-	for (int i = 0; i < row->others.count; i++)
-	{
-		with->value[RS_PARAM_ID] = row->others.row[i][0];
-		if (!rs_run(with, operation, NULL))
-			return false;
-	}
-	return true;
-}
-
-/*
- * Park the older rows of a coalesced run: give them a due time far ahead, so that later failures
- * need not write them again.  They join the retry of the newest row.
- */
-static bool
-park_others(const rs_row *row, rs_binding *with, int64_t delay)
-{
-	int64_t parking = rs_parking_delay(&with->plan->policy);
-	rs_time_text parked;
-
-	if (row->others.count == 0)
-		return true;
-	if (!rs_bind_until(with, MAX(delay, parking)))
-		return false;
-	parked = with->until_text;
-	with->value[RS_PARAM_PARKED] = rs_text(parked.text);
-	(void) rs_bind_until(with, MAX(delay, parking - RS_PARKING));
-	return run_for_others(row, with, RS_OP_DELAY_OTHERS);
-}
-
 /* Return the operation that settles the row itself. */
 static rs_operation
 operation_of(const rs_row *row)
@@ -257,9 +224,6 @@ operation_of(const rs_row *row)
 	if (is_schedule && rs_outcome_ends(outcome))
 		return RS_OP_RELEASE;
 	if (is_schedule && outcome == RS_OUTCOME_SNOOZE)
-		return RS_OP_RETRY_AFTER;
-	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
-	if (row->others.count > 0 && outcome == RS_OUTCOME_RETRY && !row->settlement.hands_back)
 		return RS_OP_RETRY_AFTER;
 	return row->settlement.operation;
 }
@@ -305,14 +269,9 @@ rs_write_settlement(rs_row *row)
 			return false;
 		row->is_still_due = with.session->found > 0;
 	}
-	if (outcome == RS_OUTCOME_SNOOZE)
-		return run_for_others(row, &with, RS_OP_SNOOZE_OTHERS);
 	if (!ends)
-		return park_others(row, &with, delay);
-	if (!check_not_undone(row, &with))
-		return false;
-	with.value[RS_PARAM_OUTCOME] = rs_text(rs_end_word_of_others(outcome));
-	return run_for_others(row, &with, RS_OP_END_OTHERS);
+		return true;
+	return check_not_undone(row, &with);
 }
 
 /* Record the row's error, or its reason unless it acks or snoozes, in the open transaction. */

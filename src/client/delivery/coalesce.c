@@ -1,0 +1,110 @@
+/*-------------------------------------------------------------------------
+ *
+ * coalesce.c
+ *	  Replace the rows of a partition key by the newest one, during a claim.
+ *
+ * A "run" is the rows of one key that are due or wait for a retry.  The claim ends all of them
+ * except the newest, which is then an ordinary task.  So settlements and cancel know nothing of
+ * runs.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <jansson.h>
+
+/* The columns of RS_OP_LIST_RUN. */
+enum
+{
+	RUN_ID,
+	RUN_PRIORITY /* the most urgent one of the whole run */
+};
+
+/* Lock the listed rows.  Remove those from the list that another session has locked or changed. */
+static bool
+lock_run(rs_binding *with, rs_rows *run)
+{
+	int locked = 0;
+
+	/* SQLite has locked the whole database. */
+	if (rs_count_statements(with, RS_OP_LOCK_LISTED) == 0)
+		return true;
+	for (int i = 0; i < run->count; i++)
+	{
+		with->value[RS_PARAM_ID] = run->row[i][RUN_ID];
+		if (!rs_run(with, RS_OP_LOCK_LISTED, NULL))
+			return false;
+		if (with->session->found > 0)
+			run->row[locked++] = run->row[i];
+	}
+	run->count = locked;
+	return true;
+}
+
+/* End the bound row.  Omit the bound reason if the row's headers have no room for it. */
+static bool
+end_replaced(rs_binding with)
+{
+	if (rs_run(&with, RS_OP_END_REPLACED, NULL))
+		return true;
+	/* Only MySQL limits a column's length.  An ordinary error undoes only its statement there. */
+	if (with.session->driver->dialect != RS_DIALECT_MYSQL || with.session->error->kind != RS_FAILED)
+		return false;
+	with.value[RS_PARAM_ORIGIN] = RS_VALUE_NULL;
+	return rs_run(&with, RS_OP_END_REPLACED, NULL);
+}
+
+/* End all rows of a locked run except the newest, which becomes due and gets their priority. */
+static bool
+replace_older_rows(rs_binding *with, const rs_rows *run)
+{
+	const rs_value *newest = run->row[run->count - 1];
+	json_t *headers = json_pack("{ss+}", "ruststream-reason", "replaced by task ",
+								rs_text_of_id(run->arena, &newest[RUN_ID]));
+
+	/* JSON cannot name an id that is not valid UTF-8. */
+	if (headers != NULL && !rs_bind_headers(with, run->arena, headers))
+		return false;
+	for (int i = 0; i < run->count - 1; i++)
+	{
+		with->value[RS_PARAM_ID] = run->row[i][RUN_ID];
+		if (!end_replaced(*with))
+			return false;
+	}
+	with->value[RS_PARAM_ID] = newest[RUN_ID];
+	with->value[RS_PARAM_PRIORITY] = newest[RUN_PRIORITY];
+	if (!rs_run(with, RS_OP_PROMOTE_NEWEST, NULL))
+		return false;
+
+	/*
+	 * With row locks, a cancel or a timeout rolls back the delivery's whole transaction.  Commit
+	 * now, so that the replaced rows do not come back.  The session keeps the lock of the key.
+	 */
+	if (with->plan->form == RS_FORM_ROW_LOCK)
+		return rs_query(with->session, NULL, "COMMIT AND CHAIN", NULL, 0);
+	return true;
+}
+
+/*
+ * Claim the newest row of the found row's run, and return it in place of the found row.  A row
+ * without a key has no run.  Return no row if another session has just locked the newest one.
+ */
+bool
+rs_coalesce(rs_binding *with, rs_rows *found)
+{
+	rs_value id = found->row[0][RS_CLAIMED_ID];
+	rs_rows run = {.arena = found->arena};
+
+	with->value[RS_PARAM_ID] = id;
+	if (!rs_run(with, RS_OP_LIST_RUN, &run) || !lock_run(with, &run))
+		return false;
+	if (run.count > 1)
+	{
+		if (!replace_older_rows(with, &run))
+			return false;
+		id = run.row[run.count - 1][RUN_ID];
+	}
+	found->count = 0;
+	with->value[RS_PARAM_ID] = id;
+	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);
+}
