@@ -69,6 +69,7 @@ nav:
       - SQL reference: docs/sql-reference.md
       - Python and Django reference: docs/python/python-reference.md
       - Python workers: docs/python/python-workers.md
+      - Coming from Celery: docs/python/celery.md
       - Client reference: docs/editions/client-reference.md
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md
