@@ -36,6 +36,14 @@
 	" THEN " HEADERS " OPERATOR(pg_catalog.-) " REASON_NAMES " OPERATOR(pg_catalog.||)"            \
 	" COALESCE(:origin::pg_catalog.jsonb, pg_catalog.jsonb_build_object()) ELSE " HEADERS " END]"
 
+/* The headers of a row that is handed back.  :origin has ruststream-released, or is NULL. */
+#define HEADERS_WITH_RELEASE                                                                       \
+	"CASE WHEN :origin IS NULL THEN " HEADERS                                                      \
+	"[json: ELSE ruststream_internal.change_headers(" HEADERS                                      \
+	", pg_catalog.string_to_array('ruststream-released', ' '), :origin::pg_catalog.json)]"         \
+	"[!json: WHEN " IS_OBJECT " THEN COALESCE(" HEADERS ", pg_catalog.jsonb_build_object())"       \
+	" OPERATOR(pg_catalog.||) :origin::pg_catalog.jsonb ELSE " HEADERS "] END"
+
 /* The headers of a row that becomes a dead letter. */
 #define HEADERS_WITH_ORIGIN                                                                        \
 	"[json:ruststream_internal.change_headers(" HEADERS ", NULL, (" ORIGIN ")::pg_catalog.json)]"  \

@@ -566,6 +566,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_HAND_BACK] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {locked_until} = :until"
+						"[headers:, {headers} = " HEADERS_WITH_RELEASE "]"
 						"[attempt:, " TAKE_BACK_ATTEMPT "]" THIS_ROW UNPROCESSED OWNS_ROW},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 

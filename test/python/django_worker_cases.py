@@ -82,6 +82,22 @@ class Worker(TransactionTestCase):
             self.finish(fail_once.enqueue(), fail_once_async.enqueue())
         until(lambda: sorted(texts()) == ["attempt 2", "attempt 2", "hook False"])
 
+    def test_an_unknown_task_waits_for_its_function(self):
+        seen = []
+        self.work()
+        with self.assertLogs("ruststream") as logs:
+            with transaction.atomic():
+                result = self.start(
+                    lambda: seen.append(pg_ruststream.delivery().is_last_attempt)
+                )
+                hidden = patch(f"{__name__}.run", None)
+                hidden.start()
+                self.addCleanup(hidden.stop)
+            until(lambda: f"{__name__}.run:" in str(logs.output))
+        hidden.stop()
+        self.finish(result)
+        self.assertEqual((result.attempts, result.errors, seen), (1, [], [True]))
+
     def test_idioms_of_autocommit(self):
         is_seen = threading.Event()
 

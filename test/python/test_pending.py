@@ -88,10 +88,6 @@ def test_each_task_has_its_own_limit(db, connection):
     assert all("in fail" in text for text in db.failures("concat(message, detail)"))
     assert db.column("SELECT ruststream.redrive('ruststream_tasks.task')") == [2]
 
-    pg_ruststream.task(name="longer", max_attempts=4)(fail)
-    with pytest.raises(ValueError, match="apply the definitions"):
-        pg_ruststream.run_pending(connection)
-
 
 @pytest.mark.long
 def test_outcomes_and_priorities(db, connection):

@@ -15,7 +15,10 @@ WITH part AS (
 		coalesce('q.' || quote_ident(c.outcome_column), 'NULL::text') AS outcome,
 		coalesce('q.' || quote_ident(c.attempt_column), 'NULL') AS attempt,
 		coalesce('q.' || quote_ident(c.published_at_column), 'NULL') AS published,
-		coalesce('(q.' || quote_ident(c.locked_until_column) || ' > now()) IS TRUE', 'false') AS is_leased,
+		coalesce('(q.' || quote_ident(c.locked_until_column) || ' > now()'
+			|| concat(' AND ruststream_internal.release_reason(concat(q.' || quote_ident(c.headers_column) || '), q.'
+				|| quote_ident(c.locked_until_column) || ') IS NULL')
+			|| ') IS TRUE', 'false') AS is_leased,
 		CASE
 			WHEN c.payload_column IS NULL THEN 'to_json(q.*)::text'
 			WHEN EXISTS (SELECT FROM pg_attribute AS a

@@ -55,9 +55,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_extend';
 
 /*
  * release: hand a leased row back, as if it had not been claimed.  It keeps its attempt and its place.  With a delay,
- * the row stays leased to no worker for that long.  Errors: those of extend, 22023 the delay is out of range.
+ * the row stays leased to no worker for that long, and "why" shows the reason.
+ * Errors: those of extend, 22023 the delay is out of range.
  */
-CREATE OR REPLACE FUNCTION ruststream.release(subscription text, id text, lease text, delay interval DEFAULT '0')
+CREATE OR REPLACE FUNCTION ruststream.release(
+	subscription text, id text, lease text, delay interval DEFAULT '0', reason text DEFAULT NULL)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_release';

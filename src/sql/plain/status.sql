@@ -107,6 +107,21 @@ BEGIN
 		LIMIT 1);
 END $$;
 
+-- Return the expression for the end of a worker's lease on row "q".  It is NULL after a release, even with a delay.
+CREATE OR REPLACE FUNCTION ruststream_internal.worker_lease(queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF queue.locked_until_column IS NULL OR queue.headers_column IS NULL THEN
+		RETURN coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::pg_catalog.timestamptz');
+	END IF;
+	RETURN format('CASE WHEN q.%1$I IS NOT NULL '
+		'AND ruststream_internal.release_reason(pg_catalog.concat(q.%2$I), q.%1$I) IS NULL THEN q.%1$I END',
+		queue.locked_until_column, queue.headers_column);
+END $$;
+
 -- Return the condition that a worker runs row "q" at the time $1.  Without leases, a lock of handle() shows that.
 CREATE OR REPLACE FUNCTION ruststream_internal.row_is_running(subscription_id integer, queue ruststream_internal.queue)
 RETURNS text
@@ -115,7 +130,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF queue.locked_until_column IS NOT NULL THEN
-		RETURN format('q.%I OPERATOR(pg_catalog.>) $1', queue.locked_until_column);
+		RETURN ruststream_internal.worker_lease(queue) || ' OPERATOR(pg_catalog.>) $1';
 	END IF;
 	RETURN format('pg_catalog.hashtext(pg_catalog.concat(%s, '' '', q.%I)) OPERATOR(pg_catalog.=) ANY (%L::integer[])',
 		subscription_id, queue.id_column, ARRAY(
@@ -325,8 +340,8 @@ BEGIN
 			WHERE jsonb_typeof(t.task) = 'string'
 			$query$,
 			format('SELECT q.id, q.payload -> ''task'' AS task, q.processed_at IS NOT NULL AS is_dead, q.attempt, '
-				|| 'q.retry_after, q.locked_until FROM %s AS q WHERE q.group_name = $1',
-				ruststream_internal.only(s.queue)),
+				|| 'q.retry_after, %s AS locked_until FROM %s AS q WHERE q.group_name = $1',
+				ruststream_internal.worker_lease(queue), ruststream_internal.only(s.queue)),
 			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, is_reversed => true))
 		USING coalesce(s.group_name, s.name);
 	END IF;
@@ -566,7 +581,7 @@ BEGIN
 					FROM %s AS q WHERE %s ORDER BY %s LIMIT 1000) AS r
 				WHERE r.locker <> 0 OR r.key IS NOT NULL OR r.lease > clock_timestamp()',
 				queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'),
-				coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::timestamptz'),
+				ruststream_internal.worker_lease(queue),
 				CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END,
 				ruststream_internal.only(queue.relation), ruststream_internal.own_rows(one.s, queue),
 				ruststream_internal.claim_order(queue))

@@ -329,11 +329,12 @@ BEGIN
 	ELSIF task.holder IS NOT NULL THEN
 		RETURN ruststream_internal.locked('locked', task.holder, 'task ' || task.id);
 	ELSIF task.locked_until > clock_timestamp() THEN
-		RETURN ARRAY['leased',
+		RETURN coalesce(ruststream_internal.release_cause(task.id, task.headers::text, task.locked_until), ARRAY[
+			'leased',
 			format('A worker has leased task %s until %s, and is running it unless it has crashed. '
 				'Use the remedy only after a crash, because it starts the task again.',
 				task.id, date_trunc('second', task.locked_until)),
-			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
+			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row]);
 	ELSIF task.first_id <> task.id AND NOT is_first
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN

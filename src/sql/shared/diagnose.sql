@@ -147,3 +147,18 @@ BEGIN
 	END IF;
 	RETURN ARRAY[outcome, story || ' The remedy runs it again.', reopening];
 END $$;
+
+-- Return the answer of "why" for a leased task if a worker has released it with a delay, and otherwise NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.release_cause(id text, headers text, locked_until timestamptz)
+RETURNS text[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	reason pg_catalog.text := ruststream_internal.release_reason(headers, locked_until);
+BEGIN
+	RETURN CASE WHEN reason IS NOT NULL THEN ARRAY['released',
+		format('A worker has handed task %s back until %s%s.',
+			id, date_trunc('second', locked_until), ': ' || nullif(reason, '')),
+		NULL] END;
+END $$;

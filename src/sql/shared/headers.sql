@@ -42,3 +42,35 @@ BEGIN
 			  WHERE o.key <> ALL (coalesce(removed, '{}'))
 			  UNION ALL SELECT * FROM json_each(added)) AS h);
 END $$;
+
+/*
+ * Return the header that ruststream.release adds with a delay, as the text of an object.  Its value has the end of the
+ * lease in seconds since 1970, a space, and the reason.  It describes only that lease, so no claim needs to remove it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.release_header(locked_until timestamptz, reason text)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT jsonb_build_object(
+	'ruststream-released', concat(extract(epoch FROM locked_until), ' ', left(reason, 1024)))::text
+$$;
+
+/*
+ * Return the reason, which may be empty, if a row's lease comes from ruststream.release.  Return NULL if a worker got
+ * the lease.  Only in that case does a lease mean that the task runs, and its expiry that the worker was lost.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.release_reason(headers text, locked_until timestamptz)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	prefix pg_catalog.text := concat(extract(epoch FROM locked_until), ' ');
+	header pg_catalog.text;
+BEGIN
+	IF strpos(headers, prefix) > 0 THEN -- Most rows need no parsing.
+		header := ruststream_internal.header(headers::json, 'ruststream-released');
+	END IF;
+	RETURN CASE WHEN starts_with(header, prefix) THEN substr(header, length(prefix) + 1) END;
+END $$;

@@ -704,7 +704,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 
 /* Undo the claim of a leased row.  Return false if the lease is lost. */
 static bool
-hand_back(RsDelivery *delivery, int64 delay)
+hand_back(RsDelivery *delivery, int64 delay, NullableDatum reason)
 {
 	RsEngine *engine = delivery->engine;
 	RsValues values;
@@ -712,14 +712,21 @@ hand_back(RsDelivery *delivery, int64 delay)
 	rs_delivery_values(engine, delivery, &values);
 	if (rs_ordering_group_is_lost(engine, delivery, &values))
 		return false;
-	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(GetCurrentTimestamp() + delay));
-	values.isnull[RS_PARAM_UNTIL] = delay == 0;
+	values.isnull[RS_PARAM_UNTIL] = true;
+	if (delay > 0)
+	{
+		Datum until = TimestampTzGetDatum(GetCurrentTimestamp() + delay);
+		NullableDatum arguments[] = {{until}, reason};
+
+		rs_value_set(&values, RS_PARAM_UNTIL, until);
+		rs_value_set(&values, RS_PARAM_ORIGIN, rs_call_own("release_header", 2, arguments).value);
+	}
 	return rs_execute(engine->plans, RS_OP_HAND_BACK, &values) == 1;
 }
 
 /*
- * ruststream.release(subscription text, id text, lease text, delay interval) hands a task back.
- * Errors: those of extend, 22023 the delay is out of range.
+ * ruststream.release(subscription text, id text, lease text, delay interval, reason text) hands a
+ * task back.  Errors: those of extend, 22023 the delay is out of range.
  */
 Datum
 rs_sql_release(PG_FUNCTION_ARGS)
@@ -737,7 +744,8 @@ rs_sql_release(PG_FUNCTION_ARGS)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "delay"));
 	delay = rs_interval_microseconds(PG_GETARG_INTERVAL_P(3), "delay", 0, RS_MAX_INTERVAL);
-	if (!await_leased(&delivery, rs_task_id(queue, id_text), token) || !hand_back(&delivery, delay))
+	if (!await_leased(&delivery, rs_task_id(queue, id_text), token) ||
+		!hand_back(&delivery, delay, fcinfo->args[4]))
 		raise_lost(id_text);
 	rs_claimed_add(&delivery, GetCurrentSubTransactionId())->is_released = true;
 	/* The row may be in front of the cursor. */

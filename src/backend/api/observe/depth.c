@@ -160,6 +160,25 @@ read_column(TupleTableSlot *slot, const char *name, Oid type, bool *isnull)
 	return *isnull ? (Datum) 0 : slot_getattr(slot, number, isnull);
 }
 
+/* Return true if a row's lease comes from ruststream.release, so that no worker has it. */
+static bool
+is_released(const Rows *rows, TupleTableSlot *slot, TimestampTz until)
+{
+	const char *name = rows->queue->table.column[RS_ROLE_HEADERS];
+	Oid type = rows->queue->type[RS_ROLE_HEADERS];
+	NullableDatum arguments[] = {{0}, {TimestampTzGetDatum(until)}};
+	bool isnull;
+	Datum headers;
+
+	if (name == NULL)
+		return false;
+	headers = slot_getattr(slot, get_attnum(slot->tts_tableOid, name), &isnull);
+	if (isnull)
+		return false;
+	arguments[0].value = CStringGetTextDatum(rs_datum_text(headers, type));
+	return !rs_call_own("release_reason", 2, arguments).isnull;
+}
+
 /* Add a row to the result of tasks(), if its payload names a function. */
 static void
 list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
@@ -183,6 +202,7 @@ list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
 		values[2] = read_column(slot, "attempt", INT4OID, &nulls[2]);
 		values[3] = read_column(slot, "retry_after", TIMESTAMPTZOID, &nulls[3]);
 		values[4] = read_column(slot, "locked_until", TIMESTAMPTZOID, &nulls[4]);
+		nulls[4] = nulls[4] || is_released(rows, slot, DatumGetTimestampTz(values[4]));
 		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 	}
 	pfree(payload);
@@ -198,7 +218,7 @@ is_running(const Rows *rows, TupleTableSlot *slot, const Depth *depth)
 	Datum id;
 
 	if (read_time(rows, slot, RS_ROLE_LOCKED_UNTIL, &until))
-		return until > depth->now;
+		return until > depth->now && !is_released(rows, slot, until);
 	if (depth->running_ids == NIL)
 		return false;
 	id = slot_getattr(slot, get_attnum(slot->tts_tableOid, id_column), &isnull);

@@ -416,6 +416,19 @@ claimant_text(const RsWhy *why)
 }
 
 static bool
+is_released(RsWhy *why)
+{
+	NullableDatum arguments[] = {
+		text_argument(why->task.id_text),
+		text_argument(why->task.headers),
+		{TimestampTzGetDatum(why->task.locked_until)},
+	};
+
+	return why->task.locked_until > GetCurrentTimestamp() &&
+		   answer_with(why, rs_call_own("release_cause", 3, arguments));
+}
+
+static bool
 is_leased(RsWhy *why)
 {
 	if (why->task.locked_until <= GetCurrentTimestamp())
@@ -667,6 +680,7 @@ static const struct
 	{"quarantined", rs_why_is_quarantined},
 	{"no_workers", rs_why_has_no_workers},
 	{"locked", is_locked},
+	{NULL, is_released},
 	{"leased", is_leased},
 	{"group", is_behind_in_group},
 	{"not_due", is_not_due},

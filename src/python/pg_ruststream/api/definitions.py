@@ -24,6 +24,9 @@ QUEUES = f"{SCHEMA}.queue"
 _ADD_RESULTS = f"""ALTER TABLE {TABLE}
     ADD attempted_at timestamptz[], ADD errors text[], ADD return_value text"""
 
+# See execution/unknown.py.
+_ADD_FIRST_DUE = f"ALTER TABLE {TABLE} ADD first_due_at timestamptz"
+
 # The columns of create_queue, except group_name.  Each has the name of its role.
 _ROLES = """id partition_key priority retry_after attempt locked_until processed_at
     outcome unique_key published_at headers payload""".split()
@@ -132,6 +135,7 @@ def _create_table(connection: Any) -> None:
     call(connection, "create_queue", TABLE, **shape, **table)
     if is_new:
         execute(connection, _ADD_RESULTS)
+        execute(connection, _ADD_FIRST_DUE)
     elif "retention" in table:
         # create_queue never shortens it, so code without the setting deletes no history.
         roles = {f"{role}_column": role for role in _ROLES}

@@ -441,6 +441,10 @@ def register(new: Task) -> Task:
     return new
 
 
+class UnknownTask(LookupError):
+    """This process lacks a task's function, which another release may have."""
+
+
 def find(name: str, may_import: bool = True) -> Task:
     """Return the task with this name, or raise LookupError."""
     try:
@@ -449,7 +453,7 @@ def find(name: str, may_import: bool = True) -> Task:
     except SystemExit as error:  # It would end the worker's thread.
         raise LookupError(f"the import of the task {name} called exit") from error
     if not found:
-        raise LookupError(f"the worker has not imported the task {name}")
+        raise UnknownTask(f"the worker has not imported the task {name}")
     return found
 
 

@@ -22,7 +22,7 @@ from psycopg.transaction import OutOfOrderTransactionNesting
 from ..api import hooks
 from ..api.outcomes import DeadLetter, TransactionEnded
 from ..api.running import current
-from ..api.tasks import Handler, Task
+from ..api.tasks import Handler, Task, UnknownTask
 from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
 from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY, may_connect_later
 from ..database.pool import Permits, wait
@@ -107,7 +107,9 @@ class Attempt:
             self.error = self.error or error
         self.policy = subscription.policy(self.handler)
         self.delivery.is_last_attempt = subscription.is_last(self.delivery, self.policy)
-        if subscription.is_spent(self.delivery, self.policy):
+        # Only a worker that has the function knows its max_attempts.
+        is_unknown = isinstance(self.error, UnknownTask)
+        if not is_unknown and subscription.is_spent(self.delivery, self.policy):
             self.error = DeadLetter("the worker was lost during the last attempt")
         self.is_acked = False
         self.records: list[str] = []  # statements for the transaction of the ack

@@ -16,6 +16,7 @@ from ..api.running import Delivery
 from ..api.tasks import Handler
 from ..database.adapters import AsyncAdapter
 from ..database.network import CAN_CHECK_CLIENT
+from ..logs import log
 
 LEASE_LOST = "55R01"
 LOCKED = "55P03"
@@ -134,8 +135,14 @@ class Subscription:
         return self.has_crashed(delivery) and delivery.attempt > policy.max_attempts
 
     def has_crashed(self, delivery: Delivery) -> bool:
-        """Return true if the claim has found an expired lease in the row."""
-        return bool(delivery.row.get(self.lease_column or ""))
+        """Return true if the claim has found an expired lease that may be from a crash.
+
+        A release with a delay leaves one too.  After the first attempt, that release may
+        have followed a crash, which must still count.
+        """
+        if not delivery.row.get(self.lease_column or ""):
+            return False
+        return delivery.attempt > 1 or self.name not in definitions.queues
 
     def storable(self, text: str) -> str:
         """Escape NUL, surrogates, and the characters that the database may lack."""
@@ -186,8 +193,11 @@ async def load(
                 raise ValueError(f"{name}: timeout needs a queue with leases")
             if handler.max_attempts and not subscription.has_dead_letters:
                 raise ValueError(f"{name}: max_attempts needs an outcome_column")
-            if (handler.max_attempts or 0) > (subscription.max_attempts or math.inf):
-                raise ValueError(f"{name} allows fewer attempts: {APPLY}")
+        # A newer release may have lowered the limit, so this is no reason to stop.
+        most = subscription.max_attempts or math.inf
+        if any((each.max_attempts or 0) > most for each in subscription.handlers()):
+            text = "%s allows only %s attempts. Unless a newer release has set that, %s"
+            log.warning(text, name, most, APPLY)
         found.append(subscription)
     return found
 
@@ -216,7 +226,13 @@ def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
     )
 
 
-def release(delivery: Delivery, seconds: float) -> str:
+def release(delivery: Delivery, seconds: float, reason: str | None = None) -> str:
     """Return the statement that hands a task back.  It keeps its place and its attempt."""
-    values = delivery.subscription, delivery.id, delivery.lease, f"{seconds:f} s"
+    values = (
+        delivery.subscription,
+        delivery.id,
+        delivery.lease,
+        f"{seconds:f} s",
+        reason,
+    )
     return f"SELECT ruststream.release({', '.join(map(quote, values))})"

@@ -11,9 +11,10 @@ from typing import Any, Literal, Self
 
 from ..api.outcomes import DeadLetter, Discard, Retry, Snooze, TransactionEnded
 from ..api.running import Delivery
+from ..api.tasks import UnknownTask
 from ..database.adapters import AsyncAdapter, sqlstate
 from ..logs import log, task_log
-from . import results
+from . import results, unknown
 from .deliveries import (
     CONFLICTS,
     LEASE_LOST,
@@ -69,6 +70,7 @@ class Failure:
     delay: str | None = None
     sqlstate: str | None = None
     is_final: bool = False  # A retry would not help.
+    is_unknown: bool = False  # The process lacks the task's function.
 
     @classmethod
     def of(cls, error: BaseException) -> Self:
@@ -87,6 +89,8 @@ class Failure:
                 return cls("discard", text, path, detail)
             if isinstance(error, DeadLetter):
                 return cls("dead_letter", text, path, detail)
+            if isinstance(error, UnknownTask):
+                return cls("failed", text, path, detail, is_unknown=True)
             code = sqlstate(error)
             reason = f"{type(error).__name__}: {text}"
             return cls(
@@ -143,6 +147,8 @@ async def fail(
             records = results.fail(delivery, failure.class_path, detail, has_ended)
             if records and failure.outcome != "snooze":
                 await adapter.run(connection, *records)
+            if not has_ended and (saving := unknown.save_first_due(delivery)):
+                await adapter.run(connection, *saving)
         on_settled()
         action = subscription.on_error if outcome[0] == "failed" else outcome[0]
         if has_ended and action != "discard":

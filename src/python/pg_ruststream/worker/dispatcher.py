@@ -318,7 +318,10 @@ class Dispatcher:
         age = time.monotonic() - first.claimed_at
         delay = min(max(age, _MIN_SUSPECT_DELAY), _MAX_SUSPECT_DELAY)
         if deferred:
-            self.session.run(*(release(lease.delivery, delay) for lease in deferred))
+            reason = "after a crash, last attempts run one at a time"
+            self.session.run(
+                *(release(lease.delivery, delay, reason) for lease in deferred)
+            )
         return [lease for lease in claimed if lease not in deferred]
 
     def claim(self, name: str, size: int) -> list[Lease]:
@@ -343,7 +346,12 @@ class Dispatcher:
                 self.skip(name, error, error.sqlstate)
             raise
         self.check_recovery(subscription, leases)
-        if rows:
+        # If a returning unknown task made us poll faster, we would always claim it
+        # before the worker that has its function.
+        if any(
+            lease.job.is_known or not lease.delivery.row.get("locked_until")
+            for lease in leases
+        ):
             self.claimed_at[name] = time.monotonic()
         if len(rows) < size:
             self.due.remove(name)

@@ -12,7 +12,9 @@ from concurrent.futures import Future
 import psycopg
 from psycopg.sql import Identifier, quote
 
+from ..api.tasks import UnknownTask
 from ..database.adapters import Blocking, run_blocking, sqlstate
+from ..execution import unknown
 from ..execution.deliveries import (
     CONFLICTS,
     LEASE_LOST,
@@ -94,6 +96,7 @@ class Leases:
         self.running: dict[Job, Lease] = {}
         self.finished: set[Lease] = set()
         self.search_at = 0.0
+        self.pace = unknown.Pace()
         # The subscriptions whose tables are locked, and when to look again.  A timeout
         # for each of their leases would stop the dispatcher for many seconds.
         self.blocked: dict[str, float] = {}
@@ -247,7 +250,9 @@ class Leases:
 
     def settle(self, lease: Lease) -> None:
         job = lease.job
-        if job.failure:
+        if job.failure and job.failure.is_unknown:
+            self.settle_unknown(job, job.failure)
+        elif job.failure:
             self.settle_failure(job, job.failure)
         elif job.ending is Ending.SUCCEEDED:
             with self.session.transaction():
@@ -261,6 +266,21 @@ class Leases:
             if job.is_started:
                 text = "%s was handed back after %.3f s, and keeps its attempt"
                 log.warning(text, job, job.seconds)
+
+    def settle_unknown(self, job: Job, failure: Failure) -> None:
+        """Leave a task to the workers of another release, or fail it if none has come."""
+        with self.session.transaction():
+            [(age,)] = self.session.run(unknown.age(job.delivery))
+            if age < unknown.PATIENCE:
+                delay = self.pace.next_delay(float(age))
+                reason = job.subscription.storable(failure.reason)
+                self.session.run(release(job.delivery, delay, reason))
+                self.session.errors.add(
+                    reason, "it waits up to an hour for another worker"
+                )
+                return
+        job.error = UnknownTask(failure.reason)
+        self.settle_failure(job, failure)
 
     def settle_failure(self, job: Job, failure: Failure) -> None:
         def log_error() -> None:

@@ -113,7 +113,8 @@ class Slot(Observer):
             return End(self.job.job, None, False, attempt.is_acked, attempt.records)
         failure = Failure.of(error)
         # Only this process has the exception, which a handler of the log may want.
-        if not attempt.is_stopped and failure.sqlstate != LEASE_LOST:
+        is_logged_later = failure.is_unknown or failure.sqlstate == LEASE_LOST
+        if not attempt.is_stopped and not is_logged_later:
             log_failure(attempt.delivery, error, attempt.seconds())
         return End(self.job.job, failure, attempt.is_stopped, False, [])
 

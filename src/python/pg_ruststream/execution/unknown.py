@@ -1,0 +1,66 @@
+"""Tasks whose function this worker lacks, as during a deployment.
+
+For an hour after such a task first became due, the worker releases it with a delay, so
+that a worker of another release can claim it.  A release keeps retry_after.  A retry or
+a snooze overwrites that column, so the first of them saves the time in first_due_at.
+"""
+
+import random
+import time
+
+from psycopg.sql import quote
+
+from ..api import definitions
+from ..api.definitions import TABLE
+from ..api.running import Delivery
+
+# In seconds:
+PATIENCE = 3600
+_MIN_DELAY = 1
+_MAX_DELAY = 30
+_SPACING = 0.02  # between the returns of the tasks that one worker has released
+
+
+def _first_due(delivery: Delivery) -> str:
+    saved, due, published = (
+        f"{quote(delivery.row.get(name))}::pg_catalog.timestamptz"
+        for name in ("first_due_at", "retry_after", "published_at")
+    )
+    return f"coalesce({saved}, greatest({due}, {published}))"
+
+
+def age(delivery: Delivery) -> str:
+    """Return the query for the seconds since a task first became due."""
+    return (
+        "SELECT extract(epoch FROM pg_catalog.clock_timestamp())"
+        f" OPERATOR(pg_catalog.-) extract(epoch FROM {_first_due(delivery)})"
+    )
+
+
+def save_first_due(delivery: Delivery) -> list[str]:
+    """Return the statements that follow a settlement which has not ended the task."""
+    is_task = delivery.subscription in definitions.queues
+    if not is_task or delivery.row.get("first_due_at", "unreadable") is not None:
+        return []
+    return [
+        f"UPDATE {TABLE} SET first_due_at = {_first_due(delivery)}"
+        f" WHERE id OPERATOR(pg_catalog.=) {quote(delivery.id)}"
+    ]
+
+
+class Pace:
+    """Chooses the delays of one worker's releases.
+
+    Released tasks return to the front of the queue.  If thousands returned after the same
+    short delay, the worker would never reach the tasks behind them.
+    """
+
+    def __init__(self) -> None:
+        self.booked_until = 0.0
+
+    def next_delay(self, age: float) -> float:
+        now = time.monotonic()
+        self.booked_until = max(self.booked_until, now) + _SPACING
+        # Without jitter, a task could always return just before the same worker's poll.
+        delay = min(max(age / 30, _MIN_DELAY), _MAX_DELAY) * random.uniform(0.25, 1)
+        return max(delay, self.booked_until - now)

@@ -1,0 +1,83 @@
+"""Workers of an older release, which lack a function or expect other settings."""
+
+import pytest
+
+import pg_ruststream
+from pg_ruststream.api.definitions import TABLE
+from pg_ruststream.execution import results, unknown
+
+ADDED = pg_ruststream.Task(function=print, name="shop.added")
+
+
+def test_an_unknown_task_keeps_its_attempt_and_its_place(db, work, caplog):
+    pg_ruststream.queue(on_error="retry")
+    ran = []
+    known = pg_ruststream.task(name="known")(lambda n: ran.append(n))
+    work()
+    ADDED.using(partition_key="a").enqueue(db.connection)
+    known.using(partition_key="a").enqueue(db.connection, "behind")
+    known.using(partition_key="b").enqueue(db.connection, "other")
+    db.until(lambda: ran and "shop.added" in caplog.text)
+    db.until(f"(SELECT explanation ~ 'shop.added' FROM ruststream.why('{TABLE}', '1'))")
+
+    @pg_ruststream.task(name="shop.added", max_attempts=1)
+    def added():
+        ran.append(pg_ruststream.delivery().attempt)
+
+    db.until(lambda: len(ran) == 3)
+    assert ran == ["other", 1, "behind"]
+    assert db.failures() == []
+
+
+@pytest.mark.long
+def test_a_released_task_is_not_running_until_its_next_claim(db, url):
+    def states():
+        return [
+            *db.column("SELECT running FROM ruststream.status"),
+            *db.column("SELECT running FROM ruststream.stat_function"),
+            *db.column(f"SELECT cause FROM ruststream.why('{TABLE}', '1')"),
+            *db.column(f"SELECT status FROM ({results.READ % 1}) AS r"),
+        ]
+
+    pg_ruststream.queue()
+    pg_ruststream.apply(url)
+    ADDED.enqueue(db.connection)
+    db.execute(f"UPDATE {TABLE} SET payload['result'] = '1'")
+    claim = "SELECT lease FROM ruststream.claim('default')"
+    db.execute("SELECT ruststream.release('default', '1', %s, '1 h')", db.column(claim))
+    assert states() == [0, 0, "released", "READY"]
+    db.execute(f"UPDATE {TABLE} SET locked_until = now()")
+    db.until(lambda: db.column(claim))
+    assert states() == [1, 1, "leased", "RUNNING"]
+
+
+@pytest.mark.long
+def test_the_hour_begins_when_a_task_is_first_due(db, work, url):
+    pg_ruststream.queue(retry_delay="1 ms", max_attempts=3)
+    pg_ruststream.apply(url)
+    ADDED.enqueue_many(db.connection, [(), ()])
+    db.execute(
+        f"UPDATE {TABLE} SET published_at = now() - interval '1 day',"
+        " retry_after = now() - id * interval '31 min'"
+    )
+    work()
+    db.until(lambda: db.tasks("outcome") == [None, "dead"])
+    db.until(lambda: db.tasks("id", "headers ? 'ruststream-released'") == [1])
+    assert set(db.failures("id")) == {"2"}
+
+
+def test_many_unknown_tasks_return_slowly(monkeypatch):
+    monkeypatch.setattr(unknown.time, "monotonic", lambda: 1)
+    pace = unknown.Pace()
+    delays = [pace.next_delay(age=0) for _ in range(1000)]
+    assert 0.25 <= delays[0] <= 1 and round(delays[-1]) == 20
+
+
+@pytest.mark.long
+def test_a_lowered_limit_only_causes_a_warning(db, url, caplog):
+    task = pg_ruststream.task(max_attempts=5)(lambda: None)
+    pg_ruststream.apply(url)
+    db.execute("SELECT ruststream.alter_subscription('default', max_attempts => 2)")
+    task.enqueue(db.connection)
+    assert pg_ruststream.run_pending(db.connection) == 1
+    assert "allows only 2 attempts" in caplog.text
