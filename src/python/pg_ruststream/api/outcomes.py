@@ -8,7 +8,7 @@ def _interval(delay: float | timedelta | None) -> timedelta | None:
 
 
 class Retry(Exception):
-    """Undo the handler's writes, and run it again after the delay or the backoff."""
+    """Undo the transaction, and run it again after the delay or the backoff."""
 
     def __init__(self, reason: str = "", delay: float | timedelta | None = None):
         super().__init__(reason)
@@ -16,7 +16,7 @@ class Retry(Exception):
 
 
 class Snooze(Exception):
-    """Undo the handler's writes, and run it again after the delay.  No attempt counts."""
+    """Undo the transaction, and run it again after the delay.  No attempt counts."""
 
     def __init__(self, delay: float | timedelta):
         super().__init__(delay)
@@ -24,11 +24,11 @@ class Snooze(Exception):
 
 
 class Discard(Exception):
-    """Undo the handler's writes, and end the task."""
+    """Undo the transaction, and end the task."""
 
 
 class DeadLetter(Exception):
-    """Undo the handler's writes, and make the task a dead letter."""
+    """Undo the transaction, and make the task a dead letter."""
 
 
 class TransactionEnded(Exception):
