@@ -313,6 +313,36 @@ def test_a_frozen_task_without_a_timeout_is_separated_and_named(db, app):
     app.until_log(r"task 1 \(app.step\) .* without a timeout")
 
 
+@long
+@one_edition
+def test_a_long_transaction_is_named(db, app):
+    app.define(
+        """
+        from pg_ruststream.worker import runner
+        runner.LONG_TRANSACTION = 0.2
+
+        @task
+        def without(n):
+            time.sleep(1000)
+
+        @task(timeout=1000)
+        def late(n):
+            pg_ruststream.begin()
+            time.sleep(1000)
+
+        @task(atomic=True)
+        async def early(n):
+            await asyncio.sleep(1000)
+        """
+    )
+    for name in "without", "late", "early":
+        app.enqueue(name, 0)
+    app.work()
+    for name in "late", "early":
+        app.until_log(rf"app.{name}\) .* transaction open for 0.4 s")
+    assert "app.without" not in app.log()
+
+
 # Crashes
 
 

@@ -96,6 +96,7 @@ class Attempt:
         self.locking = locking
         self.is_blocking = isinstance(adapter, Blocking)
         self.started_at = time.monotonic()
+        self.began_at = math.inf  # its transaction
         self.deadline = math.inf
 
         self.error: BaseException | None
@@ -312,7 +313,7 @@ class Attempt:
                 await stack.enter_async_context(self.guarded(connection))
             with self.lock:
                 self.check_open()
-                self.connection = connection
+                self.connection, self.began_at = connection, time.monotonic()
                 self.transaction.push_async_exit(stack.pop_all())
 
     async def borrow(self, outer: AsyncExitStack) -> Any:

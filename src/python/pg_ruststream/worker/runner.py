@@ -1,6 +1,7 @@
 """A runner calls the application's code: an async def on a loop, and a def in a thread."""
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -35,6 +36,9 @@ from .messages import (
 
 _CLOSE_WAIT = 2  # seconds for the async adapter to close its connections
 
+# Seconds after which a runner first warns about a task's open transaction.
+LONG_TRANSACTION = 60
+
 
 class Slot(Observer):
     """A job, as its runner sees it.  It reports the attempt to the executor."""
@@ -45,6 +49,7 @@ class Slot(Observer):
         self.attempt: Attempt | None = None
         self.token: Future[str | None] | None = None
         self.is_stopped = False
+        self.warn_after: float = LONG_TRANSACTION
 
     async def run(self, adapter: AsyncAdapter) -> None:
         runner, name = self.runner, self.job.subscription
@@ -96,6 +101,21 @@ class Slot(Observer):
 
     async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
         await wait(adapter, token)
+
+    def check_transaction(self, now: float) -> float:
+        """Warn if the transaction is old.  Return the time of the next warning."""
+        attempt = self.attempt
+        if not attempt or not attempt.is_open:
+            return math.inf
+        if now >= attempt.began_at + self.warn_after:
+            log.warning(
+                "%s has kept its transaction open for %g s, which holds up migrations"
+                " and vacuum: do slow work before begin(), in a task that is not atomic",
+                label(attempt.delivery),
+                self.warn_after,
+            )
+            self.warn_after *= 2
+        return attempt.began_at + self.warn_after
 
     def report(self, escaped: BaseException | None) -> End:
         """Log a failure, and describe the end.  `escaped` was raised outside the attempt."""
@@ -150,6 +170,16 @@ class Runner:
         self.tasks: set[asyncio.Task[None]] = set()
         self.for_threads: SimpleQueue[Slot | None] = SimpleQueue()
         self.idle_threads = threading.Semaphore(0)
+        self.is_closed = threading.Event()
+        threading.Thread(target=self.watch_transactions, daemon=True).start()
+
+    def watch_transactions(self) -> None:
+        """Warn about old transactions.  The executor would need a message for each BEGIN."""
+        pause: float = LONG_TRANSACTION
+        while not self.is_closed.wait(pause):
+            now = time.monotonic()
+            times = [slot.check_transaction(now) for slot in self.slots.copy().values()]
+            pause = min([now + LONG_TRANSACTION, *times]) - now
 
     def receive(self, message: ToRunner) -> None:
         match message:
@@ -230,6 +260,7 @@ class Runner:
 
     def close(self) -> None:
         """End the idle threads and the runner's own loop, and close the adapters."""
+        self.is_closed.set()
         self.for_threads.put(None)
         try:
             if self.loop:
