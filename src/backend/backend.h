@@ -219,8 +219,7 @@ typedef struct RsClaimedRow
 	bool is_from_group_scan;
 	bool has_ordering_group;
 	Datum ordering_group; /* the row's FIFO group or partition key */
-	bool has_others;
-	Datum others; /* the ids of the older rows of a coalesced run, which are settled with it */
+	Datum replaced;       /* the ids that its claim has ended, for rs_replace_older_rows; 0: none */
 } RsClaimedRow;
 
 /* One attempt to handle one row, from its claim until its outcome is reported. */

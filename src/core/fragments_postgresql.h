@@ -58,7 +58,6 @@
  */
 #define ORDERING_GROUP_LEASE                                                                       \
 	OF_ORDERING_GROUP_LEASE("{locked_until}", "[overlap: DESC OFFSET {other_workers}]")
-#define RUN_LEASE OF_ORDERING_GROUP_LEASE("{locked_until}", "")
 /* A key has workers_per_key leases.  An expired one counts, because it can still be extended. */
 #define KEY_IS_FULL                                                                                \
 	" (SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_KEY UNPROCESSED WHERE     \

@@ -93,12 +93,6 @@ rs_end_word(rs_outcome outcome)
 {
 	if (outcome == RS_OUTCOME_DEAD_LETTER)
 		return "dead";
-	return rs_end_word_of_others(outcome);
-}
-
-const char *
-rs_end_word_of_others(rs_outcome outcome)
-{
 	return outcome == RS_OUTCOME_ACK ? "completed" : "discarded";
 }
 

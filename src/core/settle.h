@@ -81,12 +81,8 @@ extern rs_settlement rs_hand_back(const rs_table *table, const rs_policy *policy
 extern bool rs_outcome_delays(rs_outcome outcome);
 extern bool rs_outcome_ends(rs_outcome outcome);
 
-/*
- * Return the value of the outcome column after an outcome that ends a task: for its row, or for the
- * older rows of its run.  Only the newest row of a run can be dead, so that a redrive runs it once.
- */
+/* Return the value of the outcome column after an outcome that ends a task. */
 extern const char *rs_end_word(rs_outcome outcome);
-extern const char *rs_end_word_of_others(rs_outcome outcome);
 
 /* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
 #define RS_STATE_LEASE_LOST "55R01"

@@ -31,9 +31,14 @@
 	/* Claim each row of :ids that is the first of all rows of its key in :partition_keys. */      \
 	X(RS_OP_CLAIM_HEADS_ROW, "claim_heads_row")                                                    \
 	X(RS_OP_CLAIM_HEADS_PAYLOAD, "claim_heads_payload")                                            \
-	/* Claim a run: return its newest row, and the ids of its other rows. */                       \
+	/* Claim the newest row of a run, which has :id. */                                            \
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
+	/* Lock a run: return its largest id, its other ids, and its most urgent priority. */          \
+	X(RS_OP_LOCK_RUN, "lock_run")                                                                  \
+	X(RS_OP_RUN_BLOCKER, "run_blocker")       /* the row that a key's next run waits for */        \
+	X(RS_OP_END_REPLACED, "end_replaced")     /* end the rows that the newest replaces */          \
+	X(RS_OP_PROMOTE_NEWEST, "promote_newest") /* make the newest due, with :priority */            \
 	/* the heads of up to :limit ordering groups, with their due times */                          \
 	X(RS_OP_ORDERING_GROUPS, "ordering_groups")                                                    \
 	/* the same, for the ordering groups after a given one */                                      \
@@ -73,17 +78,14 @@
 	X(RS_OP_ACK_LEASED, "ack_leased") /* .. those of :ids that have the lease :token */            \
 	X(RS_OP_END, "end")               /* end the row and keep it, with :outcome and its reason */  \
 	X(RS_OP_SNOOZE, "snooze")         /* delay the row without counting the attempt */             \
-	X(RS_OP_SNOOZE_OTHERS, "snooze_others") /* .. the older rows of its run */                     \
 	X(RS_OP_RETRY, "retry")                                                                        \
 	X(RS_OP_RELEASE, "release")     /* lease form: retry a row by clearing its lease */            \
 	X(RS_OP_HAND_BACK, "hand_back") /* lease form: undo a claim, with its attempt */               \
 	X(RS_OP_UNCOUNT, "uncount")     /* advisory lock form: take back the attempt of a claim */     \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
 	X(RS_OP_MOVE_GROUP, "move_group")                                                              \
-	X(RS_OP_LIST_RUN, "list_run")         /* client: the ids of a row's run */                     \
-	X(RS_OP_END_OTHERS, "end_others")     /* end all rows of a run except the newest */            \
-	X(RS_OP_DELAY_OTHERS, "delay_others") /* .. or delay them like the newest */                   \
-	X(RS_OP_EXTEND, "extend")             /* extend a lease that is still held */                  \
+	X(RS_OP_LIST_RUN, "list_run") /* client: the ids of a row's run */                             \
+	X(RS_OP_EXTEND, "extend")     /* extend a lease that is still held */                          \
 	/* find the leases of an ordering group that a claim must revoke */                            \
 	X(RS_OP_EXPIRED, "expired")                                                                    \
 	X(RS_OP_REVOKE, "revoke") /* .. and clear them */                                              \
@@ -98,13 +100,11 @@
 	X(RS_OP_IS_CANCELLED, "is_cancelled")       /* client: test whether a delivery must give up */ \
 	X(RS_OP_FIND_TASK, "find_task")             /* client: a row's id, and if it is leased */      \
 	X(RS_OP_FIND_UNIQUE_KEY, "find_unique_key") /* test whether the key is taken */                \
-	X(RS_OP_REOPEN, "reopen")                 /* client: redrive the rows with the outcome dead */ \
-	X(RS_OP_COUNT_DEAD, "count_dead")         /* client: count these rows, to a limit */           \
-	X(RS_OP_PRUNE_OUTCOME, "prune_outcome")   /* client: find expired rows, and delete one */      \
-	X(RS_OP_LOCK_LISTED, "lock_listed")       /* MySQL: lock a row of a listed run */              \
-	X(RS_OP_END_REPLACED, "end_replaced")     /* client: end an older row of a run */              \
-	X(RS_OP_PROMOTE_NEWEST, "promote_newest") /* .. and make the newest due, with :priority */     \
-	X(RS_OP_UNREADABLE, "unreadable") /* SQLite: find a row whose retry_after is no time */        \
+	X(RS_OP_REOPEN, "reopen")               /* client: redrive the rows with the outcome dead */   \
+	X(RS_OP_COUNT_DEAD, "count_dead")       /* client: count these rows, to a limit */             \
+	X(RS_OP_PRUNE_OUTCOME, "prune_outcome") /* client: find expired rows, and delete one */        \
+	X(RS_OP_LOCK_LISTED, "lock_listed")     /* MySQL: lock a row of a listed run */                \
+	X(RS_OP_UNREADABLE, "unreadable")       /* SQLite: find a row whose retry_after is no time */  \
 	/* The statements of claims on MySQL and MariaDB (statement_mysql.c). */                       \
 	X(RS_OP_CLAIM_COME_DUE, "claim_come_due") /* the due rows of one priority */                   \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \
@@ -141,7 +141,6 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_LOWER_BOUND, "lower_bound") /* skip all rows up to this id in claim order */        \
 	X(RS_PARAM_LOWER_BOUND_PRIORITY, "lower_bound_priority") /* .. its priority, bigint */         \
 	X(RS_PARAM_LOWER_BOUND_DUE, "lower_bound_due")           /* .. its retry_after, timestamptz */ \
-	X(RS_PARAM_PARKED, "parked")           /* the due time for the older rows of a failed run */   \
 	X(RS_PARAM_QUARANTINED, "quarantined") /* the ids of rows that were quarantined, or NULL */    \
 	X(RS_PARAM_ATTEMPT, "attempt")         /* the current attempt of the row, bigint */            \
 	X(RS_PARAM_LIMIT, "limit")             /* how many rows at most, bigint */                     \

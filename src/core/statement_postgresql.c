@@ -84,44 +84,33 @@
 	" AS ruststream_row{}" DUE UNLEASED NOT_LISTED                                                 \
 	" ORDER BY ruststream_row.{partition_key} LIMIT :limit"
 
-/*
- * All rows of a partition key that are due or wait for a retry, if one of them is due.  The
- * newest is returned.  MATERIALIZED keeps the planner from looking for it in the id's index.
- *
- * A new row does not start a run if a failure has recently parked rows of its key, at a time
- * between :until and :parked.  Waiting rows are not locked, because each lock would write WAL.
- */
-#define OF_RUN " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_QUARANTINED
-#define RETRIED "[attempt:" WHERE " ruststream_row.{attempt} OPERATOR(pg_catalog.>) 1]"
-#define DUE_AFTER(time)                                                                            \
-	"[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) " time "]"
-#define DUE_BY(time)                                                                               \
-	"[retry_after:" WHERE " (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) " time            \
-	") IS NOT TRUE]"
-#define JUST_PARKED "SELECT" OF_RUN RETRIED DUE_AFTER(":until") DUE_BY(":parked")
-#define DUE_OF_RUN                                                                                 \
-	"SELECT ruststream_row.{id} AS id" OF_RUN DUE " AND (NOT EXISTS (" JUST_PARKED                 \
-	") OR EXISTS (SELECT" OF_RUN DUE RETRIED "))[locked_until: AND " RUN_LEASE                     \
-	" IS NULL]" LOCK_ROWS
+/* The parts of the statements for coalescing. */
 /* clang-format off */
-#define WAITING_OF_RUN                                                                             \
-	"[retry_after: UNION ALL SELECT ruststream_row.{id}" OF_RUN RETRIED DUE_AFTER(":now")          \
-	" AND EXISTS (SELECT FROM rs_due)]"
-/* clang-format on */
+#define OF_RUN " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_QUARANTINED
+#define WAITS_FOR_ATTEMPT(comparison)                                                              \
+	"[attempt:" WHERE " ruststream_row.{attempt} " comparison "]"                                  \
+	"[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now]"
+#define RUN_BLOCKER                                                                                \
+	"COALESCE([locked_until:" OF_ORDERING_GROUP_LEASE("{id}", "") ", ](SELECT ruststream_row.{id}" \
+	OF_RUN WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.=) 2") CLAIM_ORDER " LIMIT 1))"
+#define RUN_ROWS                                                                                   \
+	"SELECT ruststream_row.{id} AS id,"                                                            \
+	" [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8 AS priority" OF_RUN
+#define LOCK_RUN                                                                                   \
+	"WITH rs_due AS MATERIALIZED (" RUN_ROWS DUE " AND " RUN_BLOCKER " IS NULL" LOCK_ROWS "),"     \
+	" rs_waiting AS (" RUN_ROWS WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.>) 1")                      \
+	" AND EXISTS (SELECT FROM rs_due)" LOCK_ROWS "),"                                              \
+	" rs_run AS MATERIALIZED (TABLE rs_due UNION ALL TABLE rs_waiting)"                            \
+	" SELECT ruststream_row.{id},"                                                                 \
+	" ARRAY(SELECT id FROM rs_run WHERE id OPERATOR(pg_catalog.<>) ruststream_row.{id}),"          \
+	" (SELECT pg_catalog.min(priority) FROM rs_run)"                                               \
+	" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"        \
+	" (SELECT id FROM rs_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED
 #define CLAIM_RUN(carried)                                                                         \
-	"WITH rs_due AS MATERIALIZED (" DUE_OF_RUN "), rs_run AS MATERIALIZED ("                       \
-	"SELECT id FROM rs_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried) ROW_TID                    \
-		", ARRAY(SELECT id FROM rs_run WHERE"                                                      \
-		" id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                                         \
-		" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"    \
-		" (SELECT id FROM rs_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED LOCK_ROWS
+	"SELECT " CLAIMED(carried) ROW_TID " FROM {table} AS ruststream_row{}" THIS_ROW LOCK_ROWS
+/* clang-format on */
 
 #define OF_THESE WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:ids)"
-
-/* The other rows of a run, except those that another session has taken in the meantime. */
-#define OTHERS_OF_RUN(which)                                                                       \
-	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(SELECT ruststream_row.{id}"      \
-		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which LOCK_ROWS "))"
 
 #define SET_ENDED(outcome)                                                                         \
 	"UPDATE {table} AS ruststream_row SET {processed_at} = :now[outcome:, {outcome} = " outcome    \
@@ -252,22 +241,59 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 								   .ordering = KEYS},
 
 	/*
-	 * All rows of a partition key in one claim:
-	 *
+	 * SELECT COALESCE((.. the id of the key's leased row ..),
+	 *     (.. the id of a row of the key that waits for attempt 2 ..))
+	 */
+	[RS_OP_RUN_BLOCKER] = {.statements = {"SELECT " RUN_BLOCKER},
+						   .forms = CLAIMING,
+						   .ordering = KEYS},
+
+	/*
 	 * WITH rs_due AS MATERIALIZED (
-	 *     SELECT ruststream_row."id" AS id FROM "schema"."table" AS ruststream_row
-	 *     WHERE ruststream_row."partition_key" OPERATOR(pg_catalog.=) :partition_key
-	 *         AND .. as above ..
-	 *         AND (NOT EXISTS (.. a row that was just parked ..) OR EXISTS (.. a due retry ..))
-	 *     FOR UPDATE SKIP LOCKED),
-	 * rs_run AS MATERIALIZED (.. these rows, and those that wait for a retry ..)
-	 * SELECT .. as a claim does .., ARRAY(.. the ids of the others ..)
+	 *     .. the due rows of the key, unless it has a blocker .. FOR UPDATE SKIP LOCKED),
+	 * rs_waiting AS (.. its rows that wait for a retry, if one is due .. FOR UPDATE SKIP LOCKED),
+	 * rs_run AS MATERIALIZED (.. both ..)
+	 * SELECT ruststream_row."id", ARRAY(.. the other ids ..), (.. the most urgent priority ..)
 	 * FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the largest id of the run ..)
-	 *     AND ruststream_row."id" OPERATOR(pg_catalog.<>) ALL (:skipped)
-	 *     AND NOT ruststream_internal.is_waiting(ruststream_row."id")
-	 * FOR UPDATE SKIP LOCKED
+	 *     AND .. the worker does not skip it ..
+	 *
+	 * MATERIALIZED keeps the planner from looking for the largest id in the id's index.
 	 */
+	[RS_OP_LOCK_RUN] = {.statements = {LOCK_RUN}, .forms = CLAIMING, .ordering = KEYS},
+
+	/*
+	 * The UPDATE of RS_OP_END or a DELETE, for the rows in :ids that are open tasks of the key, and
+	 * that no other session has locked.  IS TRUE keeps the planner from the index of the keys.
+	 */
+	/* clang-format off */
+	[RS_OP_END_REPLACED] = {
+		.statements = {
+			END_OR_DELETE("'discarded'") "[keeps_ended:[headers:, {headers} = " HEADERS_WITH_REASON "]]"
+			WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY("
+			"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" OF_THESE
+			" AND (true" READ_GROUP READ_KEY UNPROCESSED ") IS TRUE" LOCK_ROWS "))"},
+		.forms = CLAIMING,
+		.ordering = KEYS},
+
+	/*
+	 * UPDATE "schema"."table" AS ruststream_row
+	 * SET "retry_after" = LEAST(ruststream_row."retry_after", :now), "priority" = :priority
+	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id AND .. that changes the row ..
+	 */
+	[RS_OP_PROMOTE_NEWEST] = {
+		.statements = {
+			"UPDATE {table} AS ruststream_row"
+			" SET {retry_after} = LEAST(ruststream_row.{retry_after}, :now)"
+			"[priority:, {priority} = :priority]" THIS_ROW
+			" AND (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now"
+			"[priority: OR ruststream_row.{priority} OPERATOR(pg_catalog.>) :priority]) IS TRUE"},
+		.needs = RS_ROLE_RETRY_AFTER,
+		.forms = CLAIMING,
+		.ordering = KEYS},
+	/* clang-format on */
+
+	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
 	[RS_OP_CLAIM_RUN_ROW] = {.statements = {CLAIM_RUN("ruststream_row")},
 							 .forms = CLAIMING,
 							 .ordering = KEYS},
@@ -457,11 +483,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		.forms = RS_IN_FORM(RS_FORM_LEASE) | KEYED},
 	/* clang-format on */
 
-	/* SELECT 1 .. WHERE .. it is the row or one of its run, and is unprocessed and due .. */
-	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" WHERE
-										" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY "
-										"(pg_catalog.array_append(:ids, :id))" READ_GROUP
-											UNPROCESSED DUE " LIMIT 1"}},
+	/* SELECT 1 .. WHERE .. it has this id, and is unprocessed and due .. */
+	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
+											READ_GROUP UNPROCESSED DUE " LIMIT 1"}},
 
 	/* search_postgresql.c has this statement. */
 	[RS_OP_COUNT_DUE] = {.statements = {""}, .ordering = NO_ORDERING_GROUPS | KEYS},
@@ -529,17 +553,6 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 					  .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
-	 * The other rows of a run get the same time.  They cannot be parked as after a failure, because
-	 * the next run would not take a waiting row that is at its first attempt.
-	 */
-	[RS_OP_SNOOZE_OTHERS] =
-		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until" OTHERS_OF_RUN(
-			 "")},
-		 .needs = RS_ROLE_RETRY_AFTER,
-		 .forms = CLAIMING,
-		 .ordering = KEYS},
-
-	/*
 	 * UPDATE "schema"."table" AS ruststream_row
 	 * SET "attempt" = .. the next attempt ..
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
@@ -600,30 +613,6 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						"[headers:, {headers} = " HEADERS_WITH_ORIGIN "]"
 						"[locked_until:, " END_LEASE "]" THIS_ROW UNPROCESSED OWNS_ROW},
 		 .needs = RS_ROLE_GROUP},
-
-	/*
-	 * The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for the other rows of a run.  They get the
-	 * attempt of the newest row.  In the lease form they are not leased, because the newest
-	 * row's lease protects the whole key.  A row that is parked until after :until stays unchanged.
-	 *
-	 * .. WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(
-	 *     SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row
-	 *     WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:ids)
-	 *     FOR UPDATE SKIP LOCKED))
-	 */
-	[RS_OP_END_OTHERS] = {.statements = {END_OR_DELETE(":outcome") OTHERS_OF_RUN("")},
-						  .forms = CLAIMING,
-						  .ordering = KEYS},
-	/* clang-format off */
-	[RS_OP_DELAY_OTHERS] = {
-		.statements = {
-			"UPDATE {table} AS ruststream_row SET {retry_after} = :parked"
-			"[attempt:, {attempt} = [!row_lock::attempt]"
-			"[row_lock:" NEXT_ATTEMPT(":attempt") "]]" OTHERS_OF_RUN(DUE_BY(":until"))},
-		.needs = RS_ROLE_RETRY_AFTER,
-		.forms = CLAIMING,
-		.ordering = KEYS},
-	/* clang-format on */
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = :until

@@ -167,12 +167,6 @@ rs_subscription_check_claimable(const RsSubscription *subscription)
 				errdetail("The queue uses advisory locks, which belong to a session. A connection "
 						  "pooler can change the session between two transactions."),
 				errhint("Use the row lock or the lease form."));
-	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalescing)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("rows of subscription \"%s\" cannot be claimed", subscription->name),
-				errdetail("With \"coalescing\", one handler call covers several rows, and a lease "
-						  "does not show which ones."),
-				errhint("Use the row lock form, or subscribe without \"coalescing\"."));
 	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_ordering(table) != RS_ORDERING_NONE &&
 		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
 		 table->isolation == RS_ISOLATION_SERIALIZABLE))
@@ -251,9 +245,7 @@ bind_batch(const RsRow *row, RsSubscription *subscription)
 						"deliveries_per_commit."));
 }
 
-/*
- * Check whether the queue can coalesce.  Rows that share a run also share its attempts and retries.
- */
+/* Check whether the queue can coalesce. */
 static void
 bind_coalesce(const RsRow *row, RsSubscription *subscription)
 {
@@ -275,8 +267,8 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 		table->column[RS_ROLE_RETRY_AFTER] == NULL || table->column[RS_ROLE_ATTEMPT] == NULL)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("queue %s cannot coalesce", rs_relation_label(subscription->queue.relid)),
-				errdetail("With coalescing, one handler call covers all due rows of a partition "
-						  "key, and these rows are retried together."),
+				errdetail("With coalescing, the newest row of a partition key replaces those that "
+						  "are due or wait for a retry."),
 				errhint("Attach the queue with partition_key_column, retry_after_column and "
 						"attempt_column."));
 }

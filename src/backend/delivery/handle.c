@@ -265,6 +265,20 @@ distribute_answers(RsClaim *claim)
 }
 
 /*
+ * Commit the claim of an interrupted handler, so that the rows which it has replaced do not come
+ * back.  This also commits the earlier deliveries of the transaction.
+ */
+static void
+commit_interrupted_claim(RsClaim *claim)
+{
+	rs_leaves_check_location(claim->engine);
+	(void) rs_take_step(claim, claim->deliveries, RS_STEP_COMMIT);
+	claim->committed = claim->done;
+	for (int i = 0; i < claim->done; i++)
+		rs_conclude(&claim->deliveries[i]);
+}
+
+/*
  * Row lock form: keep the row of an interrupted handler until ruststream.cancel waits for it.  On a
  * busy queue, another worker would otherwise always claim it first.  The server does not announce a
  * waiter, so this polls for a short time.
@@ -281,6 +295,8 @@ keep_row_for_cancel(RsClaim *claim)
 	for (int i = 0; i < CANCEL_WAIT_MSEC && !LockHasWaiters(&transaction, ExclusiveLock, false);
 		 i++)
 		pg_usleep(1000);
+	if (claim->engine->subscription->coalescing)
+		commit_interrupted_claim(claim);
 }
 
 void

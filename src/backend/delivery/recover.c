@@ -51,9 +51,13 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
 		LockRelationOid(engine->subscription->queue.relid, RowExclusiveLock);
 		rs_delivery_values(engine, delivery, &values);
-		settles =
-			settles && rs_lock_set_is_held(&delivery->lock.set) && rs_leaves_lock_again(engine) &&
-			rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1 && rs_write_settlement(delivery);
+		settles = settles && rs_lock_set_is_held(&delivery->lock.set) &&
+				  rs_leaves_lock_again(engine) &&
+				  rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1;
+		/* With row locks, the rollback has also undone the claim. */
+		if (settles && engine->form->locks_rows)
+			rs_replace_older_rows(engine, &delivery->row);
+		settles = settles && rs_write_settlement(delivery);
 		if (records)
 			rs_record_failure(delivery);
 		rs_engine_commit(engine, /* is_claim */ false);
@@ -376,6 +380,8 @@ rs_recover(RsClaim *claim)
 	{
 		pg_usleep(YIELD_MSEC * 1000L);
 		release_all(claim);
+		if (claim->committed > 0)
+			return (RsDelivered){.progress = RS_PROGRESS_DELIVERED, .count = claim->committed};
 		return again;
 	}
 	if (is_transient)

@@ -101,8 +101,7 @@ foreach my $kill (1 .. 2)
 wait_until_empty($node, $_) foreach 'row_lock', 'lease';
 is(ask($wrong), '0', 'after workers were killed, all numbers are correct');
 
-# In the lease form, only the newest row is leased.  This also keeps other workers from claiming the
-# others.
+# In the lease form, the claim commits the end of the older rows.
 ask(<<'SQL');
 CREATE TABLE done (id bigint);
 SELECT ruststream.create_queue('long', 'lease', partition_key => true);
@@ -114,8 +113,8 @@ $holder->query_safe('SELECT pg_advisory_lock(7)');
 ask("INSERT INTO long (partition_key) SELECT 'a' FROM generate_series(1, 3)");
 ask(q{SELECT ruststream.subscribe('long', 'long', 'wait', workers => 2, lease => '1 hour', coalescing => true)});
 my $running = "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'long'";
-wait_for($node, $running, 'one run has all rows of the key');
-is(ask('SELECT count(*) FROM long WHERE locked_until IS NOT NULL'), '1', 'only one of them is leased');
+wait_for($node, $running, 'one row of the key runs');
+is(ask("SELECT count(*) FROM long WHERE outcome = 'discarded'"), '2', 'the older rows have ended already');
 ask("SELECT pg_terminate_backend(pid, 60000) FROM ruststream.running_delivery WHERE subscription = 'long'");
 ask('UPDATE long SET locked_until = now() WHERE locked_until IS NOT NULL');
 wait_for($node, "$running AND attempt = 2", 'after its worker was terminated, the run starts again');
@@ -147,5 +146,38 @@ $holder->query_safe('SELECT pg_advisory_unlock(5)');
 $holder->quit;
 wait_until_empty($node, 'long');
 is(ask('SELECT string_agg(id::text, \',\') FROM done'), '5', 'only the run with the newer row is committed');
+
+# A new task may take the id of a replaced row while the newest row still runs.
+ask(<<'SQL');
+TRUNCATE done;
+SELECT ruststream.alter_subscription('long', lease => '1 hour');
+SQL
+$holder = $node->background_psql('postgres', on_error_stop => 1);
+$holder->query_safe('SELECT pg_advisory_lock(11)');
+my $insert = 'INSERT INTO long (id, partition_key) OVERRIDING SYSTEM VALUE VALUES';
+ask("$insert (10, 'a'), (11, 'a')");
+wait_until($node, "$running AND id = '11'");
+ask("DELETE FROM long WHERE id = 10; $insert (10, 'a')");
+$holder->query_safe('SELECT pg_advisory_unlock(11)');
+wait_until_empty($node, 'long');
+is(ask('SELECT id FROM done ORDER BY id'), "10\n11", 'a task that reuses an id gets its own delivery');
+
+# With row locks, a cancel or a failed settlement must not undo the claim's replacement.
+ask(<<'SQL');
+SELECT ruststream.create_queue('locked', partition_key => true);
+CREATE FUNCTION wait(job locked) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(job.id)';
+SELECT ruststream.subscribe('locked', 'locked', 'wait', workers => 2, max_attempts => 1, coalescing => true);
+ALTER TABLE locked ADD CHECK (partition_key <> 'refused' OR outcome <> 'completed');
+SQL
+my $outcomes = q{SELECT string_agg(outcome, ' ' ORDER BY id) FROM locked WHERE partition_key =};
+$holder->query_safe('SELECT pg_advisory_lock(3)');
+ask("INSERT INTO locked (partition_key) SELECT 'a' FROM generate_series(1, 3)");
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
+ask("SELECT ruststream.cancel('locked', '3')");
+$holder->quit;
+ask("INSERT INTO locked (partition_key) SELECT 'refused' FROM generate_series(1, 3)");
+wait_until_empty($node, 'locked');
+is(ask("$outcomes 'a'"), 'discarded discarded cancelled', 'no replaced row comes back after a cancel');
+is(ask("$outcomes 'refused'"), 'discarded discarded dead', 'or after a failed settlement');
 
 done_testing();

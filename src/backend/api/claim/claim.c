@@ -333,7 +333,7 @@ claim_rows(RsEngine *engine, int limit, bool only_peeks)
 {
 	const RsSubscription *subscription = engine->subscription;
 	int before = list_length(rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED));
-	RsClaim claim = {.engine = engine, .is_requested = true};
+	RsClaim claim = {.engine = engine, .is_requested = true, .only_peeks = only_peeks};
 
 	engine->claims.backoff.until = DT_NOEND;
 	limit = Min(limit, MAX_CLAIMED - before);

@@ -46,8 +46,6 @@ enum
 {
 	ARGUMENT_ID,
 	ARGUMENT_NOW,
-	ARGUMENT_KEY,
-	ARGUMENT_GROUP,
 	ARGUMENT_COUNT
 };
 
@@ -202,19 +200,7 @@ can_be_ended(Cancel *cancel)
 	return execute(cancel, "find", ARGUMENT_ID + 1) > 0;
 }
 
-/* Make a column of the last statement's row a parameter.  Return false if it is NULL. */
-static bool
-take_argument(Cancel *cancel, int argument, int column)
-{
-	bool isnull;
-
-	cancel->types[argument] = SPI_gettypeid(SPI_tuptable->tupdesc, column);
-	cancel->values[argument] =
-		SPI_getbinval(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, column, &isnull);
-	return !isnull;
-}
-
-/* End the row unless it has ended already, and release the older rows of its coalesced run. */
+/* End the row unless it has ended already. */
 static void
 end_row(Cancel *cancel)
 {
@@ -222,13 +208,6 @@ end_row(Cancel *cancel)
 
 	rs_check_ids_differ(&cancel->queue, ended, 1);
 	cancel->is_ended = ended == 1;
-	/* A rule can take the count from one of its actions, and RETURNING from another. */
-	if (SPI_tuptable != NULL && SPI_tuptable->numvals > 0 && take_argument(cancel, ARGUMENT_KEY, 1))
-	{
-		bool has_group = take_argument(cancel, ARGUMENT_GROUP, 2);
-
-		(void) execute(cancel, "unpark", has_group ? ARGUMENT_GROUP + 1 : ARGUMENT_KEY + 1);
-	}
 }
 
 /* Set lock_timeout on the nodes of Citus, which get only the settings of SET LOCAL. */

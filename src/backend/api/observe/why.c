@@ -76,6 +76,8 @@ inspect(RsSubscription *subscription, void *arg)
 	why->is_visible = rs_execute(why->plans, RS_OP_VISIBLE, &values) > 0;
 	if (task->ordering_group_text != NULL)
 	{
+		rs_operation find_first =
+			subscription->coalescing ? RS_OP_RUN_BLOCKER : RS_OP_ORDERING_GROUP_FIRST;
 		bool isnull;
 
 		rs_value_set(&values, rs_ordering_group_parameter(&subscription->queue.table),
@@ -83,7 +85,7 @@ inspect(RsSubscription *subscription, void *arg)
 		if (subscription->workers_per_key > 1)
 			why->has_all_leases = rs_query(why->plans, RS_OP_ORDERING_GROUP_WAITS, &values) > 0 &&
 								  DatumGetTimestampTz(rs_fetch(0, 2, TIMESTAMPTZOID, &isnull)) != 0;
-		else if (rs_query(why->plans, RS_OP_ORDERING_GROUP_FIRST, &values) > 0)
+		else if (rs_query(why->plans, find_first, &values) > 0)
 		{
 			why->first = rs_fetch(0, 1, subscription->queue.type[RS_ROLE_ID], &isnull);
 			why->has_first = !isnull;

@@ -509,7 +509,7 @@ is_behind(RsWhy *why, rs_ordering ordering, const char *what)
 	rs_lock_set_add_group_lock(&lock_set, why->queue, why->task.ordering_group_text, 0);
 	if (is_name_locked(why, &lock_set, what))
 		return true;
-	return why->has_first && !why->subscription->coalescing &&
+	return why->has_first &&
 		   strcmp(rs_datum_text(why->first, why->queue->type[RS_ROLE_ID]), why->task.id_text) !=
 			   0 &&
 		   answer_behind(why, why->first, what);
@@ -587,8 +587,6 @@ is_not_due(RsWhy *why)
 	/* A snooze leaves no record, and the record of a failure may be gone. */
 	if (failure[0] == '\0' && why->relid != rs_objects()->schedule)
 		note = " A delay, a snooze or a retry has set that time.";
-	if (why->subscription->coalescing)
-		note = " If it waits for a retry, it joins the next run of its partition key.";
 	if (why->relid == rs_objects()->schedule)
 		remedy = psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name));
 	else

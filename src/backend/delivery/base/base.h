@@ -35,6 +35,7 @@ typedef struct RsClaim
 	ErrorData *error; /* the error that aborted the current transaction */
 
 	/* ruststream.claim sets these. */
+	bool only_peeks;   /* the caller rolls the claim back */
 	bool is_requested; /* a caller has asked for "capacity" rows */
 	List *unsettled;   /* the deliveries of earlier claims in this transaction */
 
@@ -58,6 +59,7 @@ typedef struct RsClaim
 	int subtransactions;  /* the most subtransaction ids that one call has used */
 	bool has_inserted;    /* a handler may have inserted into this queue */
 	bool is_interrupted;  /* ruststream.cancel has interrupted the handler */
+	int committed;        /* the number of deliveries that were committed despite that */
 	bool is_outdated;     /* the settlement's statements are older than the queue's columns */
 
 	/* The row lock form sets these. */
@@ -161,12 +163,6 @@ extern void rs_lock_queue(const RsEngine *engine);
 extern void rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery,
 							   RsValues *values);
 extern void rs_claim_values(RsEngine *engine, int limit, RsValues *values);
-
-/*
- * Set the parameters for the older rows of a coalesced run that is tried again at "due".  They are
- * parked: they get a due time far ahead, so that later failures need not write them again.
- */
-extern void rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values);
 
 /* Check the type of a column, and copy its value.  Reading a toasted value needs a snapshot. */
 extern Datum rs_copy_column(HeapTuple row, TupleDesc descriptor, int column, Oid type,

@@ -107,7 +107,6 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 			return TEXTOID;
 		case RS_PARAM_NOW:
 		case RS_PARAM_UNTIL:
-		case RS_PARAM_PARKED:
 		case RS_PARAM_LOWER_BOUND_DUE:
 		case RS_PARAM_TOKEN:
 		case RS_PARAM_ANNOUNCED:

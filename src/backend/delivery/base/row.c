@@ -53,8 +53,6 @@ rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues 
 	rs_value_set(values, RS_PARAM_ATTEMPT, Int64GetDatum(attempt));
 	rs_value_set(values, RS_PARAM_TOKEN, TimestampTzGetDatum(delivery->lease.token));
 	rs_value_set(values, RS_PARAM_ANNOUNCED, TimestampTzGetDatum(delivery->lease.announced));
-	if (delivery->row.has_others)
-		rs_value_set(values, RS_PARAM_IDS, delivery->row.others);
 	if (delivery->lock.key != NULL)
 		rs_value_set(values, RS_PARAM_KEY, CStringGetTextDatum(delivery->lock.key));
 }
@@ -83,18 +81,6 @@ skipped_ids(const RsEngine *engine)
 }
 
 void
-rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values)
-{
-	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	TimestampTz latest_retry = now + Max(policy->retry_delay, policy->max_retry_delay);
-
-	/* The time is finite, so that the rows still run if the user deletes the newest one. */
-	rs_value_set(values, RS_PARAM_PARKED,
-				 TimestampTzGetDatum(Max(due, latest_retry + USECS_PER_DAY)));
-	rs_value_set(values, RS_PARAM_UNTIL, TimestampTzGetDatum(Max(due, latest_retry)));
-}
-
-void
 rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
@@ -112,16 +98,6 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 		rs_value_set(values, RS_PARAM_LOWER_BOUND, lower_bound.id);
 		rs_value_set(values, RS_PARAM_LOWER_BOUND_PRIORITY, Int64GetDatum(lower_bound.priority));
 		rs_value_set(values, RS_PARAM_LOWER_BOUND_DUE, TimestampTzGetDatum(lower_bound.due));
-	}
-	/*
-	 * A parked row shows all workers when its key has failed, and so whether retry_delay is over.
-	 */
-	if (subscription->coalescing)
-	{
-		rs_parking_values(&subscription->policy, DT_NOBEGIN, values);
-		rs_value_set(values, RS_PARAM_UNTIL,
-					 TimestampTzGetDatum(DatumGetTimestampTz(values->value[RS_PARAM_PARKED]) -
-										 subscription->policy.retry_delay));
 	}
 	rs_value_set(values, RS_PARAM_TOKEN,
 				 TimestampTzGetDatum(DatumGetTimestampTz(values->value[RS_PARAM_NOW]) +
@@ -217,7 +193,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	/* A handler can read its input from the TOAST table only in the claim's transaction. */
 	Datum (*fetch)(int, int, Oid, bool *) = engine->form->locks_rows ? fetch_toasted : rs_fetch;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
-	Datum columns[10]; /* six common columns, published_at, tableoid, ctid, the run's other ids */
+	Datum columns[9]; /* six common columns, published_at, tableoid, ctid */
 	bool nulls[lengthof(columns)];
 	int column = 6;
 	bool isnull;
@@ -249,15 +225,9 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	if (engine->form->locks_rows)
 	{
 		delivery->row.table_oid = DatumGetObjectId(columns[column++]);
-		delivery->row.tid = *(ItemPointer) DatumGetPointer(columns[column++]);
+		delivery->row.tid = *(ItemPointer) DatumGetPointer(columns[column]);
 	}
-	if (SPI_tuptable->tupdesc->natts > column)
-	{
-		Oid ids = get_array_type(queue->type[RS_ROLE_ID]);
-
-		delivery->row.others = rs_fetch_required(row, SPI_tuptable->tupdesc->natts, ids);
-		delivery->row.has_others = ARR_NDIM(DatumGetArrayTypeP(delivery->row.others)) > 0;
-	}
+	delivery->row.replaced = 0;
 	MemoryContextSwitchTo(save);
 }
 

@@ -351,8 +351,7 @@ query_head(const Search *search, const RsValues *values, RsDelivery *head)
 		return rs_query_candidates(engine, RS_OP_ORDERING_GROUP_CANDIDATE, values, head) > 0;
 	}
 	if (engine->subscription->coalescing)
-		return rs_query_claim(engine, RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD, values, head) >
-			   0;
+		return rs_claim_run(search->claim, values, head);
 	return rs_query_claim(engine, RS_OP_CLAIM_ORDERING_GROUP_ROW,
 						  RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, values, head) > 0;
 }

@@ -110,37 +110,17 @@ rs_give_up_dead_letter(RsDelivery *delivery)
 	return true;
 }
 
-/* Return the ids of the row, and of the others in its run, as a text[]. */
-static Datum
-ids_of_run(const RsDelivery *delivery)
-{
-	const RsEngine *engine = delivery->engine;
-	Oid type = engine->subscription->queue.type[RS_ROLE_ID];
-	Datum *ids = NULL;
-	Datum *texts;
-	int count = 0;
-
-	if (delivery->row.has_others)
-		deconstruct_array(DatumGetArrayTypeP(delivery->row.others), type, engine->id_type.length,
-						  engine->id_type.byval, engine->id_type.align, &ids, NULL, &count);
-	texts = palloc(sizeof(Datum) * (count + 1));
-	for (int i = 0; i < count; i++)
-		texts[i] = CStringGetTextDatum(rs_datum_text(ids[i], type));
-	texts[count] = CStringGetTextDatum(delivery->row.id_text);
-	return rs_array(TEXTOID, texts, count + 1);
-}
-
 void
 rs_quarantine(const RsDelivery *delivery)
 {
-	Oid types[] = {INT4OID, TEXTARRAYOID};
-	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id), ids_of_run(delivery)};
+	Oid types[] = {INT4OID, TEXTOID};
+	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id),
+					  CStringGetTextDatum(delivery->row.id_text)};
 
 	PushActiveSnapshot(GetTransactionSnapshot());
-	(void) rs_catalog_execute(
-		"UPDATE ruststream_internal.subscription "
-		"SET quarantined = ARRAY(SELECT unnest(quarantined) UNION SELECT unnest($2)) "
-		"WHERE id = $1",
-		2, types, values, NULL);
+	(void) rs_catalog_execute("UPDATE ruststream_internal.subscription "
+							  "SET quarantined = ARRAY(SELECT unnest(quarantined) UNION SELECT $2) "
+							  "WHERE id = $1",
+							  2, types, values, NULL);
 	PopActiveSnapshot();
 }

@@ -142,34 +142,12 @@ delay_of(const RsDelivery *delivery)
 							pg_prng_uint32(&pg_global_prng_state));
 }
 
-/* Let the other rows of a run end with the newest one, or wait for it until "due". */
-static void
-settle_others(const RsDelivery *delivery, TimestampTz due, RsValues *values)
-{
-	const RsEngine *engine = delivery->engine;
-	rs_outcome outcome = delivery->settlement.outcome;
-
-	if (rs_outcome_ends(outcome))
-	{
-		rs_value_set(values, RS_PARAM_OUTCOME, CStringGetTextDatum(rs_end_word_of_others(outcome)));
-		(void) rs_execute(engine->plans, RS_OP_END_OTHERS, values);
-	}
-	else if (outcome == RS_OUTCOME_SNOOZE)
-		(void) rs_execute(engine->plans, RS_OP_SNOOZE_OTHERS, values);
-	else
-	{
-		rs_parking_values(&engine->subscription->policy, due, values);
-		(void) rs_execute(engine->plans, RS_OP_DELAY_OTHERS, values);
-	}
-}
-
 bool
 rs_write_settlement(RsDelivery *delivery)
 {
 	RsEngine *engine = delivery->engine;
 	rs_outcome outcome = delivery->settlement.outcome;
 	rs_operation operation = delivery->settlement.operation;
-	bool settles_others = delivery->row.has_others && !delivery->settlement.hands_back;
 	TimestampTz now;
 	TimestampTz due = DT_NOEND; /* when the row is due again */
 	RsValues values;
@@ -194,12 +172,7 @@ rs_write_settlement(RsDelivery *delivery)
 		due = now + Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
 	}
 	else if (outcome == RS_OUTCOME_RETRY)
-	{
 		due = now;
-		/* The newest row of a run may still have a delay. */
-		if (settles_others)
-			operation = RS_OP_RETRY_AFTER;
-	}
 	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(due));
 	values.isnull[RS_PARAM_UNTIL] = delivery->settlement.hands_back; /* NULL clears its lease */
 	if (operation == RS_OP_END)
@@ -228,8 +201,6 @@ rs_write_settlement(RsDelivery *delivery)
 		if (delivery->lock.key != NULL && engine->subscription->kind == RS_FOR_QUEUE)
 			return engine->handler_apart || RS_DEFECT("ack_after_cancel");
 	}
-	if (settles_others)
-		settle_others(delivery, due, &values);
 	if (engine->subscription->queue.may_undo && due > now)
 		check_not_undone(delivery, &values);
 	RS_FAILPOINT("after_settle");

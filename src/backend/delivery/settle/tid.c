@@ -93,7 +93,7 @@ rs_ack_batch(const RsClaim *claim)
 
 		delivery->is_acked = delivery->status == RS_ATTEMPT_ANSWERED &&
 							 delivery->answer.outcome == RS_OUTCOME_ACK &&
-							 !delivery->row.has_others && rs_is_as_claimed(delivery);
+							 rs_is_as_claimed(delivery);
 		if (delivery->is_acked)
 			ids[count++] = delivery->row.id;
 	}
@@ -125,8 +125,8 @@ rs_ack_in_place(const RsDelivery *delivery)
 		return true;
 	}
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
-	if (rs_table_keeps_ended(&queue->table) || delivery->row.has_others ||
-		delivery->row.table_oid != queue->relid || rs_engine_is_outdated(engine))
+	if (rs_table_keeps_ended(&queue->table) || delivery->row.table_oid != queue->relid ||
+		rs_engine_is_outdated(engine))
 		return false;
 
 	/* rs_engine_begin_claim has taken RowExclusiveLock. */

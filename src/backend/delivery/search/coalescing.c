@@ -1,0 +1,106 @@
+/*-------------------------------------------------------------------------
+ *
+ * coalescing.c
+ *	  Let the newest row of a partition key replace the older ones.
+ *
+ * If a row of the key is due, the claim locks all of its rows that are due or wait for a retry, and
+ * ends all except the newest.  That one is then an ordinary task.  The claim ends only rows that
+ * were committed before the handler starts, so the handler sees their changes.  A row that commits
+ * later gets its own delivery, even if its id is smaller.
+ *
+ * A new row begins at attempt 1, so a stream of new rows would defeat the backoff of a failing key.
+ * Therefore no run begins while a row of the key waits for its first retry.
+ *
+ * In the row lock form, a rollback of the whole transaction brings the older rows back.  If
+ * recover.c then settles the newest row, it replaces them again.  Otherwise the next claim does.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/search/search.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/json.h"
+#include "utils/lsyscache.h"
+
+/* Return the headers that a replaced row gets, as the text of an object. */
+static Datum
+reason_header(const RsEngine *engine, const RsClaimedRow *newest)
+{
+	const char *id = rs_datum_text(newest->id, engine->subscription->queue.type[RS_ROLE_ID]);
+	StringInfoData object;
+
+	initStringInfo(&object);
+	appendStringInfoString(&object, "{\"ruststream-reason\":");
+	escape_json(&object, psprintf("replaced by task %s", id));
+	appendStringInfoChar(&object, '}');
+	return CStringGetTextDatum(object.data);
+}
+
+void
+rs_replace_older_rows(RsEngine *engine, const RsClaimedRow *newest)
+{
+	RsValues values;
+
+	if (newest->replaced == 0)
+		return;
+	rs_delivery_values(engine, &(RsDelivery){.row = *newest}, &values);
+	rs_value_set(&values, RS_PARAM_IDS, newest->replaced);
+	rs_value_set(&values, RS_PARAM_ORIGIN, reason_header(engine, newest));
+	rs_value_set(&values, RS_PARAM_PRIORITY, Int64GetDatum(newest->priority));
+	(void) rs_execute(engine->plans, RS_OP_END_REPLACED, &values);
+	/* The newest row must be due, because the claim may release it without a delivery. */
+	(void) rs_execute(engine->plans, RS_OP_PROMOTE_NEWEST, &values);
+}
+
+/* Lock the rows of a run, and describe its newest row.  Return false if there is no run. */
+static bool
+lock_run(RsEngine *engine, const RsValues *values, RsClaimedRow *newest)
+{
+	Oid id_type = engine->subscription->queue.type[RS_ROLE_ID];
+	bool is_found = rs_query(engine->plans, RS_OP_LOCK_RUN, values) > 0;
+
+	if (is_found)
+	{
+		MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+		Datum older = rs_fetch_required(0, 2, get_array_type(id_type));
+		bool isnull;
+
+		*newest = (RsClaimedRow){
+			.id = rs_fetch_required(0, 1, id_type),
+			.priority = DatumGetInt64(rs_fetch(0, 3, INT8OID, &isnull)),
+			.has_ordering_group = true,
+			.ordering_group = values->value[RS_PARAM_PARTITION_KEY],
+			.replaced = ARR_NDIM(DatumGetArrayTypeP(older)) > 0 ? older : 0,
+		};
+		MemoryContextSwitchTo(save);
+	}
+	SPI_freetuptable(SPI_tuptable);
+	return is_found;
+}
+
+bool
+rs_claim_run(const RsClaim *claim, const RsValues *values, RsDelivery *newest)
+{
+	RsEngine *engine = claim->engine;
+	RsClaimedRow row;
+	RsValues of_newest;
+
+	if (!lock_run(engine, values, &row))
+		return false;
+	/* A trial claim is rolled back, so it saves these writes. */
+	if (!claim->only_peeks)
+		rs_replace_older_rows(engine, &row);
+
+	/* Read the clock again, so that a large run does not use up the lease. */
+	rs_claim_values(engine, 1, &of_newest);
+	rs_value_set(&of_newest, RS_PARAM_ID, row.id);
+	if (rs_query_claim(engine, RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD, &of_newest, newest) ==
+		0)
+		return false;
+	newest->row.replaced = row.replaced;
+	return true;
+}
