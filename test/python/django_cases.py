@@ -350,9 +350,20 @@ class Migrations(TransactionTestCase):
             self.assertEqual(rows, [("shop_message",)])
         self.assertRegex(migrate(), "kept follow.*\n.*kept yearly")
         self.assertEqual(prune(), "removed follow\nremoved yearly\n")
-        functions = "pg_proc WHERE pronamespace = 'ruststream_tasks'::regnamespace"
-        self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(3,)])
+        functions = "pg_proc WHERE oid::regproc::text ~ '^ruststream_tasks.publish_'"
+        self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(2,)])
         self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
+
+    def test_a_schedule_from_run_time_stays_until_flush(self):
+        write.schedule(connection, "greet", "@yearly", args=["hello"])
+        self.assertNotIn("greet", migrate() + prune())
+        query("SELECT ruststream.run_now('greet')")
+        query("CALL ruststream.drain('greet')")
+        run_pending()
+        self.assertEqual(texts(), ["hello"])
+        call_command("flush", interactive=False, verbosity=0)
+        rows = query("SELECT name FROM ruststream.schedules")
+        self.assertEqual(rows, [("shop.tasks.report",)])
 
     def test_an_older_release_loses_no_change(self):
         def deploy(*fields):

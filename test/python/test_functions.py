@@ -1,4 +1,4 @@
-"""Tasks that schedules and changes publish, and the metrics of each function."""
+"""Tasks that changes publish, and the metrics of each function."""
 
 import psycopg
 import pytest
@@ -7,100 +7,6 @@ import pg_ruststream
 from pg_ruststream.api import tasks
 
 TASKS = "ruststream_tasks.task"
-
-
-def publish(db, *days):
-    """Call the handler of the schedule as if these days were due.  Return its actions."""
-    [handler] = db.column(
-        "SELECT split_part(handler, '(', 1) FROM ruststream.schedules"
-    )
-    call = f"SELECT action FROM {handler}(timestamptz '2030-01-%s 12:00')"
-    return [db.column(call % day)[0] for day in days]
-
-
-def test_only_the_latest_time_runs(db):
-    days = []
-    pg_ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
-    pg_ruststream.apply(db.connection)
-    publish(db, 1, 2, 3)
-    assert db.groups() == ["default"]
-    pg_ruststream.run_pending(db.connection)
-    assert days == [3]
-
-
-def test_a_later_time_keeps_the_place_in_the_queue(db):
-    seen = []
-    mail = pg_ruststream.task(name="mail")(lambda connection: seen.append("mail"))
-    pg_ruststream.cron("0 3 1 1 *", name="digest")(lambda at: seen.append(at.day))
-    pg_ruststream.apply(db.connection)
-    publish(db, 1)
-    mail.enqueue(db.connection)
-    publish(db, 2, 3)
-    pg_ruststream.run_pending(db.connection)
-    assert seen == [3, "mail"]
-
-
-@pytest.mark.parametrize("priority", [-1, 1], ids=["first", "last"])
-def test_a_later_time_replaces_the_retry_of_a_running_task(db, priority):
-    days = []
-    pg_ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
-    pg_ruststream.queue(lease="1 h")
-    pg_ruststream.apply(db.connection)
-    publish(db, 1)
-    [id] = db.column("SELECT id FROM ruststream.claim('default')")
-    publish(db, 2, 3)
-    assert db.groups() == ["default"] * 2
-    assert db.column("SELECT id FROM ruststream.claim('default')") == []
-    release = f"UPDATE {TASKS} SET locked_until = NULL, priority = %s WHERE id = %s"
-    db.execute(release, [priority, id])
-    pg_ruststream.run_pending(db.connection)
-    assert (days, db.groups()) == ([3], [])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("catch_up", [False, True])
-def test_a_schedule_neither_minds_nor_deletes_ended_tasks(db, catch_up):
-    cron = pg_ruststream.cron("@yearly", name="x", catch_up=catch_up, max_attempts=1)
-    cron(lambda at: 1 / (at.day - 3))
-    pg_ruststream.apply(db.connection)
-    publish(db, 1)
-    pg_ruststream.cancel(db.connection, *db.tasks("id"))
-    for day in 2, 3, 4:
-        publish(db, day)
-        pg_ruststream.run_pending(db.connection, raise_errors=False)
-    assert db.tasks("outcome") == ["cancelled", "completed", "dead", "completed"]
-    metrics = "SELECT function, ready, failing, dead FROM ruststream.stat_function"
-    assert db.execute(metrics).fetchall() == [("x", 0, 0, 1)]
-    db.execute(f"SELECT ruststream.redrive('{TASKS}')")
-    with pytest.raises(ZeroDivisionError):
-        pg_ruststream.run_pending(db.connection)
-
-
-def test_catch_up_waits_for_the_previous_time(db):
-    pg_ruststream.cron("0 3 1 1 *", name="digest", catch_up=True)(lambda at: None)
-    pg_ruststream.apply(db.connection)
-    assert publish(db, 1, 2) == ["ack", "retry_after"]
-    assert pg_ruststream.run_pending(db.connection) == 1
-    assert publish(db, 2) == ["ack"]
-
-
-def test_a_run_waits_for_one_that_has_lost_its_lease(db, url):
-    def overtake(at):
-        if pg_ruststream.delivery().attempt == 1:
-            db.execute(f"UPDATE {TASKS} SET locked_until = NULL")
-            with psycopg.connect(url, options="-c lock_timeout=50") as other:
-                with pytest.raises(psycopg.errors.LockNotAvailable):
-                    pg_ruststream.run_pending(other)
-                other.rollback()
-            waited.append(True)
-
-    waited = []
-    pg_ruststream.cron("0 3 1 1 *", name="digest", max_attempts=2)(overtake)
-    pg_ruststream.apply(db.connection)
-    publish(db, 1)
-    with psycopg.connect(url, autocommit=True) as connection:
-        pg_ruststream.run_pending(connection, raise_errors=False)
-    assert waited
 
 
 def follow(db, function, **options):
@@ -112,6 +18,25 @@ def follow(db, function, **options):
         [task.create_publisher(db.connection, "int")],
     )
     db.execute("CALL ruststream.drain('follow')")
+
+
+def test_a_change_waits_for_one_that_has_lost_its_lease(db, url):
+    def overtake():
+        if pg_ruststream.delivery().attempt == 1:
+            db.execute(f"UPDATE {TASKS} SET locked_until = NULL")
+            with psycopg.connect(url, options="-c lock_timeout=50") as other:
+                with pytest.raises(psycopg.errors.LockNotAvailable):
+                    pg_ruststream.run_pending(other)
+                other.rollback()
+            waited.append(True)
+
+    waited = []
+    task = tasks.register(tasks.InTurn(function=overtake, name="x", max_attempts=2))
+    pg_ruststream.apply(db.connection)
+    task.using(partition_key=1).enqueue(db.connection)
+    with psycopg.connect(url, autocommit=True) as connection:
+        pg_ruststream.run_pending(connection, raise_errors=False)
+    assert waited
 
 
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)

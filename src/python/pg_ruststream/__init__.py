@@ -13,7 +13,16 @@ from .api.extension import MissingExtension
 from .api.hooks import Call, middleware
 from .api.outcomes import DeadLetter, Discard, Retry, Snooze
 from .api.running import Delivery, begin, begin_async, delivery
-from .api.tasks import Task, cancel, cancel_async, cron, handler, task
+from .api.tasks import (
+    Task,
+    cancel,
+    cancel_async,
+    cron,
+    handler,
+    task,
+    unschedule,
+    unschedule_async,
+)
 from .database.adapters import Adapter, AsyncAdapter
 from .testing import run_pending, run_pending_async
 from .worker.worker import Worker
@@ -44,4 +53,6 @@ __all__ = [
     "run_pending",
     "run_pending_async",
     "task",
+    "unschedule",
+    "unschedule_async",
 ]

@@ -35,6 +35,11 @@ def main() -> None:
         const="ruststream_derive",
         help="let apply also create the extension ruststream_derive",
     )
+    parser.add_argument(
+        "--prune",
+        action="store_true",
+        help="let apply delete each cron that the modules lack; name those of every service",
+    )
     add_arguments(parser)
     options = parser.parse_args()
     for module in options.module:
@@ -46,7 +51,11 @@ def main() -> None:
         database = pkgutil.resolve_name(options.engine)
     if options.command == "apply":
         try:
-            apply(database, extension=options.derive or options.extension)
+            apply(
+                database,
+                extension=options.derive or options.extension,
+                prune=options.prune,
+            )
         except MissingExtension as error:
             raise SystemExit(error) from None
     else:

@@ -11,6 +11,8 @@ from psycopg import sql
 
 from ..database.adapters import check_url, execute
 from ..frameworks import adapt
+from ..logs import log
+from . import schedules
 from .extension import create as create_extension
 
 # Migration tools propose to drop unknown tables in the schema "public".
@@ -182,10 +184,27 @@ def _set_workers_per_key(connection: Any) -> None:
             call(connection, "alter_subscription", name, workers_per_key=wanted[name])
 
 
+def _review_crons(connection: Any, prune: bool) -> None:
+    """Log or delete the schedules of cron that the loaded code lacks."""
+    for name in sorted(schedules.names(connection, is_cron=True)):
+        if f"cron {name}" in steps:
+            continue
+        if prune:
+            schedules.delete(connection, name)
+            log.info("removed the cron %s", name)
+        else:
+            log.warning(
+                "kept the cron %s, which this code lacks. If no release has it,"
+                " run apply --prune with the modules of every service",
+                name,
+            )
+
+
 def apply(
     database: Any = "",
     *,
     extension: bool | str = False,
+    prune: bool = False,
     with_steps: bool = True,
     template: str | None = None,
 ) -> None:
@@ -195,6 +214,9 @@ def apply(
     open, the call is a part of it.  Repeated and concurrent calls are safe.  Without
     steps, it only installs the schema and the queues.  In the extension, raise
     InsufficientPrivilege if another role owns the queues and their table.
+
+    Log a warning for each cron that the database has and the modules lack, because it
+    may belong to another service or release.  With prune, delete it instead.
 
     With extension, create the extension instead of the plain SQL edition, or raise
     MissingExtension.  The value "ruststream_derive" also asks for that extension.  If
@@ -206,6 +228,7 @@ def apply(
             return apply(
                 connection,
                 extension=extension,
+                prune=prune,
                 with_steps=with_steps,
                 template=template,
             )
@@ -224,11 +247,14 @@ def apply(
             )
         _create_table(connection)
         _refuse_takeover(connection)
+        schedules.install(connection)
         _set_workers_per_key(connection)
         for name, settings in queues.items():
             defaults = {"max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)
             insert = f"INSERT INTO {QUEUES} (name) VALUES (%s) ON CONFLICT DO NOTHING"
             execute(connection, insert, [name])
-        for step in steps.values() if with_steps else []:
-            step(connection)
+        if with_steps:
+            for step in steps.values():
+                step(connection)
+            _review_crons(connection, prune)

@@ -16,7 +16,7 @@ from psycopg import sql
 
 from ..database import callers
 from ..database.adapters import execute, sqlstate
-from . import arguments, definitions, hooks
+from . import arguments, definitions, hooks, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .running import Delivery
 
@@ -93,10 +93,7 @@ class Handler:
         return self.function(*args, **kwargs)
 
     def opening(self, delivery: Delivery) -> list[sql.Composable]:
-        """Return statements with which the transaction begins, before the call.
-
-        If the last one returns false, the task ends without the call.
-        """
+        """Return statements with which the transaction begins, before the call."""
         return []
 
     def call(self, delivery: Delivery, *connection: Any) -> Any:
@@ -167,6 +164,75 @@ class Task(Handler, Generic[P]):
     ) -> list[str]:
         """Do the same as enqueue_many, for an async connection or session."""
         return await self._publish_async(connection, self._payloads(items))
+
+    def schedule(
+        self,
+        connection: Any,
+        name: str,
+        times: str,
+        *,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        time_zone: str = "UTC",
+    ) -> None:
+        """Enqueue this task at the times of a cron expression, or at an interval.
+
+        The call is a part of the connection's transaction, and replaces an earlier call
+        with this name.  Raise the errors of enqueue, and ValueError for an option that
+        a scheduled task cannot have.
+        """
+        payload = self.payload(args, dict(kwargs or {}))
+        values = self._schedule_values(name, payload, times, time_zone)
+        with _needing_table():
+            self._require_queue(callers.query(connection, schedules.SET, values))
+
+    async def schedule_async(
+        self,
+        connection: Any,
+        name: str,
+        times: str,
+        *,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        time_zone: str = "UTC",
+    ) -> None:
+        """Do the same as schedule, for an async connection or session."""
+        payload = self.payload(args, dict(kwargs or {}))
+        values = self._schedule_values(name, payload, times, time_zone)
+        with _needing_table():
+            rows = await callers.query_async(connection, schedules.SET, values)
+        self._require_queue(rows)
+
+    def _schedule_values(
+        self,
+        name: str,
+        payload: dict[str, Any],
+        times: str,
+        time_zone: str,
+        *,
+        is_cron: bool = False,
+        catch_up: bool = False,
+    ) -> callers.Values:
+        """Return the values of schedules.SET."""
+        _check_subscription_name(name)
+        if isinstance(self, Cron) and not is_cron:
+            raise TypeError(
+                f"{self.name} has the schedule of cron: define it with task"
+            )
+        options = {
+            "delay": self.run_in,
+            "run_at": self.run_at,
+            "partition_key": self.partition_key,
+            "unique_key": self.unique_key,
+            "debounce": payload.get("debounce"),
+        }
+        for option, value in options.items():
+            if value is not None:
+                raise ValueError(
+                    f"the schedule {name} sets the time and key of its tasks: omit {option}"
+                )
+        row = [name, str(is_cron), str(self.priority), _json(payload)]
+        return [*row, times, time_zone, str(catch_up), self.queue]
 
     def delay(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Raise a TypeError that names the replacement for this method of Celery."""
@@ -240,9 +306,14 @@ class Task(Handler, Generic[P]):
         ]
 
     def _ids(self, payloads: list[Any], rows: list[Any]) -> list[Any]:
-        if payloads and not rows:
-            raise LookupError(f"queue {self.queue} is missing: {APPLY}")
+        if payloads:
+            self._require_queue(rows)
         return [row[0] for row in rows]
+
+    def _require_queue(self, rows: list[Any]) -> None:
+        """Raise LookupError if a statement that selects from the queues returned no row."""
+        if not rows:
+            raise LookupError(f"queue {self.queue} is missing: {APPLY}")
 
     def create_publisher(
         self, connection: Any, key_type: str, condition: str = "true"
@@ -257,29 +328,18 @@ class Task(Handler, Generic[P]):
         ).format(BULK_PRIORITY, self.priority)
         # The tasks of one key run in turn, or an older result could replace a newer one.
         key = sql.SQL("{} || $1::text").format(f"{self.name} ")
-        body = sql.SQL("SELECT {} WHERE {}").format(
-            self._publish_argument(priority, key), sql.SQL(condition)
-        )
-        return self._create_function(connection, key_type, "void LANGUAGE sql", body)
-
-    def _publish_argument(self, priority: Any, key: Any) -> sql.Composable:
-        """Return the SQL expression that enqueues this task with the argument $1."""
         # Functions in other schemas could match the arguments better than variadic ones.
-        return sql.SQL(
-            f"ruststream.publish('{TABLE}'::regclass, pg_catalog.jsonb_build_object("
+        body = sql.SQL(
+            f"SELECT ruststream.publish('{TABLE}'::regclass, pg_catalog.jsonb_build_object("
             "'task', {}, 'args', pg_catalog.jsonb_build_array($1)), {}, {},"
-            " partition_key => {}::text)"
-        ).format(self.name, self.queue, priority, key)
-
-    def _create_function(
-        self, connection: Any, argument: str, result: str, body: sql.Composable
-    ) -> str:
-        """Create the SQL function that publishes this task, and return its signature."""
-        if len(self.name.encode()) > 63:  # It also names the subscription.
-            raise ValueError(f"the name {self.name} exceeds 63 bytes, so pass another")
+            " partition_key => {}) WHERE {}"
+        ).format(self.name, self.queue, priority, key, sql.SQL(condition))
+        _check_subscription_name(self.name)
         digest = hashlib.sha256(self.name.encode()).hexdigest()[:16]
-        signature = f"{SCHEMA}.publish_{digest}({argument})"
-        create = sql.SQL(f"CREATE OR REPLACE FUNCTION {{}} RETURNS {result} AS {{}}")
+        signature = f"{SCHEMA}.publish_{digest}({key_type})"
+        create = sql.SQL(
+            "CREATE OR REPLACE FUNCTION {} RETURNS void LANGUAGE sql AS {}"
+        )
         execute(
             connection, create.format(sql.SQL(signature), body.as_string(connection))
         )
@@ -293,6 +353,11 @@ def split(item: Arguments) -> tuple[tuple[Any, ...], dict[str, Any]]:
     if isinstance(item, tuple):
         return item, {}
     raise TypeError("pass a dict or a tuple of arguments for each task")
+
+
+def _check_subscription_name(name: str) -> None:
+    if len(name.encode()) > 63:
+        raise ValueError(f"the name {name} exceeds 63 bytes, so pass another")
 
 
 @contextmanager
@@ -330,6 +395,21 @@ async def cancel_async(
     return rows[0][0]
 
 
+def unschedule(connection: Any, name: str) -> bool:
+    """Delete a task's schedule, in the transaction of a connection or session.
+
+    Return false if no task has such a schedule.  A task that it has enqueued still runs.
+    """
+    with _needing_table():
+        return callers.query(connection, schedules.DELETE, [name])[0][0]
+
+
+async def unschedule_async(connection: Any, name: str) -> bool:
+    """Do the same as unschedule, for an async connection or session."""
+    with _needing_table():
+        return (await callers.query_async(connection, schedules.DELETE, [name]))[0][0]
+
+
 class InTurn(Task):
     """A task that never overlaps with another of its partition key."""
 
@@ -341,65 +421,8 @@ class InTurn(Task):
         return [lock.format(f"{TABLE} turn {delivery.row['partition_key']}")]
 
 
-# The tasks of a schedule that have not ended.  Queries write "id + 0", or the planner
-# could search for them through the primary key, and so read the whole history.
-_OPEN = f"""FROM {TABLE}
-    WHERE group_name = {{queue}} AND partition_key = {{key}} AND processed_at IS NULL"""
-
-# A new time replaces the task that waits.  It skips a task that a run is deleting.
-# An untried task keeps its place, or a backlog longer than the period would starve it.
-_REPLACE = f"""UPDATE {TABLE}
-    SET payload = pg_catalog.jsonb_set(payload, ARRAY['args'], pg_catalog.jsonb_build_array($1))
-    WHERE id = (
-        SELECT id {_OPEN} AND attempt = 1 AND locked_until IS NULL
-            AND id = (SELECT pg_catalog.max(id + 0) {_OPEN})
-        FOR UPDATE SKIP LOCKED);
-    IF FOUND THEN
-        RETURN ruststream.ack();
-    END IF;
-    DELETE FROM {TABLE} WHERE id IN (
-        SELECT id {_OPEN}
-            AND (locked_until > pg_catalog.clock_timestamp()) IS NOT TRUE
-        FOR UPDATE SKIP LOCKED);"""
-
-# The schedule stays at its time until the previous task has ended.  The longer that
-# takes, the less often the schedule looks.
-_WAIT = f"""SELECT pg_catalog.clock_timestamp() - pg_catalog.min(published_at) INTO age
-    {_OPEN};
-    IF age IS NOT NULL THEN
-        RETURN ruststream.retry_after(least(greatest(age / 4, '20 ms'), '10 s'));
-    END IF;"""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Cron(InTurn):
-    """A task whose argument is the scheduled time.  Its name is its partition key."""
-
-    catch_up: bool = False
-
-    def create_scheduler(self, connection: Any) -> str:
-        """Create the handler for ruststream.schedule, and return its signature."""
-        body = sql.SQL(
-            f"DECLARE age interval; BEGIN {_WAIT if self.catch_up else _REPLACE}"
-            " PERFORM {publish}; RETURN ruststream.ack(); END"
-        ).format(
-            queue=self.queue,
-            key=self.name,
-            publish=self._publish_argument(self.priority, self.name),
-        )
-        result = "ruststream.outcome LANGUAGE plpgsql"
-        return self._create_function(connection, "timestamptz", result, body)
-
-    def opening(self, delivery: Delivery) -> list[sql.Composable]:
-        """Let only the latest time run, if a task was running when that time came."""
-        if self.catch_up:
-            return super().opening(delivery)
-        others = sql.SQL(_OPEN).format(queue=self.queue, key=self.name)
-        delete_older = sql.SQL("DELETE {} AND id + 0 < {}")
-        is_latest = sql.SQL("SELECT NOT EXISTS (SELECT {} AND id + 0 > {})")
-        return super().opening(delivery) + [
-            each.format(others, delivery.id) for each in (delete_older, is_latest)
-        ]
+class Cron(Task):
+    """A task whose argument is the scheduled time."""
 
     def call(self, delivery: Delivery, *connection: Any) -> Any:
         at = datetime.fromisoformat(delivery.row["payload"]["args"][0])
@@ -496,13 +519,20 @@ def cron(
 
     def decorate(function: Function) -> Task:
         named: dict[str, Any] = {"name": name_of(function), **options}
-        new = Cron(function=function, catch_up=catch_up, **named)
+        new = Cron(function=function, **named)
         register(new)
 
         def define(connection: Any) -> None:
-            publisher = new.create_scheduler(connection)
-            values = new.name, schedule, publisher, time_zone, catch_up
-            definitions.call(connection, "schedule", *values)
+            # status finds the function's tasks through the name of the schedule.
+            values = new._schedule_values(
+                new.name,
+                {"task": new.name},
+                schedule,
+                time_zone,
+                is_cron=True,
+                catch_up=catch_up,
+            )
+            callers.query(connection, schedules.SET, values)
 
         definitions.steps[f"cron {new.name}"] = define
         return new

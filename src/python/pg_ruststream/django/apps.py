@@ -10,7 +10,7 @@ from django.db import DEFAULT_DB_ALIAS, connection, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from ..api import definitions
+from ..api import definitions, schedules
 from . import backend, databases, notices, rederive
 from .adapter import Django
 
@@ -59,12 +59,15 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
             flush()
         return
     with transaction.atomic():
-        definitions.apply(Django())
+        # With its steps, apply would also name the kept crons, but with another remedy.
+        definitions.apply(Django(), with_steps=False)
+        for step in definitions.steps.values():
+            step(connection.connection)
         databases.stop_workers_for_tests()
     lines = [f"skipped {name}, which needs a later migration" for name in missing()]
     lines += [
         f"kept {name}, which this code lacks. If no release has it, run ruststream_prune"
-        for name in sorted(applied().keys() - defined())
+        for name in sorted(applied() - defined())
     ]
     for line in lines if verbosity else []:
         (kwargs.get("stdout") or sys.stdout).write(f"ruststream: {line}\n")
@@ -72,22 +75,39 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
 
 
 def flush() -> None:
-    """Delete all tasks, including those for the rows that flush has just deleted."""
+    """Delete all tasks, including those for the rows that flush has just deleted.
+
+    Schedules that were made at run time are data too.
+    """
     with connection.cursor() as cursor:
         cursor.execute("SELECT ruststream.resume()")
         databases.handle_changes()
+        for name in schedules.names(connection.connection, is_cron=False):
+            schedules.delete(connection.connection, name)
         cursor.execute(f"DELETE FROM {definitions.TABLE}")
 
 
-def applied() -> dict[str, tuple[str, bool]]:
-    """Return each subscription that publishes tasks: its handler, and is_schedule."""
+def publishers() -> dict[str, str]:
+    """Return the handler of each subscription of on_change and each."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT name, handler, name IN (SELECT name FROM ruststream.schedules)"
-            " FROM ruststream.subscriptions WHERE starts_with(handler, %s)",
+            "SELECT name, handler FROM ruststream.subscriptions"
+            " WHERE starts_with(handler, %s)",
             [f"{definitions.SCHEMA}.publish_"],
         )
-        return {row[0]: row[1:] for row in cursor.fetchall()}
+        return dict(cursor.fetchall())
+
+
+def crons() -> set[str]:
+    """Return the functions of cron that have a schedule in the database."""
+    connection.ensure_connection()
+    with connection.wrap_database_errors:
+        return schedules.names(connection.connection, is_cron=True)
+
+
+def applied() -> set[str]:
+    """Return the functions for which the database publishes tasks."""
+    return publishers().keys() | crons()
 
 
 def defined() -> set[str]:
@@ -97,23 +117,23 @@ def defined() -> set[str]:
 
 def missing() -> list[str]:
     """Return the functions for which the database publishes no tasks."""
-    return sorted(defined() - applied().keys())
+    return sorted(defined() - applied())
 
 
 def prune() -> list[str]:
     """Delete the subscriptions whose functions are gone, and return their names."""
-    names = defined()
-    stale = {name: row for name, row in applied().items() if name not in names}
+    stale = applied() - defined()
     with connection.cursor() as cursor:
-        for name, (_, is_schedule) in stale.items():
-            function = "unschedule" if is_schedule else "unsubscribe"
-            cursor.execute(f"SELECT ruststream.{function}(%s)", [name])
+        for name in stale & crons():
+            schedules.delete(connection.connection, name)
+        for name in stale & publishers().keys():
+            cursor.execute("SELECT ruststream.unsubscribe(%s)", [name])
         # A function is also unused if its key has got another type.
         cursor.execute(
             "SELECT oid::regprocedure::text FROM pg_proc"
             " WHERE pronamespace = %s::regnamespace AND starts_with(proname, 'publish_')"
             " AND oid <> ALL (%s::regprocedure[])",
-            [definitions.SCHEMA, [handler for handler, _ in applied().values()]],
+            [definitions.SCHEMA, list(publishers().values())],
         )
         for (unused,) in cursor.fetchall():
             cursor.execute(f"DROP FUNCTION {unused}")

@@ -80,6 +80,15 @@ class Task(base.Task):
         """Do the same as enqueue_many, in async code."""
         return await sync_to_async(self.enqueue_many)(items)
 
+    def schedule(self, connection: Any, name: str, times: str, **options: Any) -> None:
+        """Enqueue this task at the given times, as pg_ruststream.Task.schedule does."""
+        own = self.get_backend()._publisher(self)
+        # Refuse the same arguments as enqueue.
+        for key in options.keys() & {"args", "kwargs"}:
+            options[key] = base.normalize_json(options[key])
+        with transaction.mark_for_rollback_on_error():
+            own.schedule(connection, name, times, **options)
+
 
 def options(**values: Any) -> Callable[[_T], _T]:
     """Give a task of Django the options of pg_ruststream.task.  Put this above @task.

@@ -221,9 +221,7 @@ class Attempt:
         if is_atomic or opening or self.locking is not None:
             await self.begin()
         if opening:
-            rows = await self.adapter.run(self.connection, *opening)
-            if rows and rows[0][0] is False:
-                return None
+            await self.adapter.run(self.connection, *opening)
         if not handler.takes_connection:
             return await self.complete(handler.call(self.delivery))
         if not self.is_blocking and not handler.is_async:
