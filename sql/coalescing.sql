@@ -120,6 +120,7 @@ SELECT count(add(k || i, queue => 'kept')) FROM generate_series(1, 3) AS i, unne
 CALL ruststream.drain('kept');
 SELECT handled(), count(*) FILTER (WHERE processed_at IS NULL) AS left, count(*) AS kept FROM kept;
 SELECT id, outcome, headers ->> 'ruststream-reason' AS reason FROM kept WHERE partition_key = 'a' ORDER BY id;
+SELECT substring(w::text FROM 'after \d+ attempts?') AS story FROM ruststream.why('kept', '1') AS w;
 
 -- a batch has the newest row of each key
 CREATE FUNCTION work_all(jobs[]) RETURNS void

@@ -125,7 +125,9 @@ BEGIN
 		reason := NULL;
 	END IF;
 	-- The column has the number of the next attempt, unless a delivery with a row lock has ended the task.
-	IF attempt > 0 AND (NOT locks_rows OR outcome = 'cancelled') THEN
+	IF attempt > 0
+		AND (NOT locks_rows OR outcome = 'cancelled' OR outcome = 'discarded' AND reason LIKE 'replaced by task %')
+	THEN
 		attempts := attempt - 1;
 	END IF;
 	SELECT f.at, f.message, f.attempt INTO failure
