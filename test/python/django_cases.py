@@ -196,6 +196,10 @@ class Tasks(TestCase):
 
     def test_options_reach_the_queues(self):
         run_pending()  # It resumes the subscriptions of a copied database.
+        query(  # The debounced task of another test would exclude workers_per_key.
+            "SELECT ruststream.alter_subscription(name, coalescing => false)"
+            " FROM ruststream.subscriptions WHERE name = 'debounced'"
+        )
         options = {"fair": True, "rate_limit": 5, "workers_per_key": 3}
         with patch.dict(definitions.queues, clear=True):
             params = {"QUEUES": ["default", "mail"], "OPTIONS": options}
@@ -204,7 +208,7 @@ class Tasks(TestCase):
             pg_ruststream.apply(Django(), with_steps=False)
         rows = query(
             "SELECT name, fair, rate_limit, workers_per_key FROM ruststream.subscriptions"
-            " WHERE kind = 'queue' ORDER BY name"
+            " WHERE name IN ('default', 'mail') ORDER BY name"
         )
         self.assertEqual(rows, [("default", True, 5, 3), ("mail", True, 1, 3)])
         for key in "aaab":

@@ -14,7 +14,7 @@ from shop.tasks import task
 
 import pg_ruststream
 from pg_ruststream.api import definitions
-from pg_ruststream.django import Backend, run_pending
+from pg_ruststream.django import Backend, options, run_pending
 from pg_ruststream.django.adapter import Django
 from pg_ruststream.django.backend import exceptions
 
@@ -58,6 +58,12 @@ def look_from_outside(context):
     return seen
 
 
+@options(debounce=3600, max_attempts=11)
+@task(takes_context=True)
+def invert(context, n):
+    return 1 / n
+
+
 def state(result):
     result.refresh()
     return result.status, result.attempts, [e.exception_class for e in result.errors]
@@ -86,6 +92,20 @@ class Results(TestCase):
         self.assertEqual(found, result)
         self.assertEqual(found.return_value, {"é": [1, None]})
         self.assertTrue(found.enqueued_at <= found.started_at <= found.finished_at)
+
+    def test_a_replaced_task_shares_the_result_of_its_successor(self):
+        older, newer = invert.enqueue(2), invert.enqueue(n=2)
+        failed, _ = invert.using(partition_key=1).enqueue_many([(1,), (0,)])
+        self.assertEqual(state(older), ("READY", 0, []))
+        with self.assertLogs("ruststream"):
+            self.assertEqual(run_pending(raise_errors=False), 1)
+        for result in older, newer:
+            self.assertEqual(state(result), ("SUCCESSFUL", 1, []))
+            self.assertEqual(result.return_value, 0.5)
+        self.assertEqual(state(failed), ("FAILED", 11, [ZeroDivisionError] * 11))
+        self.assertEqual(invert.get_result(failed.id).args, [1])
+        with self.assertRaisesRegex(ValueError, "has no coalescing"):
+            invert.using(queue_name="mail").enqueue(1)
 
     def test_retries_and_redrive(self):
         late, never = succeed_at.enqueue(3), succeed_at.enqueue(10)

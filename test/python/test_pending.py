@@ -256,7 +256,6 @@ def test_apply_upgrades_only_an_older_edition(db, connection):
 @pytest.mark.parametrize(
     "setting",
     [
-        {"coalescing": True},
         {"group_name": "other"},
         {"dead_letter": "x"},
         {"retention": 0},

@@ -1,6 +1,7 @@
 """A worker in its own process: signals, crashes, a pooler, and the documentation."""
 
 import os
+import random
 import re
 import signal
 import subprocess
@@ -101,6 +102,70 @@ def test_only_the_task_that_crashes_its_worker_becomes_dead(db, worker, concurre
     assert db.done() == list(range(1, 21))
     assert db.dead() == ["default"]
     assert db.failures() == ["the worker was lost during the last attempt"]
+
+
+# A run reads its key's version, and writes it later, so a change can come in between.
+COPIER = """
+import time, pg_ruststream
+
+pg_ruststream.queue("debounced", lease="1 s", retry_delay="10 ms")
+
+@pg_ruststream.task(max_attempts=100, debounce=0)
+def copy(connection, key):
+    query = "SELECT count(*) FROM change WHERE key = %s"
+    [(version,)] = connection.execute(query, [key])
+    time.sleep(key % 3 / 200)
+    if version % 5 == 0 and pg_ruststream.delivery().attempt == 1:
+        raise pg_ruststream.Retry(delay=0.01)
+    connection.execute("UPDATE copy SET version = %s WHERE key = %s", [version, key])
+    connection.execute("INSERT INTO done VALUES (%s)", [key])
+"""
+
+
+@pytest.mark.parametrize("window", [0, 0.05])
+def test_late_commits_and_kills_leave_no_debounced_key_stale(
+    db, url, python, tmp_path, window
+):
+    seed = int(os.environ.get("RUSTSTREAM_SEED", random.randrange(2**31)))
+    print(f"RUSTSTREAM_SEED={seed}")
+    dice = random.Random(seed)
+    (tmp_path / "app.py").write_text(COPIER)
+    db.execute("CREATE TABLE change (key int)")
+    db.execute(
+        "CREATE TABLE copy AS SELECT key, 0 AS version FROM generate_series(0, 199) key"
+    )
+    assert python("-m", "pg_ruststream", "apply", "app").wait() == 0
+    copy = pg_ruststream.task(name="app.copy", debounce=window)(lambda key: None)
+
+    def start():
+        return python("-m", "pg_ruststream", "work", "app", "--threads")
+
+    def change(connection, key):
+        connection.execute("INSERT INTO change VALUES (%s)", [key])
+        copy.enqueue(connection, key)
+
+    workers = [start(), start()]
+    with ExitStack() as stack:
+        late, *others = [stack.enter_context(psycopg.connect(url)) for _ in range(4)]
+        # Each round has its own keys, or later changes would repair a stale key.
+        for first in range(0, 200, 20):
+            keys = range(first, first + 20)
+            for _ in range(100):
+                connection = dice.choice([late, *others])
+                change(connection, dice.choice(keys))
+                if connection is not late and dice.random() < 0.6:
+                    connection.rollback() if dice.random() < 0.1 else connection.commit()
+            for connection in others:
+                connection.commit()
+            db.until(f"count(*) > {dice.randrange(10)} FROM done WHERE n >= {first}")
+            if first % 60 == 0:
+                workers.pop(0).kill()
+                workers.append(start())
+            late.commit()
+    db.until(EMPTY)
+    stale = "version <> (SELECT count(*) FROM change WHERE key = copy.key)"
+    assert db.column(f"SELECT key FROM copy WHERE {stale}") == []
+    assert set(db.tasks("outcome")) == {"completed", "discarded"}
 
 
 def test_signals(db, worker):

@@ -10,7 +10,8 @@ from typing import Any
 import psycopg
 from psycopg.sql import quote
 
-from .api.definitions import MAX_ATTEMPTS
+from .api.debouncing import SKIP_WINDOWS
+from .api.definitions import MAX_ATTEMPTS, queues
 from .api.extension import HAS_VIEWS
 from .api.outcomes import Discard, Snooze
 from .api.running import Delivery
@@ -76,6 +77,8 @@ class _Run:
                         "SELECT ruststream.run_pending() > 0"
                     )
                 for subscription in subscriptions:
+                    if queues.get(subscription.name, {}).get("coalescing"):
+                        await self.query(SKIP_WINDOWS % quote(subscription.name))
                     while delivered := await self.deliver(subscription):
                         is_busy = True
                         await self.count(*delivered)

@@ -18,7 +18,7 @@ from .extension import create as create_extension
 # Migration tools propose to drop unknown tables in the schema "public".
 SCHEMA = "ruststream_tasks"
 TABLE = f"{SCHEMA}.task"
-# The names of the applied queues.  Roles that only enqueue cannot see subscriptions.
+# The applied queues.  Roles that only enqueue cannot see subscriptions.
 QUEUES = f"{SCHEMA}.queue"
 
 # See results.py.  The texts are JSON.  A claim returns its row as jsonb, which would
@@ -34,6 +34,9 @@ _ROLES = """id partition_key priority retry_after attempt locked_until processed
     outcome unique_key published_at headers payload""".split()
 
 MAX_ATTEMPTS = 10
+
+# The queue of the tasks that have the option debounce, unless they name another.
+DEBOUNCED = "debounced"
 
 # The hint of each error that apply fixes.
 APPLY = (
@@ -62,11 +65,8 @@ def queue(name: str = "default", **settings: Any) -> None:
         raise ValueError("workers takes a positive number: omit it for no limit")
     if "timeout" in settings:
         raise TypeError("timeout is an option of a task")
-    if settings.get("coalescing"):
-        raise TypeError(
-            "a queue of tasks has leases, so it cannot have coalescing:"
-            " use pg_ruststream.handler on a queue with row locks"
-        )
+    if name == DEBOUNCED and not settings.setdefault("coalescing", True):
+        raise ValueError(f"queue {name} always has coalescing: choose another name")
     if settings.get("group_name") not in (None, name):
         raise TypeError("a queue of tasks reads the group of its name: omit group_name")
     if "dead_letter" in settings:
@@ -169,6 +169,35 @@ def _refuse_takeover(connection: Any) -> None:
         )
 
 
+def _check_coalescing(connection: Any) -> None:
+    """Raise ValueError unless the queues with coalescing have exactly the debounced tasks.
+
+    Coalescing would drop ordinary tasks, whose partition keys only ask for an order.
+    """
+    from .tasks import tasks  # That module imports this one.
+
+    names = [name for name, settings in queues.items() if settings.get("coalescing")]
+    for task in tasks.values():
+        task.check_queue(has_coalescing=task.queue in names)
+    for name in names:
+        if any((each.get("workers_per_key") or 1) > 1 for each in queues.values()):
+            raise ValueError(
+                f"queue {name} has coalescing for debounced tasks, and all queues share"
+                " one table: omit workers_per_key"
+            )
+        if execute(
+            connection,
+            f"SELECT true FROM {TABLE} WHERE group_name = %s AND processed_at IS NULL"
+            " AND NOT payload ? 'debounce'"
+            f" AND NOT EXISTS (SELECT FROM {QUEUES} WHERE name = %s AND coalescing) LIMIT 1",
+            [name, name],
+        ):
+            raise ValueError(
+                f"queue {name} has ordinary open tasks, which coalescing could drop:"
+                " let them end first, or choose another queue"
+            )
+
+
 def _set_workers_per_key(connection: Any) -> None:
     """Change the setting for all queues together, because they share one table."""
     wanted = {name: queue.get("workers_per_key", 1) for name, queue in queues.items()}
@@ -242,18 +271,24 @@ def apply(
         if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
             execute(
                 connection,
-                f"CREATE SCHEMA {SCHEMA}; CREATE TABLE {QUEUES} (name text PRIMARY KEY);"
+                f"CREATE SCHEMA {SCHEMA}; CREATE TABLE {QUEUES}"
+                " (name text PRIMARY KEY, coalescing boolean NOT NULL);"
                 f" GRANT SELECT ON {QUEUES} TO PUBLIC",
             )
         _create_table(connection)
         _refuse_takeover(connection)
         schedules.install(connection)
+        _check_coalescing(connection)
         _set_workers_per_key(connection)
         for name, settings in queues.items():
             defaults = {"max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)
-            insert = f"INSERT INTO {QUEUES} (name) VALUES (%s) ON CONFLICT DO NOTHING"
-            execute(connection, insert, [name])
+            execute(
+                connection,
+                f"INSERT INTO {QUEUES} (name, coalescing) VALUES (%s, %s)"
+                " ON CONFLICT (name) DO UPDATE SET coalescing = excluded.coalescing",
+                [name, bool(settings.get("coalescing"))],
+            )
         if with_steps:
             for step in steps.values():
                 step(connection)

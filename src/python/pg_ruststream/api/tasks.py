@@ -16,7 +16,7 @@ from psycopg import sql
 
 from ..database import callers
 from ..database.adapters import execute, sqlstate
-from . import arguments, definitions, hooks, schedules
+from . import arguments, debouncing, definitions, hooks, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .running import Delivery
 
@@ -35,10 +35,11 @@ BULK_PRIORITY = 32767
 Arguments = Mapping[str, Any] | tuple[Any, ...]
 
 # PostgreSQL calls a volatile function after the sort, so the ids ascend with the list.
-_PUBLISH = f"""SELECT ruststream.publish(
+_PUBLISH = f"""SELECT CASE WHEN NOT q.coalescing THEN ruststream.publish(
         '{TABLE}'::pg_catalog.regclass, t.payload, q.name, priority => {{}}::integer,
         delay => {{}}::interval, run_at => {{}}::pg_catalog.timestamptz,
         partition_key => {{}}, unique_key => {{}}, headers => {{}}::pg_catalog.jsonb)
+        END, q.coalescing
     FROM {QUEUES} AS q, pg_catalog.jsonb_array_elements({{}}::pg_catalog.jsonb)
         WITH ORDINALITY AS t (payload, number)
     WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
@@ -113,6 +114,29 @@ class Task(Handler, Generic[P]):
     run_at: datetime | None = None
     partition_key: str | int | None = None
     unique_key: str | int | None = None
+    debounce: float | None = None  # the seconds of a window
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.debounce is not None:
+            debouncing.check(self.debounce)
+            if self.unique_key is not None:
+                raise ValueError("pass either debounce or unique_key")
+            if self.queue == "default":
+                object.__setattr__(self, "queue", definitions.DEBOUNCED)
+
+    def check_queue(self, has_coalescing: bool) -> None:
+        """Raise ValueError if the task's queue is of the wrong kind."""
+        if has_coalescing and self.debounce is None:
+            raise ValueError(
+                f"queue {self.queue} takes only debounced tasks:"
+                f" give {self.name} the option debounce, or another queue"
+            )
+        if not has_coalescing and self.debounce is not None:
+            raise ValueError(
+                f"{self.name} has debounce, but queue {self.queue} has no coalescing:"
+                " omit the queue, or define and apply one with coalescing=True"
+            )
 
     def call(self, delivery: Delivery, *connection: Any) -> Any:
         args, kwargs = arguments.decode(delivery.row["payload"])
@@ -250,9 +274,8 @@ class Task(Handler, Generic[P]):
 
     def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if a worker could not call the function with these arguments."""
-        connection = [None] if self.takes_connection else []
         try:
-            self._signature.bind(*connection, *args, **kwargs)
+            self._signature.bind(*self.supplied(), *args, **kwargs)
         except TypeError as error:
             raise TypeError(
                 f"the arguments do not fit the task {self.name}: {error}."
@@ -262,7 +285,18 @@ class Task(Handler, Generic[P]):
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
         self.check(args, kwargs)
-        return {"task": self.name, **arguments.encode(args, kwargs)}
+        payload = {"task": self.name, **arguments.encode(args, kwargs)}
+        if self.debounce is not None:
+            key = self.partition_key
+            if key is None:
+                all_args = [*self.supplied(), *args]
+                key = debouncing.digest(self.function, all_args, kwargs)
+            payload["debounce"] = debouncing.field(f"{self.name} {key}", self.debounce)
+        return payload
+
+    def supplied(self) -> list[None]:
+        """Return a placeholder for each first argument that the worker supplies."""
+        return [None] if self.takes_connection else []
 
     def _payloads(self, items: Iterable[Arguments]) -> list[Any]:
         if self.unique_key is not None:
@@ -273,14 +307,18 @@ class Task(Handler, Generic[P]):
         call = hooks.Call("enqueue", self.name, self.queue)
         with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
-            return self._ids(payloads, callers.query(connection, _PUBLISH, values))
+            rows = callers.query(connection, self._statement(), values)
+            return self._ids(payloads, rows)
 
     async def _publish_async(self, connection: Any, payloads: list[Any]) -> list[Any]:
         call = hooks.Call("enqueue", self.name, self.queue)
         with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
-            rows = await callers.query_async(connection, _PUBLISH, values)
+            rows = await callers.query_async(connection, self._statement(), values)
             return self._ids(payloads, rows)
+
+    def _statement(self) -> str:
+        return _PUBLISH if self.debounce is None else debouncing.PUBLISH
 
     def _values(self, payloads: list[Any], headers: dict[str, str]) -> callers.Values:
         """Return the values of _PUBLISH.  An error here spares the caller's transaction."""
@@ -308,6 +346,8 @@ class Task(Handler, Generic[P]):
     def _ids(self, payloads: list[Any], rows: list[Any]) -> list[Any]:
         if payloads:
             self._require_queue(rows)
+            # Another release or service may have applied the queue.
+            self.check_queue(has_coalescing=rows[0][1])
         return [row[0] for row in rows]
 
     def _require_queue(self, rows: list[Any]) -> None:
@@ -456,6 +496,8 @@ def _is_same(old: Function, new: Function) -> bool:
 
 def register(new: Task) -> Task:
     """Make a task known to workers, and its queue to apply."""
+    if new.debounce is not None and type(new) is not Task:
+        raise TypeError("cron, on_change and each do not take debounce")
     old = tasks.get(new.name)
     if old and not _is_same(old.function, new.function):
         raise ValueError(f"two tasks have the name {new.name}, so pass another")

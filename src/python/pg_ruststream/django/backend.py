@@ -17,7 +17,7 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from ..api import definitions, tasks
+from ..api import debouncing, definitions, tasks
 from ..api.outcomes import DeadLetter
 from ..api.running import delivery
 from ..execution import results
@@ -105,13 +105,17 @@ def options(**values: Any) -> Callable[[_T], _T]:
         if not isinstance(task, base.Task):
             raise TypeError("put @options above Django's @task")
         path, backend = task.module_path, task.get_backend()
-        own = tasks.Task(function=task.func, **_fields_of(task) | values)
+        own: tasks.Task = tasks.Task(function=task.func, **_fields_of(task) | values)
         if own.name in tasks.tasks or _paths.setdefault(own.name, path) != path:
             raise ValueError(f"two tasks have the name {own.name}, so pass another")
         _fields.setdefault(path, {}).update(values)
         if isinstance(backend, Backend):
             for queue in sorted(backend.queues):  # using can choose any of them.
                 definitions.queue(queue, max_attempts=own.max_attempts)
+            if own.queue == definitions.DEBOUNCED:  # QUEUES need not list it.
+                known = definitions.queues.get(own.queue, {})
+                definitions.queue(own.queue, **backend.queue_settings() | known)
+                definitions.queue(own.queue, max_attempts=own.max_attempts)
         return task
 
     return decorate
@@ -142,6 +146,10 @@ class _WithResult(tasks.Task):
     """A task of the library whose payload asks the worker to keep its result."""
 
     result: dict[str, Any] | None
+    takes_context: bool
+
+    def supplied(self) -> list[None]:
+        return [None] if self.takes_context else []
 
     def check(self, args: Any, kwargs: Any) -> None:
         """Accept any arguments, as Django's other backends do."""
@@ -175,16 +183,20 @@ class Backend(BaseTaskBackend):
     def supports_get_result(self) -> bool:
         return definitions.table.get("retention") != timedelta()
 
-    def define_queues(self) -> None:
-        """Make the queues known to migrate and to the worker."""
+    def queue_settings(self) -> dict[str, Any]:
+        """Return the settings that OPTIONS gives to each queue."""
         own = "atomic", "timeout", "retention"
         options = {k: v for k, v in self.options.items() if k not in own}
         # Tasks of Django are not registered, so only this raises the queue's limit.
         options.setdefault("max_attempts", definitions.MAX_ATTEMPTS)
+        return options
+
+    def define_queues(self) -> None:
+        """Make the queues known to migrate and to the worker."""
         if "retention" in self.options:
             definitions.retention(self.options["retention"])
         for name in sorted(self.queues):
-            definitions.queue(name, **options)
+            definitions.queue(name, **self.queue_settings())
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Return the TaskResult of a new task, or None if its unique key is taken."""
@@ -224,6 +236,7 @@ class Backend(BaseTaskBackend):
         } | ({} if key is None else {"partition_key": str(key)})
         return _WithResult(
             function=task.func,
+            takes_context=task.takes_context,
             result=using if self.supports_get_result else None,
             **_fields_of(task),
         )
@@ -234,8 +247,8 @@ class Backend(BaseTaskBackend):
         return _read(result_id)
 
 
-def _read(id: str) -> Any:
-    """Return the stored TaskResult, or raise TaskResultDoesNotExist."""
+def _read_row(id: str) -> dict[str, Any]:
+    """Return a task's row of results.READ, or raise TaskResultDoesNotExist."""
     if not re.fullmatch("[0-9]{1,18}", str(id)):
         raise exceptions.TaskResultDoesNotExist(id)
     with wrapper.cursor() as cursor:
@@ -243,7 +256,16 @@ def _read(id: str) -> Any:
         row = dict(zip([c[0] for c in cursor.description], cursor.fetchone() or []))
     if not row:
         raise exceptions.TaskResultDoesNotExist(id)
-    payload = json.loads(row["payload"])
+    return row
+
+
+def _read(id: str) -> Any:
+    """Return the stored TaskResult, or raise TaskResultDoesNotExist."""
+    row = _read_row(id)
+    payload, enqueued_at = json.loads(row["payload"]), row["published_at"]
+    # A replaced task has not failed.  It shares the run of its successor.
+    while "debounce" in payload and (newer := debouncing.successor(row)):
+        row = _read_row(newer)
     task = _import(payload["task"])
     if not task:
         raise exceptions.TaskResultDoesNotExist(f"{id}: {payload['task']} is gone")
@@ -255,7 +277,7 @@ def _read(id: str) -> Any:
         task=task.using(**using),
         id=str(id),
         status=base.TaskResultStatus(row["status"]),
-        enqueued_at=row["published_at"],
+        enqueued_at=enqueued_at,
         started_at=min(times, default=None),
         last_attempted_at=max(times, default=None),
         finished_at=row["processed_at"],

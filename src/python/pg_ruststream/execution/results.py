@@ -28,7 +28,7 @@ _FAIL = f"UPDATE {TABLE} SET errors = errors || %s::text WHERE id = %s"
 # Further elements of the arrays date from before a redrive or a snooze.  The reader may
 # lack the privilege to call ruststream_internal.release_reason, so this reads the header.
 READ = f"""
-    SELECT payload::text, published_at, processed_at, return_value,
+    SELECT id, payload::text, published_at, processed_at, return_value,
         CASE WHEN processed_at IS NULL AND locked_until > clock_timestamp()
                 AND split_part(headers ->> 'ruststream-released', ' ', 1)
                     IS DISTINCT FROM extract(epoch FROM locked_until)::text

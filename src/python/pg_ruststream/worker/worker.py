@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, Self
 
+from ..api import definitions
 from ..database import network
 from ..database.adapters import Blocking, run_blocking
 from ..database.pool import Pooled
@@ -210,6 +211,14 @@ class Worker:
             f"at most {1 + processes} processes" if processes else "this process",
             connections,
         )
+        # No task names this queue, so it is easy to forget.
+        name = definitions.DEBOUNCED
+        if name in definitions.queues and self.queues and name not in self.queues:
+            log.warning(
+                "this worker runs no debounced tasks:"
+                " add --queue %s, unless another worker serves that queue",
+                name,
+            )
         if self.free_connections is not None and self.free_connections < connections:
             log.warning(
                 "the server allows only %s more connections: lower --concurrency or"
