@@ -135,6 +135,7 @@ def test_refusals(db, report):
         with pytest.raises(error, match=message):
             task.schedule(db.connection, name, "@daily")
     assert not unschedule(db.connection, "sql")
+    assert not unschedule(db.connection, digest.name)
     assert scheduled(db, "schedule") == ["0 3 1 6 *"] * 2
 
 

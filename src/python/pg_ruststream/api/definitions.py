@@ -219,7 +219,7 @@ def _review_crons(connection: Any, prune: bool) -> None:
         if f"cron {name}" in steps:
             continue
         if prune:
-            schedules.delete(connection, name)
+            schedules.delete(connection, name, is_cron=True)
             log.info("removed the cron %s", name)
         else:
             log.warning(

@@ -84,14 +84,19 @@ BEGIN
         new.name, times, 'ruststream_tasks.enqueue_scheduled', zone, catch_up);
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream_tasks.delete_schedule(target pg_catalog.text)
+CREATE OR REPLACE FUNCTION ruststream_tasks.delete_schedule(
+    target pg_catalog.text, of_cron boolean)
 RETURNS boolean
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     did_exist boolean;
 BEGIN
     -- Lock in the order of set_schedule, and then see the result of a concurrent call.
-    PERFORM FROM ruststream_tasks.schedule WHERE name = target FOR UPDATE;
+    PERFORM FROM ruststream_tasks.schedule
+    WHERE name = target AND is_cron = of_cron FOR UPDATE;
+    IF NOT FOUND THEN
+        RETURN false;
+    END IF;
     PERFORM ruststream.unschedule(s.name) FROM {_ALL} WHERE own.name = target;
     did_exist := FOUND;
     DELETE FROM ruststream_tasks.schedule WHERE name = target;
@@ -106,7 +111,7 @@ SET = """SELECT ruststream_tasks.set_schedule(
         ROW({}, {}::boolean, q.name, {}::integer, {}::pg_catalog.jsonb),
         {}, {}, {}::boolean)
     FROM ruststream_tasks.queue AS q WHERE q.name OPERATOR(pg_catalog.=) {}"""
-DELETE = "SELECT ruststream_tasks.delete_schedule({})"
+DELETE = "SELECT ruststream_tasks.delete_schedule({}, false)"
 
 
 def install(connection: Any) -> None:
@@ -120,6 +125,8 @@ def names(connection: Any, *, is_cron: bool) -> set[str]:
     return {name for (name,) in execute(connection, query)}
 
 
-def delete(connection: Any, name: str) -> None:
+def delete(connection: Any, name: str, *, is_cron: bool) -> None:
     """Delete a schedule through a connection of psycopg."""
-    execute(connection, DELETE.format("%s"), [name])
+    execute(
+        connection, "SELECT ruststream_tasks.delete_schedule(%s, %s)", [name, is_cron]
+    )

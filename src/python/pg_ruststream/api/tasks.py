@@ -438,7 +438,7 @@ async def cancel_async(
 def unschedule(connection: Any, name: str) -> bool:
     """Delete a task's schedule, in the transaction of a connection or session.
 
-    Return false if no task has such a schedule.  A task that it has enqueued still runs.
+    Return false unless Task.schedule has made it.  A task that it has enqueued still runs.
     """
     with _needing_table():
         return callers.query(connection, schedules.DELETE, [name])[0][0]

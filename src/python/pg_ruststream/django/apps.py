@@ -83,7 +83,7 @@ def flush() -> None:
         cursor.execute("SELECT ruststream.resume()")
         databases.handle_changes()
         for name in schedules.names(connection.connection, is_cron=False):
-            schedules.delete(connection.connection, name)
+            schedules.delete(connection.connection, name, is_cron=False)
         cursor.execute(f"DELETE FROM {definitions.TABLE}")
 
 
@@ -125,7 +125,7 @@ def prune() -> list[str]:
     stale = applied() - defined()
     with connection.cursor() as cursor:
         for name in stale & crons():
-            schedules.delete(connection.connection, name)
+            schedules.delete(connection.connection, name, is_cron=True)
         for name in stale & publishers().keys():
             cursor.execute("SELECT ruststream.unsubscribe(%s)", [name])
         # A function is also unused if its key has got another type.
