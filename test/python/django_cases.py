@@ -29,6 +29,7 @@ from pg_ruststream.api import definitions, tasks
 from pg_ruststream.api.outcomes import TransactionEnded
 from pg_ruststream.django import Backend, Derive, Underive, each, on_change, run_pending
 from pg_ruststream.django.adapter import Django
+from pg_ruststream.django.management.commands import ruststream_worker
 
 
 def query(text):
@@ -357,6 +358,14 @@ class Migrations(TransactionTestCase):
         functions = "pg_proc WHERE oid::regproc::text ~ '^ruststream_tasks.publish_'"
         self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(2,)])
         self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
+
+    def test_a_worker_starts_although_its_cron_was_pruned(self):
+        with patch.dict(definitions.steps):
+            del definitions.steps["cron shop.tasks.report"]
+            prune()
+        with self.assertLogs("ruststream", "WARNING") as logs:
+            ruststream_worker._check_migrated()
+        self.assertIn("shop.tasks.report has no schedule", logs.output[0])
 
     def test_a_schedule_from_run_time_stays_until_flush(self):
         write.schedule(connection, "greet", "@yearly", args=["hello"])

@@ -6,6 +6,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import ProgrammingError, connection, connections
 
+from ....api import definitions
 from ....logs import log
 from ....worker import command
 from ...adapter import Django
@@ -46,7 +47,12 @@ def _check_migrated() -> None:
         raise CommandError(f"Run migrate first: {error}") from error
     finally:
         _disconnect()
-    if names:
+    # A newer release may have pruned a cron.  Unlike a missing trigger, that loses no change.
+    if all(f"cron {name}" in definitions.steps for name in names):
+        for name in names:
+            remedy = "Unless a newer release has removed it, run migrate."
+            log.warning("The cron %s has no schedule. %s", name, remedy)
+    else:
         raise CommandError(
             f"Run migrate first, to apply {', '.join(names)}."
             " If it has run, connect as the role that ran it."
