@@ -32,7 +32,8 @@ BEGIN
 	FOREACH name IN ARRAY
 		-- The views, why and the command line read these.  They return only what their caller may see.
 		'{call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
-			first_blocker, has_views, release_reason, session_details, stalls, target_names, view_rows, workers}'::text[]
+			first_blocker, has_views, release_reason, session_details, stalls, target_names, view_rows,
+			workers}'::text[]
 
 		-- These do the work of the public functions with the same names, and check their caller.
 		|| '{alter_subscription, schedule, subscribe}'

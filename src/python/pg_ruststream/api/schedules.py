@@ -78,7 +78,8 @@ BEGIN
             MESSAGE = format('schedule "%s" was made %s', new.name, origin),
             HINT = 'Pass another name, or call ruststream.unschedule first.';
     END IF;
-    INSERT INTO ruststream_tasks.schedule SELECT new.* ON CONFLICT (name)
+    INSERT INTO ruststream_tasks.schedule (name, is_cron, queue, priority, payload)
+    SELECT new.* ON CONFLICT (name)
     DO UPDATE SET (name, is_cron, queue, priority, payload) = ROW(excluded.*);
     PERFORM ruststream.schedule(
         new.name, times, 'ruststream_tasks.enqueue_scheduled', zone, catch_up);

@@ -279,7 +279,8 @@ class Task(Handler, Generic[P]):
         except TypeError as error:
             raise TypeError(
                 f"the arguments do not fit the task {self.name}: {error}."
-                " Pass your connection, and then the task's own arguments"
+                " Pass your connection, and then the task's own arguments."
+                " A schedule takes them as args and kwargs"
             ) from None
 
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
