@@ -103,7 +103,8 @@
 	" rs_run AS MATERIALIZED (TABLE rs_due UNION ALL TABLE rs_waiting)"                            \
 	" SELECT ruststream_row.{id},"                                                                 \
 	" ARRAY(SELECT id FROM rs_run WHERE id OPERATOR(pg_catalog.<>) ruststream_row.{id}),"          \
-	" (SELECT pg_catalog.min(priority) FROM rs_run)"                                               \
+	" (SELECT pg_catalog.min(priority) FROM rs_run),"                                              \
+	" (SELECT id FROM rs_due ORDER BY 1 DESC LIMIT 1)"                                             \
 	" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"        \
 	" (SELECT id FROM rs_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED
 #define CLAIM_RUN(carried)                                                                         \

@@ -7,11 +7,15 @@
  * except the newest, which is then an ordinary task.  So settlements and cancel know nothing of
  * runs.
  *
+ * If a constraint or a trigger refuses the end of a row, the claim takes the due row that it has
+ * found.  So the refused row fails its own settlement, and other keys are not affected.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
 
 #include <jansson.h>
+#include <string.h>
 
 /* The columns of RS_OP_LIST_RUN. */
 enum
@@ -54,9 +58,42 @@ end_replaced(rs_binding with)
 	return rs_run(&with, RS_OP_END_REPLACED, NULL);
 }
 
-/* End all rows of a locked run except the newest, which becomes due and gets their priority. */
+/* End the older rows of a run.  The found row comes last, so that it remains after a failure. */
 static bool
-replace_older_rows(rs_binding *with, const rs_rows *run)
+end_older_rows(rs_binding with, const rs_rows *run, const rs_value *found_id)
+{
+	const char *found_text = rs_text_of_id(run->arena, found_id);
+	bool ends_found = false;
+
+	for (int i = 0; i < run->count - 1; i++)
+	{
+		const char *text = rs_text_of_id(run->arena, &run->row[i][RUN_ID]);
+
+		with.value[RS_PARAM_ID] = run->row[i][RUN_ID];
+		if (text != NULL && found_text != NULL && strcmp(text, found_text) == 0)
+			ends_found = true;
+		else if (!end_replaced(with))
+			return false;
+	}
+	with.value[RS_PARAM_ID] = *found_id;
+	return !ends_found || end_replaced(with);
+}
+
+/* Return true if the last error was an ordinary one that has undone only its statement. */
+static bool
+is_refusal(rs_session *session)
+{
+	/* On SQLite, a trigger can roll back the whole transaction. */
+	return session->error->kind == RS_FAILED && (session->driver->dialect == RS_DIALECT_MYSQL ||
+												 session->driver->left_open(session) != NULL);
+}
+
+/*
+ * End all rows of a locked run except the newest, which becomes due and gets their priority.
+ * Change *id from the found row to the newest one, unless the table refuses to end a row.
+ */
+static bool
+replace_older_rows(rs_binding *with, const rs_rows *run, rs_value *id)
 {
 	const rs_value *newest = run->row[run->count - 1];
 	json_t *headers = json_pack("{ss+}", "ruststream-reason", "replaced by task ",
@@ -65,12 +102,9 @@ replace_older_rows(rs_binding *with, const rs_rows *run)
 	/* JSON cannot name an id that is not valid UTF-8. */
 	if (headers != NULL && !rs_bind_headers(with, run->arena, headers))
 		return false;
-	for (int i = 0; i < run->count - 1; i++)
-	{
-		with->value[RS_PARAM_ID] = run->row[i][RUN_ID];
-		if (!end_replaced(*with))
-			return false;
-	}
+	if (!end_older_rows(*with, run, id))
+		return is_refusal(with->session);
+	*id = newest[RUN_ID];
 	with->value[RS_PARAM_ID] = newest[RUN_ID];
 	with->value[RS_PARAM_PRIORITY] = newest[RUN_PRIORITY];
 	if (!rs_run(with, RS_OP_PROMOTE_NEWEST, NULL))
@@ -98,12 +132,8 @@ rs_coalesce(rs_binding *with, rs_rows *found)
 	with->value[RS_PARAM_ID] = id;
 	if (!rs_run(with, RS_OP_LIST_RUN, &run) || !lock_run(with, &run))
 		return false;
-	if (run.count > 1)
-	{
-		if (!replace_older_rows(with, &run))
-			return false;
-		id = run.row[run.count - 1][RUN_ID];
-	}
+	if (run.count > 1 && !replace_older_rows(with, &run, &id))
+		return false;
 	found->count = 0;
 	with->value[RS_PARAM_ID] = id;
 	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);

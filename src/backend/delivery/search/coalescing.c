@@ -11,6 +11,9 @@
  * A new row begins at attempt 1, so a stream of new rows would defeat the backoff of a failing key.
  * Therefore no run begins while a row of the key waits for its first retry.
  *
+ * If a constraint or a trigger refuses the replacement, the claim ends no row and takes the newest
+ * due one.  So the refused row later fails its own settlement, and other keys are not affected.
+ *
  * In the row lock form, a rollback of the whole transaction brings the older rows back.  If
  * recover.c then settles the newest row, it replaces them again.  Otherwise the next claim does.
  *
@@ -19,12 +22,21 @@
 #include "postgres.h"
 
 #include "backend/delivery/search/search.h"
+#include "backend/subtransaction.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/json.h"
 #include "utils/lsyscache.h"
+
+/* The locked rows of a partition key. */
+typedef struct Run
+{
+	RsEngine *engine;
+	RsClaimedRow newest;
+	Datum newest_due_id;
+} Run;
 
 /* Return the headers that a replaced row gets, as the text of an object. */
 static Datum
@@ -56,9 +68,32 @@ rs_replace_older_rows(RsEngine *engine, const RsClaimedRow *newest)
 	(void) rs_execute(engine->plans, RS_OP_PROMOTE_NEWEST, &values);
 }
 
-/* Lock the rows of a run, and describe its newest row.  Return false if there is no run. */
 static bool
-lock_run(RsEngine *engine, const RsValues *values, RsClaimedRow *newest)
+replace_in_run(void *arg)
+{
+	Run *run = arg;
+
+	rs_replace_older_rows(run->engine, &run->newest);
+	return true;
+}
+
+/* Replace the older rows.  Return false, with no row changed, if the table refuses that. */
+static bool
+try_to_replace(Run *run)
+{
+	ErrorData *error = rs_in_subtransaction(replace_in_run, run);
+
+	if (error == NULL)
+		return true;
+	if (rs_is_transient(error) || error->sqlerrcode == ERRCODE_QUERY_CANCELED)
+		ReThrowError(error);
+	FreeErrorData(error);
+	return false;
+}
+
+/* Lock the rows of a run, and describe it.  Return false if there is no run. */
+static bool
+lock_run(RsEngine *engine, const RsValues *values, Run *run)
 {
 	Oid id_type = engine->subscription->queue.type[RS_ROLE_ID];
 	bool is_found = rs_query(engine->plans, RS_OP_LOCK_RUN, values) > 0;
@@ -69,7 +104,9 @@ lock_run(RsEngine *engine, const RsValues *values, RsClaimedRow *newest)
 		Datum older = rs_fetch_required(0, 2, get_array_type(id_type));
 		bool isnull;
 
-		*newest = (RsClaimedRow){
+		run->engine = engine;
+		run->newest_due_id = rs_fetch_required(0, 4, id_type);
+		run->newest = (RsClaimedRow){
 			.id = rs_fetch_required(0, 1, id_type),
 			.priority = DatumGetInt64(rs_fetch(0, 3, INT8OID, &isnull)),
 			.has_ordering_group = true,
@@ -86,14 +123,16 @@ bool
 rs_claim_run(const RsClaim *claim, const RsValues *values, RsDelivery *newest)
 {
 	RsEngine *engine = claim->engine;
+	Run run;
 	RsClaimedRow row;
 	RsValues of_newest;
 
-	if (!lock_run(engine, values, &row))
+	if (!lock_run(engine, values, &run))
 		return false;
+	row = run.newest;
 	/* A trial claim is rolled back, so it saves these writes. */
-	if (!claim->only_peeks)
-		rs_replace_older_rows(engine, &row);
+	if (!claim->only_peeks && row.replaced != 0 && !try_to_replace(&run))
+		row = (RsClaimedRow){.id = run.newest_due_id};
 
 	/* Read the clock again, so that a large run does not use up the lease. */
 	rs_claim_values(engine, 1, &of_newest);
