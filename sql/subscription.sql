@@ -35,7 +35,7 @@ SET search_path = pg_catalog, pg_temp AS $$
           ('deliveries_per_commit', '1'), ('max_commit_wait', '00:00:00.01'),
           ('max_retry_delay', '01:00:00'), ('poll_interval', '00:00:01'),
           ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalescing', 'false'), ('transactional', 'true'),
-          ('rate_period', '@ 1 sec'), ('fair', 'false'), ('workers_per_key', '1'))
+          ('rate_period', '@ 1 sec'), ('fair', 'false'), ('workers_per_key', '1'), ('max_wait', '@ 5 mins'))
 $$;
 
 SET ROLE sub_owner;

@@ -43,6 +43,7 @@ FROM (VALUES
 	('rate_period', 'interval', '1 s', '{1 ms, 1 d}', '{subscribe}'),
 	('fair', 'boolean', 'false', NULL, '{subscribe}'),
 	('workers_per_key', 'integer', '1', '{1, 1000}', '{subscribe}'),
+	('max_wait', 'interval', '5 min', '{1 ms, 36500 d}', '{subscribe, schedule}'),
 	('min_interval', 'interval', NULL, '{0 us, 36500 d}', '{on_change}')
 ) AS o (name, type, default_value, allowed, functions);
 $$;

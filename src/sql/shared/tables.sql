@@ -83,6 +83,7 @@ CREATE TABLE ruststream_internal.subscription (
 	rate_period interval NOT NULL,
 	fair boolean NOT NULL,
 	workers_per_key integer NOT NULL,
+	max_wait interval NOT NULL,
 	min_interval interval
 );
 CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);
