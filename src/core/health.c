@@ -3,13 +3,11 @@
  * health.c
  *	  Decide whether a subscription is failing.
  *
- * A subscription begins to fail when half of its recent deliveries have failed, and recovers when
- * its failures are under a tenth of its completions.  The gap keeps an alert from flapping.  It
- * also recovers if it is idle after a completion.  After a failure, only a delivery changes the
- * state, so a long backoff does not look like a recovery.
+ * The score counts tasks instead of attempts, so one bad task never looks like an outage.  A task
+ * adds one if its first attempt fails, and subtracts one when it completes.  Time alone never
+ * lowers the score, so a long backoff does not look like a recovery.
  *
- * The plain edition has the same rule in SQL (plain/status.sql).  The client's view
- * ruststream_status repeats rs_health_is_failing.
+ * The plain edition has the same rule in SQL.  test/core/health_cases.txt checks both.
  *
  *-------------------------------------------------------------------------
  */
@@ -17,65 +15,73 @@
 
 #define MINUTE INT64_C(60000000)
 
-/* Three failures within some seconds exceed this, and two never do. */
-#define LEAST_FAILURES 2.5
+/* This limits the number of completions that a recovery needs. */
+#define MAX_SCORE 20
 
-/* The counts of a rare task decay before they add up, so this many failures in a row suffice. */
-#define STREAK 3
-
-/* A completion ends the state if no other delivery follows for this long. */
-#define IDLE (5 * MINUTE)
-
-/* Return 2 to the power of -elapsed / MINUTE.  The core cannot use the math library. */
-static double
-decay(int64_t elapsed)
+rs_health_event
+rs_health_event_of(const rs_settlement *settlement, bool has_error, bool has_reason,
+				   int64_t attempt)
 {
-	double x = 0.6931471805599453 * (double) (elapsed % MINUTE) / (double) MINUTE;
-	double e_to_x = 1 + x * (1 + x / 2 * (1 + x / 3 * (1 + x / 4 * (1 + x / 5))));
+	rs_outcome outcome = settlement->outcome;
 
-	if (elapsed / MINUTE >= 63)
-		return 0;
-	return 1 / (e_to_x * (double) (INT64_C(1) << (elapsed / MINUTE)));
+	if (settlement->hands_back)
+		return RS_HEALTH_NOTHING;
+	if (!has_error)
+	{
+		bool asks_for_delay = outcome == RS_OUTCOME_RETRY_AFTER || settlement->lacks_retry_after;
+
+		if (outcome == RS_OUTCOME_ACK || outcome == RS_OUTCOME_DISCARD)
+			return RS_HEALTH_COMPLETION;
+		/* A handler that gives no reason for a delay may only be polling. */
+		if (outcome == RS_OUTCOME_SNOOZE || (asks_for_delay && !has_reason))
+			return RS_HEALTH_NOTHING;
+	}
+	return attempt <= 1 ? RS_HEALTH_FAILURE : RS_HEALTH_NOTHING;
+}
+
+rs_health_event
+rs_health_event_of_expiry(int64_t attempt, int max_attempts)
+{
+	/* A deployment ends many first attempts, so count the second one if there is one. */
+	return attempt == (max_attempts == 1 ? 1 : 2) ? RS_HEALTH_FAILURE : RS_HEALTH_NOTHING;
+}
+
+rs_health
+rs_health_after(rs_health health, rs_health_event event, bool is_schedule, int64_t now)
+{
+	if (event == RS_HEALTH_COMPLETION)
+	{
+		if (is_schedule || now - health.failed_at >= MINUTE)
+			health.score = 0;
+		else if (health.score > 0)
+			health.score--;
+		health.progress_at = now;
+	}
+	else if (event == RS_HEALTH_FAILURE)
+	{
+		/* The next run of a schedule may be a day away, so one failure suffices. */
+		int score = health.score + (is_schedule ? RS_FAILING_SCORE : 1);
+
+		if (health.score < RS_FAILING_SCORE && score >= RS_FAILING_SCORE)
+			health.reached_at = now;
+		health.score = score < MAX_SCORE ? score : MAX_SCORE;
+		health.failed_at = now;
+	}
+	return health;
 }
 
 bool
 rs_health_is_failing(rs_health health, int64_t now)
 {
-	return health.is_failing && (health.streak > 0 || now - health.counted_at < IDLE);
+	return health.score >= RS_FAILING_SCORE && now - health.reached_at >= MINUTE;
 }
 
-rs_health
-rs_health_after(rs_health health, bool has_failed, int64_t now)
+const char *
+rs_health_state(rs_health health, int64_t waited, bool has_bad_task, int64_t max_wait, int64_t now)
 {
-	health.is_failing = rs_health_is_failing(health, now);
-
-	/* Concurrent workers can report out of order, and a clock can be set back. */
-	if (now > health.counted_at)
-	{
-		double factor = decay(now - health.counted_at);
-
-		health.failures *= factor;
-		health.completions *= factor;
-	}
-	health.counted_at = now;
-
-	if (!has_failed)
-	{
-		health.completions++;
-		health.streak = 0;
-		if (health.failures < health.completions / 10)
-			health.is_failing = false;
-		return health;
-	}
-
-	health.failures++;
-	if (health.streak == 0)
-		health.streak_since = now;
-	if (health.streak < STREAK)
-		health.streak++;
-	if (health.failures > LEAST_FAILURES && health.failures >= health.completions)
-		health.is_failing = true;
-	if (health.streak == STREAK && now - health.streak_since >= MINUTE)
-		health.is_failing = true;
-	return health;
+	if (rs_health_is_failing(health, now))
+		return "failing";
+	if (waited >= max_wait)
+		return now - health.progress_at >= max_wait ? "stalled" : "behind";
+	return has_bad_task ? "degraded" : NULL;
 }

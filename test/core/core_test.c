@@ -1293,59 +1293,56 @@ test_strategy(void)
 
 /* ----------------------------------------------------------------- health */
 
-/* Print each change of the state.  A phase repeats its pattern of failures (F) and completions. */
+static rs_health_event
+health_event(const char *what, int attempt, int max_attempts)
+{
+	rs_settlement settlement = {.outcome = RS_OUTCOME_RETRY_AFTER};
+
+	if (strcmp(what, "expiry") == 0)
+		return rs_health_event_of_expiry(attempt, max_attempts);
+	for (int i = 0; i < RS_OUTCOME_COUNT; i++)
+	{
+		if (strcmp(what, rs_outcome_word((rs_outcome) i)) == 0)
+			settlement.outcome = (rs_outcome) i;
+	}
+	return rs_health_event_of(&settlement, strcmp(what, "error") == 0, strcmp(what, "reason") == 0,
+							  attempt);
+}
+
+/* Print the cases of health_cases.txt that have an unexpected result, and the number of all. */
 static void
 test_health(void)
 {
-	static const struct
-	{
-		const char *name;
-		struct
-		{
-			const char *pattern;
-			int deliveries;
-			int64_t milliseconds; /* before each delivery */
-		} phases[3];
-	} cases[] = {
-		{"two failures", {{"F", 2, 1}}},
-		{"three failures", {{"F", 3, 1000}}},
-		{"three failures within a minute", {{"F", 3, 25000}}},
-		{"three failures that span a minute", {{"F", 3, 30000}}},
-		{"a nightly task", {{"FF.FFF.", 7, 86400000}}},
-		{"a fifth fails", {{"....F", 3600, 1000}}},
-		{"half fail", {{"...FFF", 3600, 1000}}},
-		{"a burst in a busy queue", {{".", 6000, 100}, {"F", 100, 100}, {".", 100, 100}}},
-		{"an outage from 600 s to 1200 s", {{".", 6000, 100}, {"F", 6000, 100}, {".", 6000, 100}}},
-		{"a slow outage after a busy time", {{".", 10000, 1}, {"F", 5, 20000}}},
-		{"a partial recovery", {{"F", 60, 1000}, {"....F", 3600, 1000}}},
-		{"idle after a completion", {{"FFF.", 4, 1000}, {"F", 1, 300000}}},
-		{"idle after a failure", {{"FFF.F", 5, 1000}, {"F", 1, 3600000}}},
-		{"the clock goes back", {{".", 1, 900000}, {"F", 3, -100000}}},
-	};
+	const int64_t second = 1000000;
+	FILE *file = fopen("health_cases.txt", "r");
+	char line[512];
+	int cases = 0;
 
-	for (size_t i = 0; i < COUNT_OF(cases); i++)
+	if (file == NULL)
+		return;
+	while (fgets(line, sizeof(line), file) != NULL)
 	{
+		char kind[16], events[256], expected[16], what[16];
+		int max_attempts, now, waited, has_bad_task, score, attempt, at, length;
 		rs_health health = {0};
-		int64_t now = 0;
+		const char *state;
 
-		printf("%s: healthy", cases[i].name);
-		for (size_t p = 0; p < COUNT_OF(cases[i].phases); p++)
-		{
-			const char *pattern = cases[i].phases[p].pattern;
-
-			for (int n = 0; n < cases[i].phases[p].deliveries; n++)
-			{
-				bool was_failing = health.is_failing;
-
-				now += cases[i].phases[p].milliseconds * 1000;
-				health = rs_health_after(health, pattern[(size_t) n % strlen(pattern)] == 'F', now);
-				if (health.is_failing != was_failing)
-					printf(", %s at %lld s", was_failing ? "healthy" : "failing",
-						   (long long) (now / 1000000));
-			}
-		}
-		printf("\n");
+		if (sscanf(line, "%*[^#|]|%15[^|]|%d|%255[^|]|%d|%d|%d|%d|%15s", kind, &max_attempts,
+				   events, &now, &waited, &has_bad_task, &score, expected) != 8)
+			continue;
+		for (const char *next = events;
+			 sscanf(next, " %15[^:]:%d@%d%n", what, &attempt, &at, &length) == 3; next += length)
+			health = rs_health_after(health, health_event(what, attempt, max_attempts),
+									 strcmp(kind, "schedule") == 0, at * second);
+		state = rs_health_state(health, waited * second, has_bad_task, 300 * second, now * second);
+		if (state == NULL)
+			state = "running";
+		if (health.score != score || strcmp(state, expected) != 0)
+			printf("got %d and %s for %s", health.score, state, line);
+		cases++;
 	}
+	fclose(file);
+	printf("%d cases\n", cases);
 }
 
 /* ------------------------------------------------------------------ prune */

@@ -157,11 +157,10 @@ static bool
 update_health(rs_session *session, ruststream_worker *worker)
 {
 	static const char query[] =
-		"SELECT recent_failures, recent_completions, counted_at, streak, streak_since, failing"
-		" FROM ruststream_counter WHERE subscription = ?";
+		"SELECT streak, streak_since, counted_at FROM ruststream_counter WHERE subscription = ?";
 	static const char update[] =
-		"UPDATE ruststream_counter SET recent_failures = ?, recent_completions = ?,"
-		" counted_at = ?, streak = ?, streak_since = ?, failing = ? WHERE subscription = ?";
+		"UPDATE ruststream_counter SET streak = ?, streak_since = ?, counted_at = ?, failing = ?"
+		" WHERE subscription = ?";
 	rs_value name = rs_text(worker->name);
 	rs_rows stored = {.arena = &worker->arena};
 	rs_health health;
@@ -171,20 +170,16 @@ update_health(rs_session *session, ruststream_worker *worker)
 	if (!session->driver->now(session, &now) || !rs_execute(session, &stored, query, &name, 1) ||
 		!rs_check_found(session, "counter", worker->name))
 		return false;
-	health = (rs_health){.failures = stored.row[0][0].real,
-						 .completions = stored.row[0][1].real,
-						 .counted_at = stored.row[0][2].integer,
-						 .streak = (int) stored.row[0][3].integer,
-						 .streak_since = stored.row[0][4].integer,
-						 .is_failing = stored.row[0][5].integer != 0};
+	health = (rs_health){.score = (int) stored.row[0][0].integer,
+						 .reached_at = stored.row[0][1].integer,
+						 .failed_at = stored.row[0][2].integer};
 	for (int i = 0; i < worker->recent_count; i++)
-		health = rs_health_after(health, worker->recent[i], now);
+		health = rs_health_after(
+			health, worker->recent[i] ? RS_HEALTH_FAILURE : RS_HEALTH_COMPLETION, false, now);
 	return rs_execute(session, NULL, update,
-					  RS_VALUES({.kind = RS_REAL, .real = health.failures},
-								{.kind = RS_REAL, .real = health.completions},
-								rs_integer(health.counted_at), rs_integer(health.streak),
-								rs_integer(health.streak_since), rs_integer(health.is_failing),
-								name));
+					  RS_VALUES(rs_integer(health.score), rs_integer(health.reached_at),
+								rs_integer(health.failed_at),
+								rs_integer(health.score >= RS_FAILING_SCORE), name));
 }
 
 /* Add the worker's counts, and delete all but the newest 1,000 failures. */

@@ -69,18 +69,14 @@ lock_failing(RsEngine *engine, bool is_shared)
 void
 rs_count_health(const RsDelivery *delivery)
 {
-	rs_outcome outcome = delivery->settlement.outcome;
-	bool is_retry = outcome == RS_OUTCOME_RETRY && !delivery->settlement.lacks_retry_after;
-	bool has_failed = delivery->error != NULL || is_retry || outcome == RS_OUTCOME_DEAD_LETTER;
-	RsFailing *failing;
-	TimestampTz now;
+	rs_health_event event =
+		rs_health_event_of(&delivery->settlement, delivery->error != NULL,
+						   delivery->answer.reason != NULL, delivery->row.attempt);
+	TimestampTz now = rs_steady_now();
+	RsFailing *failing = lock_failing(delivery->engine, /* is_shared */ true);
 
-	/* A delay that the handler has asked for is neither a failure nor a completion. */
-	if (!has_failed && outcome != RS_OUTCOME_ACK && outcome != RS_OUTCOME_DISCARD)
-		return;
-	now = rs_steady_now();
-	failing = lock_failing(delivery->engine, /* is_shared */ true);
-	failing->health = rs_health_after(failing->health, has_failed, now);
+	failing->health = rs_health_after(failing->health, event,
+									  delivery->engine->subscription->kind == RS_FOR_SCHEDULE, now);
 	SpinLockRelease(&failing->mutex);
 }
 
