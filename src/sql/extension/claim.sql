@@ -76,3 +76,13 @@ AS 'MODULE_PATHNAME', 'rs_sql_wait';
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscriptions text[], timeout interval, INOUT due text[] DEFAULT NULL)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait_several';
+
+/*
+ * heartbeat: report a worker to ruststream.external_workers, and return the number of accepted subscriptions.  Skip a
+ * subscription that is missing or belongs to another role, so that the worker stays listed for the others.
+ * Errors: 22004 a null, 22023 an invalid argument, 25006 read-only.
+ */
+CREATE OR REPLACE FUNCTION ruststream.heartbeat(host text, pid integer, started_at timestamptz, subscriptions jsonb)
+RETURNS integer
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_heartbeat';

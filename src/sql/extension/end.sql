@@ -9,6 +9,7 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 	ruststream.stat_function, ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
 	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.full_status TO PUBLIC;
+GRANT SELECT ON ruststream.external_workers, ruststream_internal.visible_heartbeat TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
 	ruststream.schedule, ruststream_internal.dumped TO pg_database_owner;
@@ -33,7 +34,7 @@ BEGIN
 		-- The views, why and the command line read these.  They return only what their caller may see.
 		'{call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
 			first_blocker, has_views, release_reason, session_details, stalls, target_names, view_rows,
-			workers}'::text[]
+			heartbeats, workers}'::text[]
 
 		-- These do the work of the public functions with the same names, and check their caller.
 		|| '{alter_subscription, schedule, subscribe}'

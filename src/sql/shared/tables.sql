@@ -134,3 +134,18 @@ COMMENT ON TABLE ruststream_internal.subscription IS 'the subscriptions and thei
 COMMENT ON TABLE ruststream.schedule IS 'the schedules; read them in ruststream.schedules';
 COMMENT ON TABLE ruststream_internal.failure_history
 	IS 'recent failures of each subscription; read them in ruststream.failure';
+
+-- The last heartbeat of each worker outside the server, per subscription.  heartbeat.sql explains the key.
+CREATE TABLE ruststream_internal.external_worker (
+	subscription_id integer,
+	seen_at timestamptz,
+	host text,
+	pid integer,
+	started_at timestamptz,
+	slots integer NOT NULL,
+	free_slots integer NOT NULL,
+	running integer NOT NULL,
+	tasks text[] NOT NULL,
+	PRIMARY KEY (subscription_id, seen_at, host, pid, started_at)
+);
+COMMENT ON TABLE ruststream_internal.external_worker IS 'heartbeats; read them in ruststream.external_workers';

@@ -115,6 +115,7 @@ SQL
 	test_one_transaction($run, $_) for qw(row_lock lease);
 	test_retries($run, $_) for qw(row_lock lease);
 	test_unserved($run);
+	test_heartbeats($run);
 	test_revoked_leases($run);
 	test_release($run);
 	test_refusals($run);
@@ -254,6 +255,31 @@ sub test_unserved
 			$look->('crashing')),
 		"unserved\n1\nbehind",
 		'so does a worker that has claimed a lease and crashed');
+	return;
+}
+
+sub test_heartbeats
+{
+	my ($run) = @_;
+	my $beat = sub { "SELECT ruststream.heartbeat('web', $_[0], 'epoch', '$_[1]')" };
+	my $list = 'SELECT subscription, host, pid, slots, free_slots, running, tasks'
+	  . ' FROM ruststream.external_workers ORDER BY 1, 3';
+	my $idle = '{"slots": 1, "free_slots": 1, "tasks": []}';
+	my $full = '{"slots": 1, "free_slots": 0, "tasks": []}';
+	my $running = '{"slots": 1, "free_slots": 0, "tasks": ["1"]}';
+
+	$run->('app', queue('served', q{, 'lease'}), queue('starved'));
+	is( $run->(
+			'app',
+			$beat->(7, qq({"served": $idle, "starved": $idle, "missing": $idle})),
+			$beat->(7, qq({"served": $running, "starved": $full})), $list),
+		"2\n2\nserved|web|7|1|0|1|{1}\nstarved|web|7|1|0|0|{}",
+		'a heartbeat replaces the previous one in all subscriptions, and skips a missing subscription');
+	is($run->('app', $beat->(7, '{"served": null, "starved": null}'), $list), '2', 'a worker signs off');
+	for my $bad ('[]', '{"served": 1}', '{"served": {"slots": -1, "free_slots": 0, "tasks": []}}')
+	{
+		like(($run->('app', $beat->(7, $bad)))[1], qr/invalid subscriptions in a heartbeat/, "$bad is refused");
+	}
 	return;
 }
 

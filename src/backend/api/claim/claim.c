@@ -49,6 +49,7 @@ PG_FUNCTION_INFO_V1(rs_sql_settle);
 PG_FUNCTION_INFO_V1(rs_sql_ack_many);
 PG_FUNCTION_INFO_V1(rs_sql_extend);
 PG_FUNCTION_INFO_V1(rs_sql_release);
+PG_FUNCTION_INFO_V1(rs_sql_heartbeat);
 
 /* ------------------------------------------------------------------- the engines */
 
@@ -857,4 +858,15 @@ rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining)
 	if (skipped_until != 0)
 		next = Min(next, skipped_until);
 	return next;
+}
+
+/* ruststream.heartbeat(host, pid, started_at, subscriptions).  See sql/shared/heartbeat.sql. */
+Datum
+rs_sql_heartbeat(PG_FUNCTION_ARGS)
+{
+	NullableDatum caller = {ObjectIdGetDatum(GetUserId())};
+	NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1], fcinfo->args[2], fcinfo->args[3],
+								 caller};
+
+	return rs_call_as_extension("store_heartbeat", lengthof(arguments), arguments).value;
 }
