@@ -25,7 +25,8 @@ SELECT session_id FROM session;
 -- ------------
 --           2
 
-SELECT name, schedule, error FROM ruststream.schedules;
---       name       |  schedule  | error
--- -----------------+------------+-------
---  expire-sessions | 30 seconds |
+-- This view replaces cron.job_run_details.  It keeps the last 100 runs of each schedule.
+SELECT name, attempts, result, error FROM ruststream.schedule_runs ORDER BY started_at LIMIT 1;
+--       name       | attempts |  result   | error
+-- -----------------+----------+-----------+-------
+--  expire-sessions |        1 | succeeded |

@@ -181,6 +181,23 @@ SELECT make_due();
 CALL ruststream.drain('yearly');
 SELECT * FROM planned;
 
+-- Each run has one row with its result, even if it gave no reason.  Only the last 100 stay.
+SELECT plan('listed', '@yearly', 'respond', max_attempts => 2, retry_delay => '0');
+SET client_min_messages = error;
+SELECT format('UPDATE answer SET outcome = %s', outcome), $$SELECT FROM ruststream.run_now('listed')$$, $$CALL ruststream.drain('listed')$$
+FROM unnest(ARRAY['NULL', 'ruststream.dead_letter()', $$ruststream.snooze('1 h')$$, 'ruststream.ack()']) AS outcome \gexec
+RESET client_min_messages;
+SELECT attempts, result, error, ended_at >= started_at AS has_ended FROM ruststream.schedule_runs WHERE name = 'listed' ORDER BY run_at;
+SELECT count(ruststream.run_now('listed')) FROM generate_series(1, 99);
+CALL ruststream.drain('listed');
+TRUNCATE run;
+\c - :superuser
+SELECT min(number), max(number) FROM ruststream_internal.schedule_run WHERE name = 'listed';
+SELECT ruststream.unschedule('listed');
+SELECT count(*) FROM ruststream_internal.schedule_run WHERE name = 'listed';
+\c - regress_rs_schedule
+SET search_path = rs_schedule;
+
 -- A handler can change its own schedule.
 CREATE FUNCTION move(at timestamptz) RETURNS void LANGUAGE sql
 	AS $$ SELECT rs_schedule.plan('yearly', '0 0 1 1-1 *', 'rs_schedule.note') $$;
@@ -255,7 +272,7 @@ SELECT ruststream.unschedule('twice');
 -- Other roles can neither see nor change the schedule.  The table needs no policy for that, which
 -- would make pg_dump fail.
 SELECT count(*) AS with_policies FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relrowsecurity
-	AND relname NOT IN ('external_worker', 'failure_history'); -- which the extension's dumps leave out
+	AND relname NOT IN ('external_worker', 'failure_history', 'schedule_run'); -- which the extension's dumps leave out
 SELECT ruststream.run_now('paused');
 SELECT count(*) FROM ruststream.dead_letters('paused');
 UPDATE ruststream.schedule SET due = now();
@@ -265,6 +282,7 @@ INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscripti
 	SELECT '2000-01-01', id, name, queue, 'P0001', 'secret' FROM ruststream_internal.subscription;
 \c - regress_rs_schedule_other
 SELECT count(*) FROM ruststream.schedules;
+SELECT count(*) FROM ruststream.schedule_runs;
 EXPLAIN SELECT FROM ruststream.schedule;
 SELECT ruststream.run_now('paused');
 SELECT ruststream.unschedule('paused');

@@ -7,7 +7,7 @@ GRANT USAGE ON TYPE ruststream.form TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
 	ruststream.stat_function, ruststream.stat_worker, ruststream.running_delivery,
-	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
+	ruststream.failure, ruststream.subscriptions, ruststream.schedules, ruststream.schedule_runs,
 	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.full_status TO PUBLIC;
 GRANT SELECT ON ruststream.external_workers, ruststream_internal.visible_heartbeat TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.

@@ -25,6 +25,8 @@ BEGIN
 	-- The shared files create these triggers again.
 	DROP FUNCTION ruststream_internal.guard() CASCADE;
 	DROP TRIGGER settle ON ruststream.schedule;
+	DROP TRIGGER record_run_start ON ruststream.schedule;
+	DROP TRIGGER delete_runs ON ruststream.schedule;
 
 	-- Drop the placeholders for the objects of ruststream_derive.
 	DROP VIEW ruststream.sources, ruststream.stat_view, ruststream_internal.visible_target;

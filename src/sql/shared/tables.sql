@@ -112,6 +112,21 @@ CREATE TABLE ruststream.schedule (
 );
 CREATE INDEX schedule_due ON ruststream.schedule (name, due, id) WHERE processed_at IS NULL;
 
+-- The last runs of each schedule (schedule_runs.sql).  The extension's dumps do not include them.
+CREATE TABLE ruststream_internal.schedule_run (
+	name text,
+	number bigint, -- counts the runs of the schedule without gaps
+	row_id text NOT NULL, -- in ruststream.schedule
+	run_at timestamptz NOT NULL,
+	started_at timestamptz,
+	ended_at timestamptz,
+	attempts integer NOT NULL,
+	result text NOT NULL,
+	error text,
+	PRIMARY KEY (name, number)
+);
+CREATE INDEX schedule_run_row ON ruststream_internal.schedule_run (row_id, number);
+
 -- The newest failures of each subscription.  pg_dump does not include them.
 CREATE TABLE ruststream_internal.failure_history (
 	id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -132,6 +147,7 @@ CREATE INDEX failure_history_subscription ON ruststream_internal.failure_history
 COMMENT ON TABLE ruststream_internal.queue IS 'the attached queues and the roles of their columns';
 COMMENT ON TABLE ruststream_internal.subscription IS 'the subscriptions and their settings';
 COMMENT ON TABLE ruststream.schedule IS 'the schedules; read them in ruststream.schedules';
+COMMENT ON TABLE ruststream_internal.schedule_run IS 'the last runs; read them in ruststream.schedule_runs';
 COMMENT ON TABLE ruststream_internal.failure_history
 	IS 'recent failures of each subscription; read them in ruststream.failure';
 

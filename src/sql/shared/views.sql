@@ -363,29 +363,31 @@ CREATE OR REPLACE VIEW ruststream.schedules WITH (security_barrier) AS
 SELECT s.name, r.schedule, r.time_zone, u.handler, s.owner,
 	CASE WHEN NOT (s.paused OR s.copied) THEN r.due END AS next_time,
 	l.started_at AS last_time,
-	coalesce(f.at, l.ended_at, clock_timestamp()) - l.started_at AS duration,
-	CASE
-		WHEN f.at IS NOT NULL THEN 'failed'
-		WHEN l.ended_at IS NOT NULL THEN 'succeeded'
-		WHEN l.started_at IS NOT NULL THEN 'running'
-	END AS result,
-	CASE WHEN s.is_member THEN f.message END AS error,
+	coalesce(l.ended_at, clock_timestamp()) - l.started_at AS duration,
+	l.result,
+	CASE WHEN s.is_member THEN l.error END AS error,
 	r.missed
 FROM ruststream_internal.visible_subscription AS s
 	JOIN ruststream_internal.subscription AS u ON u.id = s.id
 	JOIN ruststream.schedule AS r ON r.id = s.name
 	LEFT JOIN LATERAL (
-		SELECT x.started_at, CASE WHEN x.ended_at >= x.started_at THEN x.ended_at END AS ended_at
-		FROM ruststream.schedule AS x
-		WHERE x.name = s.name AND x.started_at IS NOT NULL
-		ORDER BY x.started_at DESC
+		SELECT * FROM ruststream_internal.schedule_run AS x
+		WHERE x.name = s.name
+		ORDER BY x.number DESC
 		LIMIT 1) AS l ON true
-	LEFT JOIN LATERAL (
-		SELECT h.at, h.message
-		FROM ruststream_internal.failure_history AS h
-		WHERE h.subscription_id = s.id
-		ORDER BY h.id DESC
-		LIMIT 1) AS f ON f.at >= l.started_at
+OFFSET 0;
+
+-- The last runs of each schedule, newest first.  The LIMIT ends the scan before it reaches the deleted runs.
+CREATE OR REPLACE VIEW ruststream.schedule_runs WITH (security_barrier) AS
+SELECT s.name, r.run_at, r.started_at, r.ended_at, r.attempts, r.result,
+	CASE WHEN s.is_member THEN r.error END AS error
+FROM ruststream_internal.visible_subscription AS s
+	CROSS JOIN LATERAL (
+		SELECT * FROM ruststream_internal.schedule_run AS x
+		WHERE x.name = s.name
+		ORDER BY x.number DESC
+		LIMIT 100) AS r
+WHERE s.kind = 'schedule'
 OFFSET 0;
 
 COMMENT ON VIEW ruststream.status IS 'one row per subscription: state, numbers of rows, last error';
@@ -396,4 +398,5 @@ COMMENT ON VIEW ruststream.stat_worker IS 'processes that deliver, and their cur
 COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running';
 COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';
 COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
+COMMENT ON VIEW ruststream.schedule_runs IS 'the last 100 runs of each schedule';
 COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';

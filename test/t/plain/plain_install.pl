@@ -137,7 +137,7 @@ sub test_grants
 			'monitor',
 			q{SELECT state, ready FROM ruststream.status WHERE subscription = 'jobs'},
 			map { "SELECT FROM ruststream.$_" }
-			  qw(stat_subscription stat_function stat_queue stat_worker subscriptions schedules running_delivery failure)
+			  qw(stat_subscription stat_function stat_queue stat_worker subscriptions schedules schedule_runs running_delivery failure)
 		),
 		'external|1',
 		"$when: the monitor reads the views");

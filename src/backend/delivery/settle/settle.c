@@ -24,6 +24,7 @@
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/plancache.h"
+#include "utils/snapmgr.h"
 
 /* ------------------------------------------------------------------ deciding */
 
@@ -142,6 +143,24 @@ delay_of(const RsDelivery *delivery)
 							pg_prng_uint32(&pg_global_prng_state));
 }
 
+/* Record the settlement of a schedule's run, for ruststream.schedule_runs. */
+static void
+record_run_end(const RsDelivery *delivery)
+{
+	bool is_error = delivery->error != NULL;
+	const char *message = is_error ? delivery->error->message : delivery->answer.reason;
+	NullableDatum arguments[] = {
+		{CStringGetTextDatum(delivery->row.id_text)},
+		{CStringGetTextDatum(rs_outcome_word(delivery->settlement.outcome))},
+		{BoolGetDatum(is_error)},
+		{message != NULL ? CStringGetTextDatum(message) : (Datum) 0, message == NULL},
+	};
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	(void) rs_call_as_extension("record_run_end", lengthof(arguments), arguments);
+	PopActiveSnapshot();
+}
+
 bool
 rs_write_settlement(RsDelivery *delivery)
 {
@@ -201,6 +220,8 @@ rs_write_settlement(RsDelivery *delivery)
 		if (delivery->lock.key != NULL && engine->subscription->kind == RS_FOR_QUEUE)
 			return engine->handler_apart || RS_DEFECT("ack_after_cancel");
 	}
+	else if (engine->subscription->kind == RS_FOR_SCHEDULE)
+		record_run_end(delivery);
 	if (engine->subscription->queue.may_undo && due > now)
 		check_not_undone(delivery, &values);
 	RS_FAILPOINT("after_settle");

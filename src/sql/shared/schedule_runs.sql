@@ -1,0 +1,101 @@
+/*
+ * Keep the last 100 runs of each schedule in ruststream_internal.schedule_run.
+ *
+ * The claim of a run records its start, and the settlement its result.  Both hold the key of the schedule, so only one
+ * session writes its runs.  An old snapshot can keep many deleted runs in the table.  So each statement finds a single
+ * run through an index.
+ */
+
+-- Return the newest run of a row of ruststream.schedule, or NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.last_run(row_id text)
+RETURNS ruststream_internal.schedule_run
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET enable_sort = off
+SET jit = off
+AS $$
+BEGIN
+	RETURN (SELECT r FROM ruststream_internal.schedule_run AS r WHERE r.row_id = $1 ORDER BY r.number DESC LIMIT 1);
+END $$;
+
+-- Record that a worker has claimed a run, for the first time or again.
+CREATE OR REPLACE FUNCTION ruststream_internal.record_run_start()
+RETURNS trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_sort = off
+SET jit = off
+AS $$
+DECLARE
+	runs_kept CONSTANT integer := 100;
+	previous ruststream_internal.schedule_run := ruststream_internal.last_run(new.id);
+	newest bigint;
+BEGIN
+	IF previous.run_at = new.run_at AND old.started_at > coalesce(old.ended_at, '-infinity') THEN
+		-- A snooze costs no attempt.
+		UPDATE ruststream_internal.schedule_run AS r
+		SET result = 'running', ended_at = NULL, attempts = r.attempts + (r.result <> 'waiting')::integer
+		WHERE r.name = new.name AND r.number = previous.number;
+		RETURN NULL;
+	END IF;
+
+	-- The previous run has crashed or snoozed, and gets no further attempt.
+	IF previous.result IN ('running', 'waiting') THEN
+		UPDATE ruststream_internal.schedule_run AS r
+		SET result = CASE r.result WHEN 'running' THEN 'failed' ELSE 'discarded' END, ended_at = new.started_at,
+			error = 'the run did not end before the next one replaced it'
+		WHERE r.name = new.name AND r.number = previous.number;
+	END IF;
+
+	newest := 1 + coalesce((
+		SELECT r.number FROM ruststream_internal.schedule_run AS r
+		WHERE r.name = new.name ORDER BY r.number DESC LIMIT 1), 0);
+	INSERT INTO ruststream_internal.schedule_run (name, number, row_id, run_at, started_at, attempts, result)
+	VALUES (new.name, newest, new.id, new.run_at, new.started_at, 1, 'running');
+	DELETE FROM ruststream_internal.schedule_run AS r WHERE r.name = new.name AND r.number = newest - runs_kept;
+	RETURN NULL;
+END $$;
+
+CREATE OR REPLACE TRIGGER record_run_start AFTER UPDATE ON ruststream.schedule
+	FOR EACH ROW WHEN (old.started_at IS DISTINCT FROM new.started_at)
+	EXECUTE FUNCTION ruststream_internal.record_run_start();
+
+-- Record the settlement of a row of ruststream.schedule.  "message" is the error, or else the handler's reason.
+CREATE OR REPLACE FUNCTION ruststream_internal.record_run_end(
+	row_id text, outcome text, is_error boolean, message text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET jit = off
+AS $$
+DECLARE
+	run ruststream_internal.schedule_run := ruststream_internal.last_run(row_id);
+BEGIN
+	UPDATE ruststream_internal.schedule_run AS r
+	SET ended_at = CASE WHEN outcome <> 'snooze' THEN clock_timestamp() END,
+		result = CASE
+			WHEN is_error THEN 'failed'
+			WHEN outcome = 'ack' THEN 'succeeded'
+			WHEN outcome = 'discard' THEN 'discarded'
+			WHEN outcome = 'snooze' THEN 'waiting'
+			ELSE 'failed' END,
+		error = ruststream_internal.left(message, 1024)
+	WHERE r.name = run.name AND r.number = run.number;
+END $$;
+
+-- Delete the runs of a deleted schedule.
+CREATE OR REPLACE FUNCTION ruststream_internal.delete_runs()
+RETURNS trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	DELETE FROM ruststream_internal.schedule_run AS r WHERE r.name = old.name;
+	RETURN NULL;
+END $$;
+
+CREATE OR REPLACE TRIGGER delete_runs AFTER DELETE ON ruststream.schedule
+	FOR EACH ROW WHEN (old.schedule IS NOT NULL) EXECUTE FUNCTION ruststream_internal.delete_runs();
+ALTER TABLE ruststream.schedule ENABLE ALWAYS TRIGGER delete_runs;
