@@ -47,5 +47,6 @@ BEGIN
 
 	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter;
 	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
-		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error;
+		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error,
+		ruststream_internal.health;
 END $$;

@@ -251,7 +251,6 @@ BEGIN
 		EXECUTE format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id', columns)
 			USING subscription;
 		PERFORM ruststream_internal.remember(subscription.id, 'pruning', NULL);
-		PERFORM ruststream_internal.remember(subscription.id, 'resumed', extract(epoch FROM clock_timestamp())::text);
 	END IF;
 	RETURN subscription;
 END $$;

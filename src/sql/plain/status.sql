@@ -351,63 +351,9 @@ EXCEPTION
 		NULL; -- status shows that the table is locked or altered
 END $$;
 
-/*
- * Apply the rule of core/health.c to rows of a subscription's counters, and return its state.  The deliveries of a row
- * count as simultaneous.  Only readers and merges call this, so workers share no row that they would have to update.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.health(subscription_id integer, counters ruststream_internal.counter[])
-RETURNS jsonb
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	idle_seconds CONSTANT integer := 300;
-	resumed_at numeric := coalesce(ruststream_internal.recall(subscription_id, 'resumed')::numeric, 0);
-	h pg_catalog.record;
-	one pg_catalog.record;
-	decay double precision;
-BEGIN
-	SELECT 0::float8 AS failures, 0::float8 AS completions, resumed_at AS counted_at, 0::bigint AS streak,
-		resumed_at AS streak_since, false AS is_failing, resumed_at AS resumed_at INTO h;
-	FOR one IN
-		SELECT extract(epoch FROM c.since) AS at, c.health, row_number() OVER (ORDER BY c.since) AS number,
-			coalesce(n.unsuccessful, 0) AS failures,
-			coalesce(n.ack, 0) + coalesce(n.discarded_by_handler, 0) AS completions
-		FROM unnest(counters) AS c,
-			jsonb_to_record(c.counts) AS n (unsuccessful bigint, ack bigint, discarded_by_handler bigint)
-		ORDER BY number
-	LOOP
-		-- After concurrent merges, only the oldest row knows the past.  The others have a few recent counts.
-		IF one.number = 1 AND (one.health ->> 'resumed_at')::numeric = resumed_at THEN
-			h := jsonb_populate_record(h, one.health);
-			CONTINUE;
-		END IF;
-		CONTINUE WHEN one.at < resumed_at OR one.failures + one.completions = 0;
-		h.is_failing := h.is_failing AND (h.streak > 0 OR one.at - h.counted_at < idle_seconds);
-		-- The bounds prevent an underflow, which is an error in SQL.
-		decay := 0.5 ^ (least(greatest(one.at - h.counted_at, 0), 3600)::float8 / 60);
-		h.failures := greatest(h.failures * decay, 1e-30) + one.failures;
-		h.completions := greatest(h.completions * decay, 1e-30) + one.completions;
-		h.counted_at := one.at;
-		IF h.streak = 0 THEN
-			h.streak_since := one.at;
-		END IF;
-		h.streak := CASE WHEN one.completions > 0 THEN 0 ELSE h.streak + one.failures END;
-		IF one.completions > 0 AND h.failures < h.completions / 10 THEN
-			h.is_failing := false;
-		ELSIF one.failures > 0
-			AND (h.failures > 2.5 AND h.failures >= h.completions OR h.streak >= 3 AND one.at - h.streak_since >= 60)
-		THEN
-			h.is_failing := true;
-		END IF;
-	END LOOP;
-	h.is_failing := h.is_failing
-		AND (h.streak > 0 OR extract(epoch FROM statement_timestamp()) - h.counted_at < idle_seconds);
-	RETURN to_jsonb(h);
-END $$;
-
 -- Add the counts of a time slice or a settlement to the counters.  After failures, keep only the newest 1,000.
-CREATE OR REPLACE FUNCTION ruststream_internal.count(subscription_id integer, events text[], acked bigint)
+CREATE OR REPLACE FUNCTION ruststream_internal.count(
+	subscription_id integer, events text[], acked bigint, failed_after bigint[] DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -415,13 +361,15 @@ AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	new_counts pg_catalog.jsonb := jsonb_build_object('ack', coalesce(acked, 0));
-	merges boolean := random() < 0.02;
+	-- Readers apply each failure separately, so do not let many accumulate.
+	merges boolean := random() < 0.02 OR (cardinality(failed_after) > 20) IS TRUE;
 BEGIN
 	IF events IS NOT NULL THEN
 		SELECT coalesce(jsonb_object_agg(a.name, a.count), '{}') || new_counts INTO new_counts
 		FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name) AS a;
 	END IF;
-	INSERT INTO ruststream_internal.counter (subscription_id, counts, since) VALUES ($1, new_counts, now);
+	INSERT INTO ruststream_internal.counter (subscription_id, counts, since, failed_after)
+	VALUES ($1, new_counts, now, $4);
 	IF events IS NULL AND NOT merges THEN
 		RETURN;
 	END IF;
@@ -444,7 +392,7 @@ BEGIN
 				RETURNING c.counts, c.since, c AS counter)
 			INSERT INTO ruststream_internal.counter (subscription_id, counts, since, health)
 			SELECT $1, ruststream_internal.sum(jsonb_agg(f.counts)), min(f.since),
-				ruststream_internal.health($1, array_agg(f.counter))
+				ruststream_internal.health_of($1, array_agg(f.counter))
 			FROM found AS f HAVING count(*) > 0;
 		END IF;
 	EXCEPTION
@@ -485,25 +433,27 @@ CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT served_at timestamptz, -- the last sign of a worker outside the server
 	OUT is_failing boolean, -- by the rule of core/health.c
+	OUT progress_at timestamptz, -- the last completion, or the resume or restart
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 SET debug_print_plan = off
 AS $$
-SELECT subscription_id, 0 AS workers, n.ack + n.deliveries AS deliveries, n.ack, n.retry + n.quarantined AS retried,
+SELECT s.id, 0 AS workers, n.ack + n.deliveries AS deliveries, n.ack, n.retry + n.quarantined AS retried,
 	n.retry_after + n.snooze AS delayed,
 	n.discard, n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost,
 	NULL::bigint AS two_phase, NULL::double precision AS rate, ruststream_internal.shown_error(p.problem) AS broken,
 	NULL::text AS needed_setting, false AS lacks_slot, c.latest AS served_at,
-	(c.health ->> 'is_failing')::boolean AS is_failing, c.since AS stats_reset
-FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
-		min(o.since) AS since, max(o.since) AS latest,
-		ruststream_internal.health(o.subscription_id, array_agg(o)) AS health
-	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c
-	FULL JOIN (
-		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
-		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
+	ruststream_internal.is_failing(h, clock_timestamp()) AS is_failing,
+	greatest(h.completed_at, h.resumed_at, pg_postmaster_start_time()) AS progress_at, c.since AS stats_reset
+FROM ruststream_internal.subscription AS s
+	LEFT JOIN (
+		SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
+			min(o.since) AS since, max(o.since) AS latest, array_agg(o) AS counters
+		FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c ON c.subscription_id = s.id
+	CROSS JOIN ruststream_internal.health_of(s.id, c.counters) AS h
+	CROSS JOIN ruststream_internal.recall(s.id, 'problem') AS p (problem)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "quarantined": 0, "retry_after": 0, "snooze": 0,
 			"discard": 0, "dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0,
 			"lost": 0}' || coalesce(c.counts, '{}'))
@@ -524,7 +474,7 @@ WITH found AS (
 	RETURNING s.id, c AS counter)
 INSERT INTO ruststream_internal.counter (subscription_id, counts, since, health)
 SELECT s.id, '{}', clock_timestamp(),
-	ruststream_internal.health(s.id, ARRAY(SELECT f.counter FROM found AS f WHERE f.id = s.id))
+	ruststream_internal.health_of(s.id, ARRAY(SELECT f.counter FROM found AS f WHERE f.id = s.id))
 FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
 $$;
 

@@ -584,6 +584,7 @@ BEGIN
 	END IF;
 	s.paused := false;
 	s.quarantined := NULL;
+	PERFORM ruststream_internal.remember(s.id, 'resumed', extract(epoch FROM clock_timestamp())::text);
 	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s),
 		path => NULL, path_is_set => NULL, handler => NULL, options => NULL, reset => NULL);
 END $$;

@@ -138,11 +138,12 @@ BEGIN
 			) AS r) END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
-		PERFORM ruststream_internal.count(id, state.events, state.acked);
+		PERFORM ruststream_internal.count(id, state.events, state.acked, state.failed_after);
 	END IF;
 	state.has_delivered := state.events IS NOT NULL OR state.acked IS NOT NULL;
 	state.events := NULL;
 	state.acked := NULL;
+	state.failed_after := NULL;
 	state.has_claimed := false;
 	state.watched := NULL;
 	RETURN state;

@@ -17,7 +17,8 @@ use RuststreamNode;
 use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty work_until
-  plain_script poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle);
+  plain_script poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle
+  age_plain_score);
 
 # Return the top directory of the source tree.
 sub source_dir
@@ -29,6 +30,16 @@ sub source_dir
 sub plain_script
 {
 	return ($ENV{RUSTSTREAM_BUILD} // source_dir()) . '/ruststream.sql';
+}
+
+# Return the SQL that lets a minute pass for the scores of the plain edition.
+sub age_plain_score
+{
+	my $times = join ', ',
+	  map { "health.$_ = (health).$_ - interval '1 min'" } qw(reached_at failed_at completed_at resumed_at);
+
+	return "UPDATE ruststream_internal.counter SET since = since - interval '1 min', $times;
+		UPDATE ruststream_internal.memo SET value = value::numeric - 60 WHERE kind = 'resumed';";
 }
 
 # Return true in "script/test long".  test/runs.txt lists the files of that run.

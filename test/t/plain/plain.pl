@@ -502,6 +502,7 @@ is( run_as(
 		$grows->('backed_off', '140 ms')),
 	't',
 	'the wait of a row grows from one CALL to the next');
+run_as('app', age_plain_score());
 is(run_as('app', state_of('backed_off'), q{SELECT FROM ruststream.resume('backed_off')}, state_of('backed_off')),
 	"failing\nexternal", 'status says that rows keep failing, until a resume');
 is( run_as(

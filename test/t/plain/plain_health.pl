@@ -1,0 +1,80 @@
+# The plain edition computes the score of a subscription from its counters.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('plain_health', extension => 0);
+my $subscribe = q{SELECT FROM ruststream.subscribe('jobs', 'jobs', 'handle', workers => 0, retry_delay => '1 h');};
+my $resume = q{SELECT FROM ruststream.resume('jobs');};
+my $drain = q{CALL ruststream.drain('jobs');};
+my $id = q{(SELECT id FROM ruststream_internal.subscription WHERE name = 'jobs')};
+my $score = "SELECT (ruststream_internal.health_of($id, array_agg(c))).score FROM ruststream_internal.counter AS c;";
+my $is_failing = q{SELECT state = 'failing' FROM ruststream.status;};
+my $progress = 'SELECT progress_at FROM ruststream_internal.counters();';
+
+# Each call merges the counters with a chance of one in fifty.
+my $merge = "SELECT FROM setseed(0);
+	SELECT count(ruststream_internal.count($id, NULL, 0)) FROM generate_series(1, 500) \\gset\n";
+
+sub sql { return $node->safe_psql('postgres', join "\n", 'SET client_min_messages = error;', @_) }
+
+# Return the SQL that delivers tasks with these payloads, in this order.
+sub deliver { return "INSERT INTO jobs (payload) SELECT to_jsonb(string_to_table('@_', ' ')); $drain" }
+
+sql(slurp_file(plain_script()), <<'SQL', $subscribe);
+CREATE FUNCTION handle(task jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+BEGIN
+	CASE task #>> '{}'
+		WHEN 'ack' THEN RETURN ruststream.ack();
+		WHEN 'discard' THEN RETURN ruststream.discard();
+		WHEN 'error' THEN RAISE 'bad deployment';
+		WHEN 'dead' THEN RETURN ruststream.dead_letter('hopeless');
+		WHEN 'refused' THEN RETURN ruststream.retry_after('1 h', 'busy');
+		WHEN 'poll' THEN RETURN ruststream.retry_after('1 h');
+		WHEN 'snooze' THEN RETURN ruststream.snooze('1 h');
+	END CASE;
+END $$;
+SELECT ruststream.create_queue('jobs');
+SQL
+
+is(sql(deliver(qw(error dead refused poll snooze)), $score), 3, 'a delay is a failure only with a reason');
+is(sql('UPDATE jobs SET retry_after = now();', $drain, $score), 3, 'each task counts once');
+is(sql(deliver(qw(ack discard)), $score), 1, 'a completion subtracts one');
+is(sql(deliver(qw(ack discard) x 5, ('error') x 4), $score), 4, 'earlier completions of a time slice hide no failures');
+is(sql(deliver(('error') x 30, ('ack') x 15), $score), 5, 'later ones subtract from the limit');
+is(sql(age_plain_score(), $is_failing), 't', 'after a minute, the subscription is failing');
+
+my $before = sql($score, $is_failing, $progress);
+is(sql($merge, $score, $is_failing, $progress), $before, 'a merge changes nothing');
+is(sql('SELECT FROM ruststream.reset_stats();', $score, $is_failing, $progress), $before, 'nor does reset_stats');
+is(sql($subscribe, $score, $is_failing, $progress), $before, 'nor does a repeated subscribe');
+
+$node->stop('immediate');
+$node->start;
+is(sql($is_failing), 't', 'the state survives a crash');
+is(sql($progress), sql('SELECT pg_postmaster_start_time()'), 'a restart counts as progress');
+
+$before = sql($progress);
+is(sql(deliver('ack'), $score), 0, 'after a minute without a failure, one completion clears the score');
+isnt(sql($merge, $progress), $before, '.. and is progress');
+$before = sql($progress);
+is(sql(deliver('error'), $merge, deliver('error'), $resume, $score), 0, 'resume clears merged and new failures');
+isnt(sql($progress), $before, '.. and is progress');
+
+sql(deliver(('error') x 4), $merge);
+my $other = $node->background_psql('postgres');
+$other->query_safe('BEGIN; SELECT FROM ruststream_internal.counter FOR UPDATE');
+is(sql(deliver(qw(ack error error)), $merge, $score), 5, 'a merge that skips locked rows keeps the score');
+$other->query_safe('COMMIT');
+$other->quit;
+is(sql($merge, $score), 5, '.. and so does the next merge');
+
+is(sql(map { "SELECT FROM ruststream_internal.score($id, $_); $score" } qw(true false)),
+	"6\n5", 'a failure and a completion can be scored without a delivery');
+
+done_testing();
