@@ -20,6 +20,7 @@ from ..execution import results
 from ..execution.deliveries import LOCKED, Subscription, release
 from ..logs import log
 from .executor import CLEANUP, Executor
+from .heartbeat import Heartbeat
 from .jobs import Ending, Job
 from .leases import Lease, Leases, log_completion
 from .sessions import RETRY_DELAY, Session, Waiter
@@ -60,6 +61,7 @@ class Dispatcher:
         self.mailbox = executor.mailbox
         self.concurrency = concurrency
         self.leases = Leases(session, executor)
+        self.heartbeat = Heartbeat(session)
 
         # By the name of a subscription.  The first in turns has waited longest.
         self.turns = {each.name: each for each in subscriptions}
@@ -76,6 +78,7 @@ class Dispatcher:
         self.recovering_until: dict[str, float] = {}
         # With row locks, each slot claims for itself, and one per queue at a time.
         self.claiming: set[str] = set()
+        self.locked: set[Job] = set()  # the jobs that have claimed such a row
 
         self.latest: set[Job] = set()  # the running jobs of the last round
         self.step_at = self.round_at = self.polled_at = self.waited_at = -math.inf
@@ -104,6 +107,7 @@ class Dispatcher:
         finally:
             if self.waiter:
                 self.waiter.close()
+            self.heartbeat.sign_off()
 
     def is_done(self) -> bool:
         is_busy = self.slots.total() or self.leases.finished
@@ -126,6 +130,8 @@ class Dispatcher:
                 self.due.update(self.session.wait(self.idle_names(), 0))
             self.round()
             self.request_wait()
+            if self.step_at >= self.heartbeat.due_at:
+                self.send_heartbeat()
         except Exception as error:
             self.session.log_error(f"the dispatcher got {type(error).__name__}", error)
             self.note_unreachable(self.turns)
@@ -139,6 +145,19 @@ class Dispatcher:
 
     def free_slots(self) -> int:
         return 0 if self.mailbox.is_stopping else self.concurrency - self.slots.total()
+
+    def send_heartbeat(self) -> None:
+        tasks: dict[str, list[str]] = {name: [] for name in self.turns}
+        for job in (*self.leases.running, *self.locked):
+            tasks[job.subscription.name].append(job.delivery.id)
+        # A slot that only looks for a row to lock is still free.
+        unused = self.free_slots() + len(self.claiming)
+        report = {}
+        for name, ids in tasks.items():
+            slots = min(self.most_slots[name], self.concurrency)
+            free = min(slots - len(ids), unused)
+            report[name] = {"slots": slots, "free_slots": free, "tasks": ids}
+        self.heartbeat.send(report)
 
     # Waiting
 
@@ -375,12 +394,14 @@ class Dispatcher:
         self.executor.submit([job])
 
     def on_locked_claim(self, job: Job) -> None:
+        self.locked.add(job)
         name = job.subscription.name
         self.claimed_at[name] = time.monotonic()
         self.claiming.remove(name)
         self.mark_due(name)
 
     def on_locked_end(self, job: Job) -> None:
+        self.locked.discard(job)
         name = job.subscription.name
         self.slots[name] -= 1
         if job.failure:

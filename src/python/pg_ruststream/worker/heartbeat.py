@@ -1,0 +1,65 @@
+"""The worker's rows in ruststream.external_workers.  No task depends on them."""
+
+import json
+import os
+import socket
+import threading
+import time
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import psycopg
+from psycopg.sql import quote
+
+from ..execution.deliveries import LOCKED
+from .sessions import Session
+
+# In seconds:
+INTERVAL = 10
+_SIGN_OFF = 1  # how long a stopping worker waits for the server
+
+
+class Heartbeat:
+    """Reports all subscriptions in one call, on the dispatcher's connection."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.identity = socket.gethostname(), os.getpid(), datetime.now(UTC)
+        self.due_at = 0.0
+        self.listed: list[str] = []
+
+    def send(self, subscriptions: dict[str, Any]) -> None:
+        """Report the worker.  Raise an error only if the connection is lost."""
+        self.due_at = time.monotonic() + INTERVAL
+        try:
+            self._call(self.session, subscriptions)
+            self.listed = list(subscriptions)
+        except psycopg.Error as error:
+            if self.session.is_lost:
+                raise
+            if error.sqlstate != LOCKED:
+                self.session.log_error("cannot send a heartbeat", error)
+
+    def sign_off(self) -> None:
+        """Close the session, and delete the rows.  If that fails, they expire."""
+
+        def delete() -> None:
+            with suppress(Exception), closing(self.session.copy()) as session:
+                self._call(session, dict.fromkeys(self.listed))
+
+        self.session.close()
+        if self.listed:
+            # Use a thread with its own connection, because the server may never answer.
+            thread = threading.Thread(target=delete, daemon=True)
+            thread.start()
+            thread.join(_SIGN_OFF)
+
+    def _call(self, session: Session, subscriptions: dict[str, Any]) -> None:
+        report = json.dumps(subscriptions, ensure_ascii=False)
+        arguments = ", ".join(quote(each) for each in (*self.identity, report))
+        with session.transaction():
+            session.run(
+                "SET LOCAL synchronous_commit = off",
+                f"SELECT ruststream.heartbeat({arguments})",
+            )
