@@ -435,7 +435,7 @@ RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT c.cause
+SELECT ruststream_internal.name_workers(s.id, task.id, c.cause[1], c.cause[2], c.cause[3])
 FROM ruststream_internal.read_task($1, $2) AS task
 	LEFT JOIN ruststream_internal.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (
 		queue.group_column IS NULL

@@ -110,3 +110,36 @@ FROM ruststream_internal.heartbeats() AS h
 WHERE h.is_alive;
 
 COMMENT ON VIEW ruststream.external_workers IS 'one row per worker outside the server and subscription that it serves';
+
+/*
+ * Complete an answer of "why" from the heartbeats: name the worker of a running task, or say that all workers are full.
+ * An answer has the cause, the explanation and the remedy.  Return other answers unchanged.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.name_workers(
+	subscription_id integer, id text, cause text, explanation text, remedy text)
+RETURNS text[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	worker pg_catalog.record;
+BEGIN
+	IF cause IN ('running', 'leased') THEN
+		SELECT * INTO worker FROM ruststream_internal.heartbeats() AS h
+		WHERE h.subscription_id = $1 AND id = ANY (h.tasks) ORDER BY h.seen_at DESC LIMIT 1;
+		IF FOUND THEN
+			explanation := format('%s Worker %s on host %s last reported the task at %s.',
+				explanation, worker.pid, worker.host, date_trunc('second', worker.seen_at));
+		END IF;
+	ELSIF cause = 'ready' THEN
+		SELECT * INTO worker FROM ruststream_internal.heartbeats() AS h
+		WHERE h.subscription_id = $1 AND h.is_alive ORDER BY h.free_slots DESC, h.started_at LIMIT 1;
+		IF worker.free_slots = 0 THEN
+			cause := 'busy';
+			explanation := format('Task %s is due, but all workers in ruststream.external_workers that serve '
+				'subscription %s are full, such as worker %s on host %s. Start another worker, or add slots.',
+				id, worker.subscription, worker.pid, worker.host);
+		END IF;
+	END IF;
+	RETURN ARRAY[cause, explanation, remedy];
+END $$;

@@ -41,6 +41,9 @@ WITH failing_function AS MATERIALIZED (
 stall AS MATERIALIZED (
 	SELECT o.subscription_id, min(o.explanation) AS explanation FROM ruststream_internal.stalls() AS o GROUP BY 1),
 percentile AS MATERIALIZED (SELECT o.subscription_id, o.waiting_p99 FROM ruststream_internal.percentiles() AS o),
+heard AS MATERIALIZED (
+	SELECT o.subscription_id, count(*) FILTER (WHERE o.is_alive)::integer AS workers
+	FROM ruststream_internal.heartbeats() AS o GROUP BY 1),
 retry_state AS MATERIALIZED (
 	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at,
 		o.cooldown_until
@@ -56,7 +59,7 @@ SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 		(SELECT 'not pruned: ' || ruststream_internal.cascade_refusal(q) FROM ruststream_internal.queue AS q
 		-- The coordinator of Citus says this itself, so the answers of its nodes need not repeat it.
 		WHERE q.relation = s.queue AND NOT ruststream_internal.is_asked())), '') AS explanation,
-	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
+	coalesce(c.workers, 0) + coalesce(heard.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END + coalesce(x.ready, 0) AS ready,
 	d.waiting + coalesce(x.waiting, 0) AS waiting,
@@ -76,6 +79,7 @@ FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
 	LEFT JOIN stall AS k ON k.subscription_id = s.id
+	LEFT JOIN heard ON heard.subscription_id = s.id
 	CROSS JOIN LATERAL ruststream_internal.depth(s.id) AS d
 	CROSS JOIN LATERAL (
 		SELECT coalesce(sum(i.rows), 0)::bigint AS running
@@ -126,6 +130,7 @@ FROM ruststream_internal.visible_subscription AS s
 				AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
 				AND d.oldest > '1 min' AND b.is_in_backoff IS NOT TRUE AND w.running = 0
 				AND coalesce(c.served_at, '-infinity') < clock_timestamp() - interval '1 min'
+				AND heard.subscription_id IS NULL
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'
 					ELSE 'a session that calls ruststream.work' END]
@@ -222,7 +227,7 @@ FROM ruststream_internal.full_status AS s;
 -- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.
 CREATE OR REPLACE VIEW ruststream.stat_subscription WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, s.owner,
-	coalesce(c.workers, 0) + coalesce((x.total ->> 'workers')::integer, 0) AS workers,
+	coalesce(c.workers, 0) + coalesce(e.workers, 0) + coalesce((x.total ->> 'workers')::integer, 0) AS workers,
 	coalesce(c.deliveries, 0) + coalesce((x.total ->> 'deliveries')::bigint, 0) AS deliveries,
 	coalesce(c.acked, 0) + coalesce((x.total ->> 'acked')::bigint, 0) AS acked,
 	coalesce(c.retried, 0) + coalesce((x.total ->> 'retried')::bigint, 0) AS retried,
@@ -248,6 +253,8 @@ SELECT s.name AS subscription, s.queue, s.owner,
 FROM ruststream_internal.visible_subscription AS s
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
 	LEFT JOIN ruststream_internal.percentiles() AS p ON p.subscription_id = s.id
+	LEFT JOIN (SELECT o.subscription, count(*)::integer AS workers FROM ruststream.external_workers AS o GROUP BY 1)
+		AS e ON e.subscription = s.name
 	LEFT JOIN ruststream_internal.counters_of_nodes() AS x ON x.subscription = s.name
 	-- DISTINCT lets the planner remove this join, so a query of the counters alone reads no queue.
 	LEFT JOIN (SELECT DISTINCT ON (o.subscription) o.* FROM ruststream_internal.full_status AS o) AS t

@@ -31,6 +31,13 @@ run_as('app', 'CREATE TABLE app.done (id bigint, word text)');
 
 test_claims(\&run_as);
 
+my $beat = q{SELECT ruststream.heartbeat('web', 1, 'epoch', '{"served": {"slots": 1, "free_slots": 0, "tasks": [1]}}')};
+my $listed = 'SELECT running, tasks FROM ruststream.external_workers';
+$node->safe_psql('postgres', 'CREATE ROLE onlooker LOGIN IN ROLE pg_monitor');
+run_as('app', $beat);
+is(run_as('stranger', $beat, $listed), '0', 'another role can neither report nor see a worker');
+is(run_as('onlooker', $beat, $listed), "0\n1|", 'a monitor sees the worker, but not its tasks');
+
 # ------------------------------------------------------------ before the commit
 
 run_as('app', <<'SQL');

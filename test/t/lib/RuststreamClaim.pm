@@ -275,7 +275,22 @@ sub test_heartbeats
 			$beat->(7, qq({"served": $running, "starved": $full})), $list),
 		"2\n2\nserved|web|7|1|0|1|{1}\nstarved|web|7|1|0|0|{}",
 		'a heartbeat replaces the previous one in all subscriptions, and skips a missing subscription');
+	my $why = q{SELECT cause, explanation FROM ruststream.why('app.starved', 1)};
+	$run->('app', q{UPDATE app.starved SET retry_after = 'epoch', published_at = now() - interval '2 min'});
+	is( $run->(
+			'app', q{SELECT t.state, t.workers, s.workers FROM ruststream_internal.full_status AS t
+		JOIN ruststream.stat_subscription AS s USING (subscription) WHERE subscription = 'starved'}),
+		'external|1|1',
+		'a worker that is full with another queue counts');
+	like($run->('app', $why), qr/^busy\|.*full, such as worker 7 on host web/, 'why says that it is full');
+	like($run->('app', $beat->(8, qq({"starved": $idle})), $why, $beat->(8, '{"starved": null}')),
+		qr/^ready\|/m, 'unless another worker has a free slot');
+	like(
+		$run->('app', q{SELECT FROM ruststream.claim('served')}, $why =~ s/starved/served/r),
+		qr/^leased\|.*Worker 7 on host web/m,
+		'why names the worker of a task');
 	is($run->('app', $beat->(7, '{"served": null, "starved": null}'), $list), '2', 'a worker signs off');
+	like($run->('app', $why), qr/^no_workers\|/, 'why then says that a worker is missing');
 	for my $bad ('[]', '{"served": 1}', '{"served": {"slots": -1, "free_slots": 0, "tasks": []}}')
 	{
 		like(($run->('app', $beat->(7, $bad)))[1], qr/invalid subscriptions in a heartbeat/, "$bad is refused");

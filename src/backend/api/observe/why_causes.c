@@ -696,6 +696,19 @@ static const struct
 	{"ready", rs_why_is_ready},
 };
 
+/* See name_workers in shared/heartbeat.sql. */
+static void
+name_workers(RsWhy *why)
+{
+	NullableDatum arguments[] = {{rs_row_get(why->row, RS_SUBSCRIPTION_ID)},
+								 text_argument(why->task.id_text),
+								 text_argument(why->word),
+								 text_argument(why->sentence),
+								 text_argument(why->remedy)};
+
+	(void) answer_with(why, rs_call_own("name_workers", lengthof(arguments), arguments));
+}
+
 void
 rs_why_explain(RsWhy *why)
 {
@@ -707,4 +720,6 @@ rs_why_explain(RsWhy *why)
 	}
 	if (causes[why->cause].word != NULL)
 		why->word = causes[why->cause].word;
+	if (why->row != NULL && why->is_member)
+		name_workers(why);
 }
