@@ -165,7 +165,9 @@ typedef struct work_thread
 	ruststream_worker *worker; /* SQLite and MySQL: the running worker, or NULL */
 	_Atomic int64_t delivered; /* excludes the running worker's own count */
 	_Atomic int64_t failed;
-	char name[]; /* of the subscription; on PostgreSQL, "" means all */
+	_Atomic bool is_serving;    /* PostgreSQL: it claims tasks for a program or a URL */
+	const struct rs_call *call; /* the running call of that handler, or NULL */
+	char name[];                /* of the subscription; on PostgreSQL, "" means all */
 } work_thread;
 
 extern _Atomic work_stage stage;
@@ -180,6 +182,11 @@ extern int work_postgres(work_thread *thread, bool only_checks);
 extern void check_postgres_url(const request *asked); /* exit if it is invalid */
 /* Connect to the URL, and print its notices.  The caller checks PQstatus, and calls PQfinish. */
 extern struct pg_conn *connect_postgres(const request *asked);
+
+/* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */
+extern void start_heartbeats(work_thread *threads);
+extern void end_heartbeats(void); /* after all threads have ended */
+extern void set_running_call(work_thread *thread, const struct rs_call *call);
 
 /* serve/ */
 extern int run_serve(const request *asked, ruststream *db);

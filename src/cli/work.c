@@ -345,6 +345,9 @@ run_threads(const request *asked, int64_t grace)
 		else
 			one->code = fail_with(asked, EXIT_FAILED, "cannot start a thread");
 	}
+#ifdef RS_WITH_POSTGRES
+	start_heartbeats(threads);
+#endif
 	supervise_workers(asked, &signals, grace);
 	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
@@ -353,6 +356,9 @@ run_threads(const request *asked, int64_t grace)
 		if (one->code != EXIT_DONE)
 			result = one->code;
 	}
+#ifdef RS_WITH_POSTGRES
+	end_heartbeats();
+#endif
 	print_counts(asked, true);
 	return result;
 }

@@ -704,6 +704,7 @@ call_handler(worker *me)
 	}
 	if (call.count == 0)
 		return true;
+	set_running_call(me->thread, &call);
 	if (rs_is_http(me->program))
 		rs_http_send(&call, &me->connections);
 	else if (!rs_program_run(&call, &error))
@@ -719,6 +720,7 @@ call_handler(worker *me)
 			memcpy(call.answers[i]->reason, error.message, sizeof(call.answers[i]->reason));
 		}
 	}
+	set_running_call(me->thread, NULL);
 	return true;
 }
 
@@ -764,6 +766,7 @@ serve_program(worker *me, const char *name)
 			return false;
 		if (!claim(me))
 			return false;
+		me->thread->is_serving = true;
 		if (me->count > 0)
 			is_done = deliver(me);
 		else if (me->drains)
@@ -842,6 +845,7 @@ work_postgres(work_thread *thread, bool only_checks)
 		is_done = load(&me, name);
 	if (is_done && !only_checks)
 		is_done = serve(&me, name);
+	thread->is_serving = false;
 	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, QUERY_CANCELED)))
 	{
 		/* Replace the server's hint, because this command always claims at READ COMMITTED. */

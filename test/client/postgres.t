@@ -80,6 +80,20 @@ exits(4, qr/command is empty/, 'work', $url, 's', '--drain', '--exec', '');
 exits(5, qr/not installed/, 'work', server()->url('template1'));
 exits(5, qr/does not exist/, 'work', server()->url('none'));
 
+# ----------------------------------------------------------------- heartbeats
+
+publish(1);
+$worker = start({}, 'work', $url, qw(s --workers 2 --exec), $WAITS);
+shows(
+	'SELECT slots, free_slots, tasks FROM ruststream.external_workers',
+	'2|1|{1}',
+	'a process reports its workers, although a transaction is open');
+like(app(q{SELECT explanation FROM ruststream.why('jobs', 1)}), qr/Worker \d+ on host/, '.. so why names it');
+let_finish();
+kill 'TERM', $worker->{pid};
+finish($worker);
+shows('SELECT count(*) FROM ruststream_internal.heartbeats()', 0, '.. and it signs off');
+
 # ------------------------------------------------------------------ functions
 
 for my $form (qw(row_lock advisory_lock))

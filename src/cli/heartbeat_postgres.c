@@ -1,0 +1,165 @@
+/*-------------------------------------------------------------------------
+ *
+ * heartbeat_postgres.c
+ *	  Report the process of "ruststream work --exec" or "--url" to ruststream.external_workers.
+ *
+ * One thread reports all workers.  It connects for each heartbeat, because their sessions can stay
+ * in a transaction as long as a program runs.  It never holds the mutex while it waits for the
+ * server, so a heartbeat that fails or hangs delays no task.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+#include "client/handler/handler.h"
+
+#include <jansson.h>
+#include <libpq-fe.h>
+#include <time.h>
+#include <unistd.h>
+
+/* In seconds.  The first delay lets the workers connect, and spares a short drain any heartbeat. */
+#define FIRST_DELAY 1
+#define INTERVAL 10
+#define SIGN_OFF_TIME 1
+
+/* Guards the two flags, and work_thread.call of all threads. */
+static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
+static pthread_cond_t flag_changed;
+static bool must_end;
+static bool has_ended;
+
+static pthread_t reporter;
+static bool is_started;
+static time_t started_at;
+
+static void
+set_flag(bool *flag)
+{
+	pthread_mutex_lock(&mutex);
+	*flag = true;
+	pthread_cond_broadcast(&flag_changed);
+	pthread_mutex_unlock(&mutex);
+}
+
+/* Wait until a flag is set.  Return false if the time has passed first. */
+static bool
+await_flag(const bool *flag, int seconds)
+{
+	struct timespec until;
+	int error = 0;
+	bool is_set;
+
+	(void) clock_gettime(CLOCK_MONOTONIC, &until);
+	until.tv_sec += seconds;
+	pthread_mutex_lock(&mutex);
+	while (!*flag && error == 0)
+		error = pthread_cond_timedwait(&flag_changed, &mutex, &until);
+	is_set = *flag;
+	pthread_mutex_unlock(&mutex);
+	return is_set;
+}
+
+void
+set_running_call(work_thread *thread, const rs_call *call)
+{
+	pthread_mutex_lock(&mutex);
+	thread->call = call;
+	pthread_mutex_unlock(&mutex);
+}
+
+/* Describe the threads that serve a subscription.  Without any, return null, which signs off. */
+static json_t *
+describe(const work_thread *threads, const char *name)
+{
+	json_t *tasks = json_array();
+	int slots = 0;
+	int free_slots = 0;
+
+	pthread_mutex_lock(&mutex);
+	for (const work_thread *one = threads; one != NULL; one = one->next)
+	{
+		if (!one->is_serving || strcmp(one->name, name) != 0)
+			continue;
+		slots++;
+		free_slots += one->call == NULL;
+		for (int i = 0; one->call != NULL && i < one->call->count; i++)
+			(void) json_array_append_new(tasks, json_string(one->call->tasks[i]->id));
+	}
+	pthread_mutex_unlock(&mutex);
+	if (slots > 0)
+		return json_pack("{sisiso}", "slots", slots, "free_slots", free_slots, "tasks", tasks);
+	json_decref(tasks);
+	return json_null();
+}
+
+/* Send one heartbeat.  The workers report an unreachable server, and the server logs its errors. */
+static void
+send_heartbeat(const work_thread *threads)
+{
+	const request *asked = threads->asked;
+	PGconn *connection = connect_postgres(asked);
+	json_t *subscriptions = json_object();
+	char host[256] = "";
+	char pid[24];
+	char start[24];
+	char *report;
+
+	for (int i = 0; i < asked->word_count; i++)
+		(void) json_object_set_new(subscriptions, asked->words[i],
+								   describe(threads, asked->words[i]));
+	report = json_dumps(subscriptions, JSON_COMPACT);
+	(void) gethostname(host, sizeof(host) - 1);
+	(void) snprintf(pid, sizeof(pid), "%d", (int) getpid());
+	(void) snprintf(start, sizeof(start), "%lld", (long long) started_at);
+	PQclear(PQexec(connection, "BEGIN ISOLATION LEVEL READ COMMITTED;"
+							   " SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = 50"));
+	PQclear(PQexecParams(connection,
+						 "SELECT ruststream.heartbeat($1, $2, pg_catalog.to_timestamp($3), $4)", 4,
+						 NULL, (const char *const[]){host, pid, start, report}, NULL, NULL, 0));
+	PQclear(PQexec(connection, "COMMIT"));
+	PQfinish(connection);
+	free(report);
+	json_decref(subscriptions);
+}
+
+static void *
+run_reporter(void *threads)
+{
+	if (!await_flag(&must_end, FIRST_DELAY))
+	{
+		do
+			send_heartbeat(threads);
+		while (!await_flag(&must_end, INTERVAL));
+		/* All workers have ended, so this heartbeat signs off. */
+		send_heartbeat(threads);
+	}
+	set_flag(&has_ended);
+	return NULL;
+}
+
+void
+start_heartbeats(work_thread *threads)
+{
+	const request *asked = threads->asked;
+	pthread_condattr_t attributes;
+
+	if (!is_postgres(asked) || option_program(asked) == NULL)
+		return;
+	pthread_condattr_init(&attributes);
+	pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC);
+	pthread_cond_init(&flag_changed, &attributes);
+	pthread_condattr_destroy(&attributes);
+	started_at = time(NULL);
+	is_started = pthread_create(&reporter, NULL, run_reporter, threads) == 0;
+}
+
+void
+end_heartbeats(void)
+{
+	if (!is_started)
+		return;
+	set_flag(&must_end);
+	/* If the server does not answer, the thread ends with the process, and its rows expire. */
+	if (await_flag(&has_ended, SIGN_OFF_TIME))
+		pthread_join(reporter, NULL);
+}
