@@ -93,6 +93,7 @@ get_counters(int32 subscription)
 	memset(counters->view.data, 0, sizeof(counters->view.data));
 	SpinLockRelease(&counters->view.mutex);
 	set_to_zero(counters);
+	rs_score_clear(counters);
 	pg_atomic_write_u64(&counters->served_at, 0);
 	SpinLockAcquire(&counters->failing.mutex);
 	counters->failing.version = InvalidTransactionId;
@@ -147,6 +148,7 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 
 		if (counters->database != dboid || is_listed(counters->subscription, keep, nkeep))
 			continue;
+		rs_score_clear(counters);
 		counters->database = InvalidOid;
 		counters->subscription = 0;
 	}
@@ -199,20 +201,56 @@ rs_stats_pruning(int32 subscription)
 	return has_counters() && my_subscription == subscription ? &my_counters->pruning : NULL;
 }
 
-RsViewStats *
-rs_stats_of_view(int32 subscription)
+/* Return the counters of any subscription in this database, or NULL. */
+static RsCounters *
+counters_of(int32 subscription)
 {
 	RsCounters *counters;
 
 	if (rs_shared == NULL)
 		return NULL;
 	if (has_counters() && my_subscription == subscription)
-		return &my_counters->view;
+		return my_counters;
 	/* Keep my_counters, because the handler of another subscription may call run_pending. */
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	counters = get_counters(subscription);
 	LWLockRelease(rs_shared->lock);
+	return counters;
+}
+
+RsViewStats *
+rs_stats_of_view(int32 subscription)
+{
+	RsCounters *counters = counters_of(subscription);
+
 	return counters != NULL ? &counters->view : NULL;
+}
+
+void
+rs_stats_score(int32 subscription, rs_health_event event, bool is_schedule)
+{
+	RsCounters *counters;
+
+	/* If this process has got no counters, do not search for them after each delivery. */
+	if (my_subscription == subscription && !has_counters())
+		return;
+	counters = counters_of(subscription);
+	if (counters != NULL)
+		rs_score_add(counters, event, is_schedule);
+}
+
+void
+rs_stats_clear_score(int32 subscription)
+{
+	RsCounters *counters;
+
+	if (rs_shared == NULL)
+		return;
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	counters = find_counters(MyDatabaseId, subscription);
+	if (counters != NULL)
+		rs_score_clear(counters);
+	LWLockRelease(rs_shared->lock);
 }
 
 void
@@ -318,6 +356,7 @@ void
 rs_stats_detach(void)
 {
 	my_counters = NULL;
+	my_subscription = 0;
 	if (rs_shared != NULL)
 		rs_slot_detach_session();
 }

@@ -31,7 +31,6 @@ typedef struct RsFailing
 {
 	slock_t mutex;
 	TransactionId version;   /* see RsSubscription.version */
-	rs_health health;        /* decides whether status says "failing" */
 	RsReturn overflow;       /* stands for all rows that do not fit into RsReturns */
 	TimestampTz minute_ends; /* the minute that began with a logged failure */
 	int64 in_minute;         /* the number of failures in that minute, logged or not */

@@ -205,11 +205,13 @@ shmem_startup(void)
 				pg_atomic_init_u64(&counters->rate[j], 0);
 			rs_histogram_init(&counters->waiting);
 			rs_histogram_init(&counters->running);
+			SpinLockInit(&counters->health_mutex);
 			SpinLockInit(&counters->failing.mutex);
 			SpinLockInit(&counters->view.mutex);
 			SpinLockInit(&counters->round.mutex);
 			SpinLockInit(&counters->pruning.mutex);
 		}
+		rs_scores_load(rs_shared->counters);
 		for (int i = 0; i < rs_shared->slots; i++)
 		{
 			RsSlot *slot = &rs_shared->slot[i];

@@ -330,6 +330,9 @@ typedef struct RsCounters
 	RsHistogram waiting; /* from the time at which a task was due until its handler began */
 	RsHistogram running; /* the durations of handler calls */
 
+	slock_t health_mutex;
+	rs_health health; /* see score.c */
+
 	RsFailing failing;   /* has its own lock */
 	RsSharedRound round; /* has its own lock */
 	RsPruning pruning;   /* has its own lock */
@@ -500,6 +503,16 @@ extern void rs_stats_reset(int32 subscription_id);
 
 /* Free the counters and the shared state of a database's subscriptions, except those in keep. */
 extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
+
+/* ----------------------------------------------------------------- score.c */
+
+/* Read or change the score in a subscription's counters.  These raise no error. */
+extern rs_health rs_score_read(RsCounters *counters);
+extern void rs_score_add(RsCounters *counters, rs_health_event event, bool is_schedule);
+extern void rs_score_clear(RsCounters *counters);
+
+/* Restore the scores of failing subscriptions into the empty RsShared.counters. */
+extern void rs_scores_load(RsCounters *all_counters);
 
 /* ------------------------------------------------------------- listeners.c */
 

@@ -83,6 +83,13 @@ extern void rs_stats_count_for(int32 subscription);
 /* Do the same, and record that a worker outside the server serves the subscription now. */
 extern void rs_stats_served(int32 subscription);
 
+/*
+ * Count an event for the state "failing" of any subscription in this database, or clear its score.
+ * These raise no error, and a rollback does not undo them.
+ */
+extern void rs_stats_score(int32 subscription, rs_health_event event, bool is_schedule);
+extern void rs_stats_clear_score(int32 subscription);
+
 /* Show this process's state and its running delivery in its slot. */
 extern void rs_stats_state(RsWorkerState state);
 extern void rs_stats_delivery_begin(const RsDelivery *first, int count);

@@ -369,11 +369,11 @@ BEGIN
 	RETURN is_complete;
 END $$;
 
--- Reset a subscription's counts of crashes on this server.
-CREATE FUNCTION ruststream_internal.reset_crashes(subscription_id integer)
+-- Reset a subscription's score and its counts of crashes on this server.
+CREATE FUNCTION ruststream_internal.reset_failures(subscription_id integer)
 RETURNS void
 LANGUAGE c STRICT
-AS 'MODULE_PATHNAME', 'rs_sql_reset_crashes';
+AS 'MODULE_PATHNAME', 'rs_sql_reset_failures';
 
 -- Row trigger on each shard of node_definition: apply a change in the transaction that makes it.
 CREATE FUNCTION ruststream_internal.definition_changed()
@@ -396,7 +396,7 @@ BEGIN
 	IF NEW.resumes > OLD.resumes THEN
 		UPDATE ruststream_internal.subscription AS s SET quarantined = NULL
 		WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
-		PERFORM ruststream_internal.reset_crashes(s.id)
+		PERFORM ruststream_internal.reset_failures(s.id)
 		FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name;
 	END IF;
 	-- If the whole cluster is a copy, the command that starts a subscription on the coordinator starts it here too.

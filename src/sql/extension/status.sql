@@ -24,6 +24,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT served_at timestamptz, -- the last sign of a worker outside the server
 	OUT is_failing boolean, -- by the rule of core/health.c
+	OUT progress_at timestamptz, -- the last completion or resume, or when the counting began
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE c VOLATILE ROWS 10

@@ -71,7 +71,7 @@ for my $call (
 	q{create_trigger('other', 'a', 'a', false, false)},
 	q{drop_trigger('other', max(oid)) FROM pg_trigger},
 	q{lock_tree('other', 'AccessExclusiveLock', NULL)},
-	map { "$_(1)" } qw(check_view derived_fingerprint reset_crashes stop_runs wake_runs))
+	map { "$_(1)" } qw(check_view derived_fingerprint reset_failures stop_runs wake_runs))
 {
 	like(outcome(<<"SQL"), qr/ERROR: +only ruststream itself/, "GRANT ON ALL FUNCTIONS does not allow $call");
 CREATE TABLE other (id int PRIMARY KEY REFERENCES other);

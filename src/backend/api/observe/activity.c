@@ -25,7 +25,7 @@ PG_FUNCTION_INFO_V1(rs_sql_percentiles);
 PG_FUNCTION_INFO_V1(rs_sql_workers);
 PG_FUNCTION_INFO_V1(rs_sql_reset_stats);
 
-#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 7)
+#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 8)
 
 #define PERCENTILES_COLUMNS (1 + 2 * RS_PERCENTILES)
 
@@ -166,25 +166,6 @@ count_workers(int32 subscription)
 	return workers;
 }
 
-/* Return true if the subscription is failing (core/health.c). */
-static bool
-read_failing(int32 subscription, RsFailing *failing)
-{
-	TransactionId version;
-	rs_health health;
-	const RsRow *row;
-
-	SpinLockAcquire(&failing->mutex);
-	version = failing->version;
-	health = failing->health;
-	SpinLockRelease(&failing->mutex);
-	if (!rs_health_is_failing(health, rs_steady_now()))
-		return false;
-	/* A change of the subscription, such as a resume, ends that state. */
-	row = rs_subscription_row_by_id(subscription);
-	return row != NULL && row->version == version;
-}
-
 /* Add the row of a subscription.  If it has no counters, add a row only if something hinders it. */
 static void
 put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
@@ -198,7 +179,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	int64 counts[RS_COUNTER_COUNT] = {0};
 	double rate = 0;
 	TimestampTz served_at = 0;
-	bool is_failing = false;
+	rs_health score = {.progress_at = PgStartTime};
 	TimestampTz reset_at = 0;
 
 	/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
@@ -228,7 +209,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 			counts[i] = (int64) pg_atomic_read_u64(&counters->count[i]);
 		rate = read_rate(counters, GetCurrentTimestamp());
 		served_at = (TimestampTz) pg_atomic_read_u64(&counters->served_at);
-		is_failing = read_failing(subscription, &counters->failing);
+		score = rs_score_read(counters);
 		reset_at = counters->reset_at;
 	}
 
@@ -244,7 +225,8 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	values[column++] = BoolGetDatum(health.lacks_slot);
 	nulls[column] = (served_at == 0);
 	values[column++] = TimestampTzGetDatum(served_at);
-	values[column++] = BoolGetDatum(is_failing);
+	values[column++] = BoolGetDatum(rs_health_is_failing(score, GetCurrentTimestamp()));
+	values[column++] = TimestampTzGetDatum(score.progress_at);
 	nulls[column] = (counters == NULL);
 	values[column++] = TimestampTzGetDatum(reset_at);
 	Assert(column == COUNTERS_COLUMNS);

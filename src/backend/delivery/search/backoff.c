@@ -49,9 +49,9 @@ returns_of(const RsEngine *engine)
  * the engine's own.  A resume resets it.
  */
 static RsFailing *
-lock_failing(RsEngine *engine, bool is_shared)
+lock_failing(RsEngine *engine)
 {
-	RsFailing *failing = is_shared ? rs_stats_failing() : NULL;
+	RsFailing *failing = engine->is_drain ? NULL : rs_stats_failing();
 
 	if (failing == NULL)
 		failing = &engine->claims.backoff.failing;
@@ -59,25 +59,10 @@ lock_failing(RsEngine *engine, bool is_shared)
 	if (failing->version != engine->subscription->version)
 	{
 		failing->version = engine->subscription->version;
-		failing->health = (rs_health){0};
 		failing->minute_ends = 0;
 		failing->overflow = (RsReturn){0};
 	}
 	return failing;
-}
-
-void
-rs_count_health(const RsDelivery *delivery)
-{
-	rs_health_event event =
-		rs_health_event_of(&delivery->settlement, delivery->error != NULL,
-						   delivery->answer.reason != NULL, delivery->row.attempt);
-	TimestampTz now = rs_steady_now();
-	RsFailing *failing = lock_failing(delivery->engine, /* is_shared */ true);
-
-	failing->health = rs_health_after(failing->health, event,
-									  delivery->engine->subscription->kind == RS_FOR_SCHEDULE, now);
-	SpinLockRelease(&failing->mutex);
 }
 
 /* ------------------------------------------------------------------- waits */
@@ -131,7 +116,7 @@ rs_back_off(const RsDelivery *delivery)
 	RsReturn row = {
 		.count = count, .until = end_of_wait(delivery, count, now), .is_hidden = count > 1};
 	bool is_stored = store(delivery, row);
-	RsFailing *failing = lock_failing(delivery->engine, !delivery->engine->is_drain);
+	RsFailing *failing = lock_failing(delivery->engine);
 
 	if (!is_stored)
 	{
@@ -219,7 +204,7 @@ rs_failure_level(RsEngine *engine, int level)
 {
 	const char *name = rs_sendable(engine->subscription->name);
 	TimestampTz now = rs_steady_now();
-	RsFailing *failing = lock_failing(engine, !engine->is_drain);
+	RsFailing *failing = lock_failing(engine);
 	int64 left_out = 0;
 	int64 number;
 

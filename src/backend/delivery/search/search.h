@@ -128,9 +128,6 @@ extern int rs_count_of_returns(const RsDelivery *delivery);
 extern TimestampTz rs_back_off(const RsDelivery *delivery);
 extern void rs_end_backoff(const RsDelivery *delivery);
 
-/* Count a delivery that has ended for the state "failing". */
-extern void rs_count_health(const RsDelivery *delivery);
-
 /* Let the statements of the following claim skip the engine's waiting rows. */
 extern void rs_backoff_begin_claim(RsEngine *engine);
 

@@ -445,11 +445,15 @@ rs_count_delivery(const RsDelivery *delivery)
 		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
 		[RS_OUTCOME_SNOOZE] = RS_COUNT_DELAYED,
 	};
+	const RsSubscription *subscription = delivery->engine->subscription;
+	rs_health_event event =
+		rs_health_event_of(&delivery->settlement, delivery->error != NULL,
+						   delivery->answer.reason != NULL, delivery->row.attempt);
 
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
-	rs_crashes_reset(delivery->engine->subscription->id, delivery->row.id_text);
+	rs_crashes_reset(subscription->id, delivery->row.id_text);
 
-	rs_count_health(delivery);
+	rs_stats_score(subscription->id, event, subscription->kind == RS_FOR_SCHEDULE);
 	rs_stats_count(RS_COUNT_DELIVERIES);
 	if (rs_was_two_phase())
 		rs_stats_count(RS_COUNT_TWO_PHASE);
