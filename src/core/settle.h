@@ -87,6 +87,9 @@ extern const char *rs_end_word(rs_outcome outcome);
 /* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
 #define RS_STATE_LEASE_LOST "55R01"
 
+/* The shortest snooze, in microseconds.  A snooze uses no attempt, so it could spin forever. */
+#define RS_MIN_SNOOZE INT64_C(100000)
+
 /* A drain waits at most this many microseconds in all for rows in their backoff. */
 #define RS_DRAIN_WAIT INT64_C(5000000)
 

@@ -31,17 +31,15 @@ my %handler = (
 	drained => "'divide', workers => 0",
 	worker => "'divide'",
 	map { $_ => 'NULL' } qw(outside poison polling));
+sql("SELECT ruststream.create_queue('$_', form => 'lease')") for keys %handler;
 sql(<<'SQL');
 CREATE FUNCTION divide(n jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM 1 / n::int; END';
-CREATE FUNCTION divide_all(n jsonb[]) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM 1 / n[1]::int; END';
+CREATE FUNCTION divide_all(tasks batch[]) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM 1 / 0; END';
 CREATE FUNCTION nightly() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM 1 / 0; END';
 SELECT ruststream.schedule('nightly', '0 3 1 1 *', 'nightly', max_attempts => 1);
 SELECT ruststream.run_now('nightly');
 SQL
-sql(    "SELECT ruststream.create_queue('$_', form => 'lease');"
-	  . subscribe($_, $handler{$_})
-	  . add($_, 0, $_ eq 'poison' ? 1 : 3))
-  for sort keys %handler;
+sql(subscribe($_, $handler{$_}) . add($_, 0, $_ eq 'poison' ? 1 : 3)) for sort keys %handler;
 sql(    "CALL ruststream.drain('batch'); CALL ruststream.drain('drained');"
 	  . settle('outside', "retry_after('1 h', 'busy')")
 	  . settle('polling', "retry_after('1 h')")
@@ -71,6 +69,12 @@ is(names('is_failing'), 'batch nightly', 'a completion and a resume do');
 is(names("progress_at > '$before'"), 'drained outside worker', '.. and they are progress');
 $node->restart;
 is(names('is_failing'), 'batch nightly', 'a restart changes neither state');
+
+is( sql(add('polling', 1, 1) . "BEGIN;
+	SELECT FROM ruststream.claim('polling'), ruststream.settle('polling', id, ruststream.snooze('0'), lease);
+	SELECT attempt, retry_after >= now() + '100 ms' FROM polling WHERE payload = '1'; COMMIT"),
+	'1|t',
+	'a snooze without a delay uses no attempt, but does not spin');
 
 # The new subscription gets the id that "nightly" had.
 sql("BEGIN; DROP EXTENSION ruststream CASCADE; CREATE EXTENSION ruststream;

@@ -187,8 +187,12 @@ rs_write_settlement(RsDelivery *delivery)
 	now = DatumGetTimestampTz(values.value[RS_PARAM_NOW]);
 	if (rs_outcome_delays(outcome))
 	{
+		int64 delay = delay_of(delivery);
+
+		if (outcome == RS_OUTCOME_SNOOZE)
+			delay = Max(delay, RS_MIN_SNOOZE);
 		/* Limit the delay, so that the time stays within the range of timestamptz. */
-		due = now + Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
+		due = now + Min(delay, END_TIMESTAMP - 1 - now);
 	}
 	else if (outcome == RS_OUTCOME_RETRY)
 		due = now;
