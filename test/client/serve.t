@@ -172,6 +172,11 @@ like(
 	(ask('GET', "${place}metrics"))[1],
 	qr/^ruststream_behind\{subscription="calls"\N*\} 1\n.*^ruststream_tasks_capped\{subscription="calls"\N*\} 0$/ms,
 	'.. but it is behind, and its counts are exact');
+app(q{UPDATE calls SET processed_at = now(), outcome = 'dead'});
+like(
+	(ask('GET', "${place}metrics"))[1],
+	qr/^ruststream_healthy\{subscription="calls"\N*\} 1\n.*^ruststream_degraded\{subscription="calls"\N*\} 1$/ms,
+	'with a dead task, it is degraded but healthy');
 app('DROP TABLE calls');
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
 

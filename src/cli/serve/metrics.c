@@ -32,8 +32,8 @@ typedef struct metric
 static const metric metrics[] = {
 	{"ruststream_healthy",
 	 "gauge",
-	 "Whether the subscription can deliver. Failing and locked are not healthy, but paused and "
-	 "behind are.",
+	 "Whether the subscription can deliver. Failing, stalled and locked are not healthy, but "
+	 "paused, behind and degraded are.",
 	 NULL,
 	 {{"healthy", NULL}}},
 	{"ruststream_behind",
@@ -41,6 +41,11 @@ static const metric metrics[] = {
 	 "Whether the state is behind, because due tasks wait too long.",
 	 NULL,
 	 {{"behind", NULL}}},
+	{"ruststream_degraded",
+	 "gauge",
+	 "Whether the state is degraded, because a task is dead or keeps failing.",
+	 NULL,
+	 {{"degraded", NULL}}},
 	{"ruststream_tasks_capped",
 	 "gauge",
 	 "Whether there may be more tasks than ruststream_tasks counts.",

@@ -59,8 +59,8 @@ source_open(const request *asked)
 static bool
 is_healthy(const char *state)
 {
-	static const char *const healthy[] = {"running", "external", "no_workers",
-										  "paused",  "standby",  "behind"};
+	static const char *const healthy[] = {"running", "external", "no_workers", "paused",
+										  "standby", "behind",   "degraded"};
 
 	for (size_t i = 0; i < sizeof(healthy) / sizeof(healthy[0]); i++)
 	{
@@ -83,6 +83,7 @@ source_overview(source *from, history *all)
 
 		json_object_set_new(row, "healthy", json_boolean(is_healthy(state)));
 		json_object_set_new(row, "behind", json_boolean(is_equal(state, "behind")));
+		json_object_set_new(row, "degraded", json_boolean(is_equal(state, "degraded")));
 	}
 	history_add(all, overview, time(NULL));
 	return overview;

@@ -72,7 +72,10 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT progress double precision,
 	OUT time_left interval,
 	OUT uncounted text, -- the reason why rows were not counted, although the subscription may work
-	OUT longest_wait interval) -- like oldest, but without the running tasks
+	OUT longest_wait interval, -- like oldest, but without the running tasks
+	OUT longest_wait_id text, -- only members of the owner get ids
+	OUT stuck_age interval, -- the age of the oldest task that is unfinished after three attempts
+	OUT stuck_id text)
 RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';

@@ -150,18 +150,35 @@ DECLARE
 	label pg_catalog.text := ruststream_internal.only(s.queue);
 	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
-	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
-			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)),
-			pg_catalog.min(c.since) FILTER (WHERE NOT (c.waits OR c.runs) AND pg_catalog.isfinite(c.since)) AS unstarted
-		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since,
-				(%7$s) IS TRUE AS runs
-			FROM %4$s AS q WHERE %5$s ORDER BY %6$s LIMIT 10001) AS c',
+	RETURN format($query$
+		WITH task AS (
+			SELECT (%1$s OPERATOR(pg_catalog.>) $1%2$s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since,
+				(%7$s) IS TRUE AS runs, %3$s AS published_at, q.%8$I AS id, %9$s AS attempt
+			FROM %4$s AS q WHERE %5$s ORDER BY %6$s LIMIT 10001)
+		SELECT *
+		FROM (SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
+				pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since))
+			FROM task AS c) AS total
+			LEFT JOIN (
+				SELECT c.since, pg_catalog.concat(c.id) FROM task AS c
+				WHERE NOT (c.waits OR c.runs) AND pg_catalog.isfinite(c.since)
+				ORDER BY 1 LIMIT 1) AS unstarted ON true
+			LEFT JOIN (
+				SELECT c.published_at, pg_catalog.concat(c.id) FROM task AS c
+				WHERE c.attempt OPERATOR(pg_catalog.>) CASE WHEN c.runs AND %10$L THEN 4 ELSE 3 END
+					AND pg_catalog.isfinite(c.published_at)
+				ORDER BY 1 LIMIT 1) AS stuck ON true
+		$query$,
 		due,
 		CASE WHEN s.queue = 'ruststream.schedule'::regclass
 			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
-		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream_internal.own_rows(s, queue),
+		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL::pg_catalog.timestamptz'),
+		label, ruststream_internal.own_rows(s, queue),
 		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)),
-		ruststream_internal.row_is_running(s.id, queue));
+		ruststream_internal.row_is_running(s.id, queue),
+		queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'),
+		-- In these forms, the claim has already counted a running attempt, which may still succeed.
+		queue.locked_until_column IS NOT NULL OR queue.lock_key IS NOT NULL);
 END $$;
 
 -- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group.
@@ -188,7 +205,7 @@ BEGIN
 END $$;
 
 /*
- * Return the query for the time since which the oldest task of a long queue has been due at the time $1, as in
+ * Return the query for the due time and the id of the oldest task of a long queue at the time $1, as in
  * find_oldest of depth.c.  It jumps to each group and priority, and reads its first task and its first delayed one.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.finding_oldest(
@@ -209,14 +226,16 @@ BEGIN
 			SELECT n.* FROM head AS h, LATERAL (
 				(%1$s %3$s AND %5$s OPERATOR(pg_catalog.>) h.priority %2$s) UNION ALL (%1$s AND %7$s %2$s)
 				LIMIT 1) AS n)
-		SELECT pg_catalog.min(c.since)
+		SELECT c.since, pg_catalog.concat(c.id)
 		FROM (TABLE head LIMIT 150) AS h,
 			LATERAL (SELECT h.* UNION ALL (%1$s %3$s %4$s AND %6$s OPERATOR(pg_catalog.>) h.due %2$s)) AS c
 		WHERE c.since OPERATOR(pg_catalog.<=) $1 AND pg_catalog.isfinite(c.since)
+		ORDER BY 1 LIMIT 1
 		$query$,
-		format('SELECT %s%s AS priority, %s AS due, GREATEST(%3$s, %4$s) AS since FROM %5$s AS q WHERE %6$s',
+		format('SELECT %s%s AS priority, %s AS due, GREATEST(%3$s, %4$s) AS since, q.%7$I AS id '
+				|| 'FROM %5$s AS q WHERE %6$s',
 			group_name || ' AS name, ', priority, due, coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'),
-			ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue)),
+			ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue), queue.id_column),
 		concat('ORDER BY ', group_name || ', ', ruststream_internal.claim_order(queue), ' LIMIT 1'),
 		'AND ' || group_name || ' OPERATOR(pg_catalog.=) h.name',
 		'AND q.' || quote_ident(queue.priority_column) || ' OPERATOR(pg_catalog.=) h.priority',
@@ -237,7 +256,10 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT progress double precision,
 	OUT time_left interval,
 	OUT uncounted text, -- the reason why rows were not counted, although the subscription may work
-	OUT longest_wait interval) -- like oldest, but without the running tasks
+	OUT longest_wait interval, -- like oldest, but without the running tasks
+	OUT longest_wait_id text, -- only members of the owner get ids
+	OUT stuck_age interval, -- the age of the oldest task that is unfinished after three attempts
+	OUT stuck_id text)
 RETURNS record
 LANGUAGE plpgsql STRICT SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -257,7 +279,11 @@ DECLARE
 	query pg_catalog.text;
 	since pg_catalog.timestamptz;
 	unstarted pg_catalog.timestamptz;
+	unstarted_id pg_catalog.text;
 	beyond pg_catalog.timestamptz;
+	beyond_id pg_catalog.text;
+	stuck_since pg_catalog.timestamptz;
+	stuck_task pg_catalog.text;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
@@ -281,12 +307,17 @@ BEGIN
 			CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue) ELSE 'NULL' END,
 			ruststream_internal.counting(s, queue));
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
-		EXECUTE query INTO ready, waiting, since, unstarted, dead USING now;
+		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task, dead USING now;
 		IF (ready OPERATOR(pg_catalog.+) waiting) OPERATOR(pg_catalog.>) 10000 THEN
-			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond USING now;
+			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond, beyond_id USING now;
 		END IF;
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 		longest_wait := now - least(unstarted, beyond);
+		stuck_age := now - stuck_since;
+		IF ruststream_internal.caller_is_member() THEN
+			longest_wait_id := CASE WHEN unstarted = least(unstarted, beyond) THEN unstarted_id ELSE beyond_id END;
+			stuck_id := stuck_task;
+		END IF;
 		since := least(since, beyond);
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
 		-- The queries read one more row than the limit, which shows that there are more.

@@ -205,8 +205,8 @@ RETURNS integer
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-	SELECT array_position('{running, external, no_workers, standby, behind, paused, failing, unserved, locked, '
-		'quarantined, no_slot, workers_off, copied, broken, unreachable}'::text[], state)
+	SELECT array_position('{running, external, no_workers, standby, degraded, behind, paused, stalled, failing, '
+		'unserved, locked, quarantined, no_slot, workers_off, copied, broken, unreachable}'::text[], state)
 $$;
 
 /*

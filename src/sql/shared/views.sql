@@ -32,6 +32,24 @@ GROUP BY s.name, s.queue, t.function
 OFFSET 0;
 
 /*
+ * Return failing, stalled, behind, degraded or NULL, by the rule of core/health.c.  "idle" is the time since the last
+ * completion.  The other times are those of depth().  An unknown fact is NULL, and causes no state.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.health_state(
+	is_failing boolean, max_wait interval, longest_wait interval, idle interval, has_dead boolean, stuck_age interval)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE
+	WHEN is_failing THEN 'failing'
+	WHEN longest_wait >= max_wait AND idle >= max_wait THEN 'stalled'
+	WHEN longest_wait >= max_wait THEN 'behind'
+	WHEN has_dead OR stuck_age > max_wait THEN 'degraded'
+END;
+$$;
+
+/*
  * One row per subscription: its state, and numbers of rows.  The CASEs below list all states, except "unreachable".
  * status and the views of statistics divide these columns.  Our programs read them here, to count the rows only once.
  */
@@ -40,7 +58,6 @@ WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
 stall AS MATERIALIZED (
 	SELECT o.subscription_id, min(o.explanation) AS explanation FROM ruststream_internal.stalls() AS o GROUP BY 1),
-percentile AS MATERIALIZED (SELECT o.subscription_id, o.waiting_p99 FROM ruststream_internal.percentiles() AS o),
 heard AS MATERIALIZED (
 	SELECT o.subscription_id, count(*) FILTER (WHERE o.is_alive)::integer AS workers
 	FROM ruststream_internal.heartbeats() AS o GROUP BY 1),
@@ -50,11 +67,15 @@ retry_state AS MATERIALIZED (
 	FROM ruststream_internal.view_retry_state AS o)
 SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 	u.answer[1] AS state,
-	nullif(concat_ws('; ', coalesce((
-		SELECT format('rate_limit of %s per %s', l.rate_limit, l.rate_period)
-		FROM ruststream_internal.subscription AS l
-		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
-			AND u.answer[1] IN ('running', 'external', 'behind')), u.answer[2]),
+	nullif(concat_ws('; ',
+		CASE
+			WHEN l.rate_limit IS NULL OR (d.ready > w.running) IS NOT TRUE THEN u.answer[2]
+			WHEN u.answer[1] IN ('running', 'external')
+				THEN format('rate_limit of %s per %s', l.rate_limit, l.rate_period)
+			WHEN u.answer[1] IN ('stalled', 'behind', 'degraded') AND u.answer = t.answer
+				THEN format('rate_limit of %s per %s; %s', l.rate_limit, l.rate_period, u.answer[2])
+			ELSE u.answer[2]
+		END,
 		'not counted: ' || d.uncounted,
 		(SELECT 'not pruned: ' || ruststream_internal.cascade_refusal(q) FROM ruststream_internal.queue AS q
 		-- The coordinator of Citus says this itself, so the answers of its nodes need not repeat it.
@@ -76,13 +97,15 @@ SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 	CASE WHEN NOT s.paused THEN d.time_left END AS time_left,
 	b.last_periodic_refresh_at
 FROM ruststream_internal.visible_subscription AS s
+	JOIN ruststream_internal.subscription AS l ON l.id = s.id
 	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
 	LEFT JOIN stall AS k ON k.subscription_id = s.id
 	LEFT JOIN heard ON heard.subscription_id = s.id
 	CROSS JOIN LATERAL ruststream_internal.depth(s.id) AS d
 	CROSS JOIN LATERAL (
-		SELECT coalesce(sum(i.rows), 0)::bigint AS running
+		SELECT coalesce(sum(i.rows), 0)::bigint AS running,
+			array_agg(i.row_id ORDER BY i.delivery_since) FILTER (WHERE s.is_member) AS ids
 		FROM ruststream_internal.workers() AS i
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	LEFT JOIN LATERAL (
@@ -97,6 +120,47 @@ FROM ruststream_internal.visible_subscription AS s
 				ON o.relname = q.attached_as[2] AND o.relnamespace = to_regnamespace(quote_ident(q.attached_as[1]))
 		WHERE q.relation = s.queue AND o.oid <> s.queue AND o.relkind IN ('r', 'p')
 		LIMIT 1) AS r ON true
+	LEFT JOIN LATERAL (
+		-- A message can have a whole traceback, so show only its first line.
+		SELECT regexp_replace(btrim(h.message, E'\r\n'), E'[\r\n].*', ' ..') AS message, h.at
+		FROM ruststream_internal.failure_history AS h
+		WHERE h.subscription_id = s.id AND s.is_member
+		ORDER BY h.id DESC
+		LIMIT 1) AS f ON true
+	-- A schedule has one row for all its times, so depth() cannot see that the next time waits for an unfinished run.
+	LEFT JOIN LATERAL (
+		SELECT clock_timestamp() - ruststream_internal.next_time(o.schedule, o.time_zone, o.run_at) AS longest_wait,
+			CASE WHEN o.attempt - w.running > 3 THEN clock_timestamp() - o.run_at END AS stuck_age
+		FROM ruststream.schedule AS o
+		WHERE s.kind = 'schedule' AND o.id = s.name AND o.started_at > coalesce(o.ended_at, '-infinity')
+		OFFSET 0) AS open_run ON true
+	-- A schedule keeps no dead task, so its last result counts.  A run that will be retried has no result yet.
+	LEFT JOIN LATERAL (
+		SELECT o.result
+		FROM ruststream_internal.schedule_run AS o
+		WHERE s.kind = 'schedule' AND o.name = s.name AND o.result IN ('succeeded', 'failed') AND NOT EXISTS (
+			SELECT FROM ruststream.schedule AS p
+			WHERE p.id = o.row_id AND p.run_at = o.run_at AND p.processed_at IS NULL)
+		ORDER BY o.number DESC
+		LIMIT 1) AS last_run ON true
+	CROSS JOIN LATERAL (
+		SELECT ruststream_internal.health_state(c.is_failing, l.max_wait,
+			-- depth() recognizes only the first task of a running batch.
+			longest_wait => greatest(open_run.longest_wait,
+				CASE WHEN d.ready > w.running OR d.capped THEN d.longest_wait END),
+			-- A standby, and a server that has not preloaded the library, cannot see the completions.
+			idle => CASE WHEN n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
+				THEN clock_timestamp() - coalesce(c.progress_at, pg_postmaster_start_time()) END,
+			has_dead => d.dead > 0 OR last_run.result = 'failed',
+			stuck_age => coalesce(open_run.stuck_age, d.stuck_age)) AS state,
+			' (last error: ' || left(f.message, 100) || ')' AS error,
+			CASE
+				WHEN s.kind = 'schedule' THEN 'the next run'
+				-- In a long queue, a running task stands for the unread tasks behind it.
+				WHEN d.longest_wait_id IS NULL OR d.longest_wait_id = ANY (w.ids) THEN 'a task'
+				ELSE 'task ' || d.longest_wait_id
+			END || ' has waited longer than max_wait (' || l.max_wait || ')' AS wait
+		OFFSET 0) AS health
 	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN s.is_reassigned THEN
@@ -137,9 +201,9 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN b.failures >= 3 AND s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain' THEN
 				ARRAY['failing', 'keys keep failing, and wait longer each time '
 					|| '(fix what ruststream.failure says, then resume)']
-			WHEN c.is_failing AND (s.workers = 0 OR coalesce(n.no_workers, 'plain') = 'plain') THEN
-				ARRAY['failing', 'tasks keep failing or being retried '
-					|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
+			WHEN health.state = 'failing' AND (s.workers = 0 OR coalesce(n.no_workers, 'plain') = 'plain') THEN
+				ARRAY['failing', concat('tasks keep failing or being retried', health.error,
+					': fix the cause, then resume')]
 			-- The Python package gives the name of a function to the subscription that publishes its tasks.
 			WHEN s.kind <> 'queue' AND s.name IN (SELECT o.function FROM failing_function AS o)
 			THEN ARRAY['failing', (
@@ -161,17 +225,28 @@ FROM ruststream_internal.visible_subscription AS s
 			ELSE ARRAY['running']
 		END AS answer
 		OFFSET 0) AS e -- otherwise the planner copies this CASE to each of its uses
-	/*
-	 * "behind" replaces only the usual states.  The percentile keeps it from flapping while a backlog shrinks.  A task
-	 * that only runs long is no backlog, and a view may lag on purpose.
-	 */
+	-- These states replace only the usual ones.  A view has none of them, because it may lag on purpose.
 	CROSS JOIN LATERAL (
 		SELECT CASE
-			WHEN e.answer[1] IN ('running', 'external') AND s.kind NOT IN ('change', 'view')
-				AND (d.ready > w.running OR d.capped)
-				AND (d.longest_wait > '5 min' OR d.longest_wait > '1 min'
-					AND s.id IN (SELECT o.subscription_id FROM percentile AS o WHERE o.waiting_p99 > '5 min'))
-			THEN ARRAY['behind', 'due tasks wait for more than five minutes: ask ruststream.why']
+			WHEN e.answer[1] NOT IN ('running', 'external') OR s.kind IN ('change', 'view') THEN e.answer
+			WHEN health.state = 'stalled' THEN
+				ARRAY['stalled', health.wait || ', and none has completed meanwhile' || CASE
+					WHEN w.running = 0 AND open_run.longest_wait IS NULL THEN
+						concat(health.error, ': ask ruststream.why, or raise max_wait')
+					WHEN s.kind = 'schedule' THEN
+						'; the previous run has not ended: raise max_wait to allow that, or set timeout to limit it'
+					ELSE format('; %s: raise max_wait to allow that, or set %s to limit it',
+						coalesce('task ' || w.ids[1] || ' has run longest', 'a task is still running'),
+						CASE WHEN s.is_claimed THEN 'the worker''s timeout' ELSE 'timeout' END) END]
+			WHEN health.state = 'behind' THEN ARRAY['behind', health.wait || ': ask ruststream.why, or raise max_wait']
+			WHEN health.state = 'degraded' AND d.dead > 0 THEN
+				ARRAY['degraded', concat('tasks are dead', health.error, ': redrive or cancel them')]
+			WHEN health.state = 'degraded' AND s.kind = 'schedule' THEN
+				ARRAY['degraded', concat('the last run has not succeeded', health.error,
+					': fix the cause, then call run_now')]
+			WHEN health.state = 'degraded' THEN
+				ARRAY['degraded', coalesce('task ' || d.stuck_id, 'a task')
+					|| ' is unfinished after three attempts: fix what ruststream.failure says, or cancel it']
 			ELSE e.answer
 		END AS answer
 		OFFSET 0) AS t
@@ -190,13 +265,6 @@ FROM ruststream_internal.visible_subscription AS s
 			THEN ARRAY[x.state, x.explanation]
 			ELSE t.answer
 		END AS answer) AS u
-	LEFT JOIN LATERAL (
-		-- A message can have a whole traceback, so show only its first line.
-		SELECT regexp_replace(btrim(h.message, E'\r\n'), E'[\r\n].*', ' ..') AS message, h.at
-		FROM ruststream_internal.failure_history AS h
-		WHERE h.subscription_id = s.id AND s.is_member
-		ORDER BY h.id DESC
-		LIMIT 1) AS f ON true
 UNION ALL
 -- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it
 -- unique.

@@ -85,8 +85,10 @@ SQL
 	$crash->end_kills;
 	wait_for_empty($node, $queue, "$queue: every task ends");
 	# Many first attempts fail on purpose, which status may still show.
-	like(ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
-		qr/^(running|failing)$/, "$queue: the subscription is served");
+	like(
+		ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
+		qr/^(running|degraded|failing)$/,
+		"$queue: the subscription is served");
 	ask("SELECT ruststream.pause('$queue')");
 	is( ask("SELECT count(*) FROM ${queue}_published AS p FULL JOIN (SELECT DISTINCT id FROM ${queue}_effect) AS e USING (id)"
 			  . ' WHERE p IS NULL OR e IS NULL'),

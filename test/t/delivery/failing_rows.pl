@@ -130,17 +130,12 @@ SQL
 make('loud', '', '', q{SELECT i, '0' FROM generate_series(1, 10) AS i});
 wait_for(
 	$node,
-	"SELECT state = 'failing' FROM ruststream.status WHERE subscription = 'loud'",
-	'status says that rows keep failing');
+	"SELECT failed >= 10 FROM ruststream.stat_subscription WHERE subscription = 'loud'",
+	'the rows keep failing');
 $node->safe_psql('postgres', q{UPDATE loud SET payload = '"good"' WHERE id > 1; SELECT ruststream.resume('loud')});
 $node->wait_for_log(qr/"loud": \d+ failures were not logged/);
 my ($first_minute) = slurp_file($node->logfile) =~ /\A(.*?)"loud": further failures are not logged/s;
 is(scalar(() = $first_minute =~ /"loud": delivery of row/g), 5, 'the log has five failures, and counts the others');
-is( $node->safe_psql(
-		'postgres', q{SELECT FROM ruststream.alter_subscription('loud', retry_delay => '1 h');
-	SELECT state FROM ruststream.status WHERE subscription = 'loud'}),
-	'running',
-	'a change of the subscription ends that state');
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('loud')");
 
 make('uncounted', $delays, ', workers => 0', 'VALUES (1)');

@@ -88,16 +88,6 @@ for my $name (qw(postgres plain))
 		'{}',
 		"$name: an expired lease is lost if another row of its key is running");
 
-	my $is_failing = q{SELECT state = 'failing' FROM ruststream.status;};
-	is( sql(refill(12)
-			  . "SELECT count(ruststream.settle('jobs', id, ruststream.failed('no'), lease))
-				FROM ruststream.claim('jobs', 12); $is_failing"
-			  . (refill(50) . $claim . $ack =~ s/;/ \\gset\n/r) x 3
-			  . refill(1)
-			  . $is_failing),
-		"12\nt\nf",
-		"$name: its acks end the state failing");
-
 	is( sql(new_queue('brief', '0')
 			  . q{INSERT INTO brief (group_name) VALUES ('brief'), ('brief');
 			SELECT ruststream.ack_many('brief', '[5:6]={02,1}', ARRAY[array_agg(lease ORDER BY id DESC)])

@@ -204,7 +204,6 @@ sub test_retries
 	my $retry =
 	  "SELECT id FROM ruststream.claim('$name') AS c, ruststream.settle('$name', c.id, ruststream.retry(), c.lease)";
 	my $resume = "SELECT FROM ruststream.resume('$name')";
-	my $state = "SELECT state FROM ruststream.status WHERE subscription = '$name'";
 	my $ids = sub { join ' ', split ' ', scalar $run->('app', @_) };
 
 	is($ids->(queue($name, ", '$form'", q{, retry_delay => '1 h'}), ($retry) x 5, $resume, $retry),
@@ -213,10 +212,9 @@ sub test_retries
 	is( $ids->(
 			"DELETE FROM app.$name WHERE id = 2",
 			"SELECT FROM ruststream.alter_subscription('$name', retry_delay => '1 ms')",
-			($retry, "CALL ruststream.wait('$name', '1 min')") x 3,
-			$state, $resume, $state),
-		'1 1 1 failing external',
-		"$form: wait returns after the backoff, and status shows the retries until resume");
+			($retry, "CALL ruststream.wait('$name', '1 min')") x 3),
+		'1 1 1',
+		"$form: wait returns after the backoff");
 	return;
 }
 

@@ -1,4 +1,4 @@
-# In both editions, status shows each kind of outage, and why names its cause.
+# In both editions, status shows locks and backlogs, and why names their causes.  states.pl has the other outages.
 use strict;
 use warnings;
 
@@ -44,60 +44,6 @@ sub make
 	return sql(
 		"SELECT ruststream.create_queue('$name', form => '$form'$key);
 		SELECT ruststream.subscribe('$name', '$name', $handler, retry_delay => '1 h', max_retry_delay => '1 h')");
-}
-
-# Deliver some tasks of the queue "mixed", and return its state.
-sub state_after
-{
-	add('mixed', @_);
-	sql("SET client_min_messages = error; CALL ruststream.drain('mixed')");
-	return status('mixed', 'state');
-}
-
-sub test_failing
-{
-	make('mixed');
-	is(state_after('snooze', 5), 'no_workers', "$edition: a snooze is no failure");
-	like(why('mixed', 1), qr/^not_due\|.*snooze/, "$edition: why names it as a cause of the delay");
-	is(state_after('fail', 2), 'no_workers', "$edition: two failures are no outage");
-	is(state_after('fail', 3), 'failing', "$edition: more are, although the tasks wait for their retry");
-	sql('SELECT ruststream.reset_stats()');
-	is(state_after('ok', 6), 'failing', "$edition: neither reset_stats nor a few completions end the state");
-	is(state_after('ok', 60), 'no_workers', "$edition: many completions do");
-	is(state_after('dead', 70), 'failing', "$edition: dead tasks are failures");
-	is(status('mixed', 'last_error'), 'hopeless ..', "$edition: status shows only the first line of an error");
-	sql("SELECT ruststream.resume('mixed')");
-	is(state_after('fail', 1), 'no_workers', "$edition: resume begins a new count");
-
-	# So many settlements make the plain edition merge its counters.
-	make('outside', 'row_lock', 'NULL');
-	add('outside', 'ok', 300);
-	my $settle = "SELECT ruststream.settle('outside', id::text, ruststream.%s) FROM ruststream.claim('outside');\n";
-	sql(sprintf($settle, "dead_letter('no')") x 100 . sprintf($settle, 'ack()') x 200);
-	is(status('outside', 'state, dead'), 'failing|100', "$edition: the failures of external workers count");
-
-	sql("SELECT ruststream.schedule('nightly', '0 3 1 1 *', 'nightly')");
-	sql("SET client_min_messages = error; SELECT ruststream.run_now('nightly'); CALL ruststream.drain('nightly');\n" x
-		  6);
-	ok(becomes('nightly', 'failing'), "$edition: a schedule can be failing");
-	return;
-}
-
-# Only the plain edition's times can be set back.  core_test.c has these cases for the extension.
-sub test_idle
-{
-	my $pass_time = q{UPDATE ruststream_internal.counter SET since = since - interval '6 min',
-		health = health || jsonb_build_object('counted_at', (health ->> 'counted_at')::numeric - 360)};
-
-	sql("SELECT ruststream.unsubscribe('mixed'); TRUNCATE mixed");
-	make('mixed');
-	state_after('fail', 30);
-	sql($pass_time);
-	is(status('mixed', 'state'), 'failing', 'a long backoff is no recovery');
-	is(state_after('ok', 1), 'failing', 'nor is one completion');
-	sql($pass_time);
-	is(state_after('snooze', 1), 'no_workers', '.. until five minutes have passed');
-	return;
 }
 
 sub require_standby
@@ -191,7 +137,7 @@ sub test_backlog
 	sql("UPDATE late SET processed_at = now(), outcome = CASE WHEN id % 2000 = 0 THEN 'dead' END; VACUUM late");
 	is( sql("BEGIN; SELECT state, ready, dead FROM ruststream.status WHERE subscription = 'late';
 		SELECT seq_tup_read + idx_tup_fetch < 100 FROM pg_stat_xact_user_tables WHERE relname = 'late'"),
-		"external|0|5\nt",
+		"degraded|0|5\nt",
 		"$edition: status counts dead tasks without reading the other ended rows");
 	return;
 }
@@ -206,21 +152,15 @@ for (qw(extension plain))
 	sql(<<'SQL');
 CREATE TABLE stock AS SELECT 100 AS n;
 CREATE FUNCTION take() RETURNS void LANGUAGE sql AS 'UPDATE stock SET n = n - 1';
-CREATE FUNCTION nightly() RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'bad deployment'; END $$;
 CREATE FUNCTION handle(task jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
 	CASE task #>> '{}'
-		WHEN 'fail' THEN RAISE 'bad deployment';
-		WHEN 'dead' THEN RETURN ruststream.dead_letter(E'hopeless\nTraceback:\n  line 1');
-		WHEN 'snooze' THEN RETURN ruststream.snooze('1 h');
 		WHEN 'take' THEN PERFORM take();
 		ELSE NULL;
 	END CASE;
 	RETURN ruststream.ack();
 END $$;
 SQL
-	test_failing();
-	test_idle() if $edition eq 'plain';
 	test_locked();
 	test_long_task($_) for qw(row_lock lease);
 	test_backlog();

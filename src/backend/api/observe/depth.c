@@ -60,6 +60,16 @@ PG_FUNCTION_INFO_V1(rs_sql_tasks);
 /* The size of the largest table whose dead tasks are counted without an index, in bytes. */
 #define MAX_HEAP_SIZE (8 * 1024 * 1024)
 
+/* A task that is unfinished after this many attempts can make its subscription degraded. */
+#define STUCK_ATTEMPTS 3
+
+/* The oldest task of some kind. */
+typedef struct Oldest
+{
+	TimestampTz since; /* 0: there is no such task */
+	char *id;
+} Oldest;
+
 typedef struct Depth
 {
 	int64 ready;
@@ -71,14 +81,15 @@ typedef struct Depth
 	bool capped;           /* there may be more rows than were counted */
 	TimestampTz now;
 	TimestampTz oldest; /* the time since which the oldest ready row has been waiting; 0: unknown */
-	TimestampTz unstarted; /* the same, without the running tasks */
-	List *running_ids;     /* the result of rs_running_ids, unless the queue has leases */
-	char *problem;         /* the reason why the rows could not be counted, or NULL */
-	Oid locked;            /* a table or index that another session has locked, or InvalidOid */
-	List *locks;           /* advisory locks that may keep rows from being claimed */
-	char *holder;          /* the holder of a ready row's lock, in words, or NULL */
-	Datum log;             /* the result of the method "depth", if the subscription has runs */
-	ReturnSetInfo *tasks;  /* if not NULL, it gets a row for each task */
+	Oldest unstarted;   /* the same, without the running tasks */
+	Oldest stuck;       /* by published_at, among the tasks that have had STUCK_ATTEMPTS */
+	List *running_ids;  /* the result of rs_running_ids, unless the queue has leases */
+	char *problem;      /* the reason why the rows could not be counted, or NULL */
+	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
+	List *locks;        /* advisory locks that may keep rows from being claimed */
+	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
+	Datum log;          /* the result of the method "depth", if the subscription has runs */
+	ReturnSetInfo *tasks; /* if not NULL, it gets a row for each task */
 } Depth;
 
 typedef enum RowKind
@@ -208,22 +219,53 @@ list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
 	pfree(payload);
 }
 
+/* Return the column that has a role as text, or NULL. */
+static char *
+read_text(const Rows *rows, TupleTableSlot *slot, rs_role role)
+{
+	const char *name = rows->queue->table.column[role];
+	bool isnull;
+	Datum value;
+
+	if (name == NULL)
+		return NULL;
+	value = slot_getattr(slot, get_attnum(slot->tts_tableOid, name), &isnull);
+	return isnull ? NULL : rs_datum_text(value, rows->queue->type[role]);
+}
+
 /* Return true if a worker is known to run the task. */
 static bool
 is_running(const Rows *rows, TupleTableSlot *slot, const Depth *depth)
 {
-	const char *id_column = rows->queue->table.column[RS_ROLE_ID];
 	TimestampTz until;
-	bool isnull;
-	Datum id;
+	char *id;
 
 	if (read_time(rows, slot, RS_ROLE_LOCKED_UNTIL, &until))
 		return until > depth->now && !is_released(rows, slot, until);
 	if (depth->running_ids == NIL)
 		return false;
-	id = slot_getattr(slot, get_attnum(slot->tts_tableOid, id_column), &isnull);
-	return !isnull && list_member(depth->running_ids,
-								  makeString(rs_datum_text(id, rows->queue->type[RS_ROLE_ID])));
+	id = read_text(rows, slot, RS_ROLE_ID);
+	return id != NULL && list_member(depth->running_ids, makeString(id));
+}
+
+/* Note a task if it is the oldest so far that has had STUCK_ATTEMPTS. */
+static void
+note_if_stuck(const Rows *rows, TupleTableSlot *slot, Depth *depth)
+{
+	const rs_table *table = &rows->queue->table;
+	bool claim_counts = table->column[RS_ROLE_LOCKED_UNTIL] != NULL || table->lock_key != NULL;
+	char *attempt = read_text(rows, slot, RS_ROLE_ATTEMPT);
+	int64 next_attempt = attempt == NULL ? 1 : pg_strtoint64(attempt);
+	TimestampTz published;
+
+	/* An attempt that is still running may succeed. */
+	if (next_attempt > STUCK_ATTEMPTS && claim_counts && is_running(rows, slot, depth))
+		next_attempt--;
+	if (next_attempt <= STUCK_ATTEMPTS ||
+		!read_time(rows, slot, RS_ROLE_PUBLISHED_AT, &published) || TIMESTAMP_NOT_FINITE(published))
+		return;
+	if (depth->stuck.since == 0 || published < depth->stuck.since)
+		depth->stuck = (Oldest){published, read_text(rows, slot, RS_ROLE_ID)};
 }
 
 /* Return true if a task is due.  If so, also note its age. */
@@ -248,9 +290,9 @@ note_if_due(const Rows *rows, TupleTableSlot *slot, Depth *depth)
 	if (depth->oldest == 0 || since < depth->oldest)
 		depth->oldest = since;
 	/* Beyond the limit, a running task stands for the unread tasks behind it. */
-	if ((depth->unstarted == 0 || since < depth->unstarted) &&
+	if ((depth->unstarted.since == 0 || since < depth->unstarted.since) &&
 		(rows->partial || !is_running(rows, slot, depth)))
-		depth->unstarted = since;
+		depth->unstarted = (Oldest){since, read_text(rows, slot, RS_ROLE_ID)};
 	return true;
 }
 
@@ -267,8 +309,12 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 	if (depth->tasks != NULL)
 		list_task(rows, slot, depth->tasks);
 	if (rows->kind != ROWS_LIVE)
+	{
 		depth->dead++;
-	else if (!note_if_due(rows, slot, depth))
+		return true;
+	}
+	note_if_stuck(rows, slot, depth);
+	if (!note_if_due(rows, slot, depth))
 		depth->waiting++;
 	else
 	{
@@ -605,10 +651,26 @@ inspect(const RsRow *row, Depth *depth)
 		depth->live_known = depth->capped = false;
 }
 
+/* Fill two columns with the age and the id of a task.  Only members of the owner see the id. */
+static void
+show_oldest(Oldest task, TimestampTz now, RsVisibility seen, Datum *values, bool *nulls)
+{
+	if (task.since == 0)
+		return;
+	values[0] = DirectFunctionCall2(timestamp_mi, TimestampTzGetDatum(now),
+									TimestampTzGetDatum(task.since));
+	nulls[0] = false;
+	if (task.id != NULL && seen == RS_SEES_ALL)
+	{
+		values[1] = CStringGetTextDatum(task.id);
+		nulls[1] = false;
+	}
+}
+
 /*
  * depth(subscription_id) returns (ready, waiting, dead, capped, oldest, problem, blocker, progress,
- * time_left, uncounted, longest_wait).  An unknown number is NULL.  capped is true if there may be
- * more rows.
+ * time_left, uncounted, longest_wait, longest_wait_id, stuck_age, stuck_id).  An unknown number is
+ * NULL.  capped is true if there may be more rows.
  */
 Datum
 rs_sql_depth(PG_FUNCTION_ARGS)
@@ -626,6 +688,9 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		TIME_LEFT,
 		UNCOUNTED,
 		LONGEST_WAIT,
+		LONGEST_WAIT_ID,
+		STUCK_AGE,
+		STUCK_ID,
 		COLUMNS
 	};
 	Depth depth = {.now = GetCurrentTimestamp()};
@@ -687,12 +752,8 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 												 TimestampTzGetDatum(depth.oldest));
 			nulls[OLDEST] = false;
 		}
-		if (depth.unstarted != 0)
-		{
-			values[LONGEST_WAIT] = DirectFunctionCall2(timestamp_mi, TimestampTzGetDatum(depth.now),
-													   TimestampTzGetDatum(depth.unstarted));
-			nulls[LONGEST_WAIT] = false;
-		}
+		show_oldest(depth.unstarted, depth.now, seen, &values[LONGEST_WAIT], &nulls[LONGEST_WAIT]);
+		show_oldest(depth.stuck, depth.now, seen, &values[STUCK_AGE], &nulls[STUCK_AGE]);
 	}
 	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), values, nulls)));
 }
