@@ -211,7 +211,7 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 		error =
 			PRINT(" Last error, at %s: %s.", text_of(failure, "at"), text_of(failure, "message"));
 	(void) answer(why,
-				  PRINT("Task %s %s%s%s.%s%s %s", why->id, verb,
+				  PRINT("Task %s %s%s%s.%s%s%s", why->id, verb,
 						if_known(why, " at ", task, "ended"), attempts, reason, error, advice),
 				  remedy);
 	json_decref(task);
@@ -221,7 +221,7 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 static bool
 answer_dead(inquiry *why, const char *verb)
 {
-	return answer_ended(why, "dead", verb, "Fix the cause and redrive it, or cancel it.",
+	return answer_ended(why, "dead", verb, " Fix the cause and redrive it, or cancel it.",
 						tables_command(why->me, "redrive", why->queue, why->id));
 }
 
@@ -248,7 +248,7 @@ answer_finished(inquiry *why, const char *state)
 	const char *values = tables_render(why->me, why->plan,
 									   "NULL[outcome:, {outcome} = NULL][attempt:, {attempt} = 1]");
 
-	return answer_ended(why, state, PRINT("was %s", state), "The remedy runs it again.",
+	return answer_ended(why, state, PRINT("was %s", state), " The remedy runs it again.",
 						set_column(why, "{processed_at}", values));
 }
 
@@ -268,7 +268,8 @@ is_discarded(inquiry *why)
 static bool
 is_completed(inquiry *why)
 {
-	return text_of(why->task, "state") != NULL && answer_finished(why, "completed");
+	return text_of(why->task, "state") != NULL &&
+		   answer_ended(why, "completed", "was completed", "", NULL);
 }
 
 /* Return a subscribe command.  Use a new name, so that no existing subscription is replaced. */

@@ -146,6 +146,8 @@ BEGIN
 	IF outcome = 'dead' THEN
 		RETURN ARRAY[outcome, story || ' Fix the cause and run the remedy, or dismiss the task with ruststream.cancel.',
 			format('SELECT ruststream.redrive(%L, %L)', queue, id)];
+	ELSIF outcome = 'completed' THEN
+		RETURN ARRAY[outcome, story, NULL];
 	END IF;
 	RETURN ARRAY[outcome, story || ' The remedy runs it again.', reopening];
 END $$;

@@ -107,13 +107,12 @@ sub is_cause
 
 sub has_started
 {
-	my ($name, $id, $times) = @_;
+	my ($name, $id) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	$times //= 1;
 	return wait_for(
 		$node,
-		"SELECT count(*) = $times FROM started WHERE queue = '$name' AND id = '$id'",
+		"SELECT count(*) = 1 FROM started WHERE queue = '$name' AND id = '$id'",
 		"$name: task $id starts");
 }
 
@@ -126,7 +125,7 @@ sub is_cured
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	if ($option{session}) { $option{session}->query_safe($why->{remedy}) }
 	else { as($option{role} // 'app', $why->{remedy}) }
-	return has_started($name, $id, $option{times});
+	return has_started($name, $id);
 }
 
 my $gate = $node->background_psql('postgres');
@@ -154,7 +153,7 @@ my $session = session("BEGIN; INSERT INTO plain (payload) VALUES ('{}')");
 is_cured('plain', 1, 'uncommitted', session => $session, like => qr/^Process \d+ has inserted task 1/);
 $node->safe_psql('postgres', "BEGIN; INSERT INTO plain (payload) VALUES ('{}'); PREPARE TRANSACTION 'it''s'");
 is_cured('plain', 2, 'uncommitted', role => 'postgres', like => qr/"it's"/);
-is_cured('plain', 2, 'completed', times => 2);
+is(is_cause('plain', 2, 'completed')->{remedy}, undef, 'a completed task has no remedy');
 $session = session("BEGIN; SAVEPOINT s; INSERT INTO plain (payload) VALUES ('{}'); RELEASE s");
 is_cured('plain', 3, 'uncommitted', session => $session);
 

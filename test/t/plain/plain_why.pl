@@ -91,7 +91,7 @@ sub is_cured
 make('kept', undef, undef, "delay => '1 h'");
 is(remedy('kept', 9, qr/^gone: /), undef, 'a task that does not exist has no remedy');
 is_cured('kept', 1, qr/^not_due: .* until 20/);
-is_cured('kept', 1, qr/^completed: .* at 20/);
+is(remedy('kept', 1, qr/^completed: .* at 20/), undef, 'a completed task has no remedy');
 sql("SELECT ruststream.pause('kept'), ruststream.publish('kept', '{}')");
 is_cured('kept', 2, qr/^paused: /);
 sql("SELECT ruststream.publish('kept', '{}')");
