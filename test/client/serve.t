@@ -279,6 +279,10 @@ my @errors = (
 	[ 'mail to ada@example.org bounced', 'mail to bob@example.com bounced' ],
 	[ 'Key (name)=(Ada L) exists', 'Key (name)=(Bob) exists' ],
 	[ 'invalid input: "one"', 'invalid input: "two"' ],
+	[ 'HTTP status 503: item 404', 'HTTP status 503: item 500' ],
+	['HTTP status 429: item 404'],
+	(map { ([ sprintf $_, 404 ], [ sprintf $_, 500 ]) } 'HTTPError: %d', 'HTTP Error %d.', 'status_code=%d'),
+	[ 'KeyError: 404', 'KeyError: 500' ],
 	['column "price" is null'],
 	['column "amount" is null'],
 	[ 'x' x 5000 ]);
@@ -288,7 +292,7 @@ app(q{SELECT ruststream.create_queue('shared', groups => true)},
 	(map { "SELECT ruststream.publish('shared', to_jsonb('$_'::text), 'first')" } map { @$_ } @errors),
 	q{SELECT ruststream.publish('shared', '"no order 8"', 'second')},
 	map {
-		"SELECT ruststream.settle('$_', id, ruststream.failed(payload::jsonb ->> 0)) FROM ruststream.claim('$_', 20)"
+		"SELECT ruststream.settle('$_', id, ruststream.failed(payload::jsonb ->> 0)) FROM ruststream.claim('$_', 30)"
 	} qw(first second));
 is_deeply(
 	[ sort map { $_->{count} } @{ (ask('GET', "${place}api/subscription?name=first"))[1]{failures} } ],
@@ -301,7 +305,7 @@ app('CREATE TABLE audit (id bigint)',
 is(act('cancel', 1), 1, "cancel dismisses a dead task, with a trigger that needs the role's search_path");
 is(act('cancel', 1), 0, '.. once');
 is(ids(state => 'cancelled'), 1, '.. which is then listed as cancelled');
-is(act('redrive'), 12, 'redriving all tasks skips those of another group');
+is(act('redrive'), 23, 'redriving all tasks skips those of another group');
 
 # Task 2 takes longer to read than the time limit allows.
 app(q{CREATE POLICY slow ON shared USING (id <> 2 OR current_query() !~ 'strpos' OR pg_sleep(600) IS NULL)},

@@ -5,7 +5,7 @@
  *
  * Two errors are the same if they have the same pattern, which is the message with "#" for each id.
  * This is a guess, so it only decides what the page shows together.  Quoted names remain, because
- * errors about two columns usually have two causes.
+ * errors about two columns usually have two causes.  So do HTTP statuses.
  *
  *-------------------------------------------------------------------------
  */
@@ -64,6 +64,30 @@ value_length(const char *text)
 	return 0;
 }
 
+/*
+ * If the text begins with an HTTP status after one of its usual labels, return the length of both,
+ * otherwise 0.
+ */
+static size_t
+status_length(const char *text)
+{
+	static const char *const endings[] = {"status", "code", "http", "httperror", "responseerror"};
+	size_t label = strspn(text, LOWER UPPER "_.");
+	size_t start = label + strspn(text + label, " :='\"(");
+	/* Only the whole word counts, because the number after "KeyError" is an id. */
+	bool is_label = label == 5 && strncasecmp(text, "error", label) == 0;
+
+	if (strspn(text + start, DIGITS) != 3 || strspn(text + start, LOWER UPPER DIGITS "-") != 3)
+		return 0;
+	for (size_t i = 0; i < sizeof(endings) / sizeof(endings[0]) && !is_label; i++)
+	{
+		size_t length = strlen(endings[i]);
+
+		is_label = label >= length && strncasecmp(text + label - length, endings[i], length) == 0;
+	}
+	return is_label ? start + 3 : 0;
+}
+
 /* Write the pattern of a message, which may be NULL.  It is never longer than the message. */
 static void
 write_pattern(const char *message, char pattern[MAX_MESSAGE])
@@ -76,9 +100,10 @@ write_pattern(const char *message, char pattern[MAX_MESSAGE])
 	while (*next != '\0')
 	{
 		size_t value = value_length(next);
-		size_t word = MAX(strspn(next, WORD), 1);
+		size_t status = status_length(next);
+		size_t word = status > 0 ? status : MAX(strspn(next, WORD), 1);
 
-		if (value > 0 || is_id(next, word))
+		if (value > 0 || (status == 0 && is_id(next, word)))
 			*pattern++ = '#';
 		else
 			pattern = mempcpy(pattern, next, word);

@@ -42,6 +42,7 @@ SELECT jsonb_build_object(
 			SELECT count(*), (array_agg(f ORDER BY f.at DESC))[1] AS newest
 			FROM ruststream.failure AS f
 			WHERE f.subscription = s.name
-			GROUP BY f.sqlstate, regexp_replace(f.message, '[0-9]+', '0', 'g')) AS g))
+			-- Three digits may be an HTTP status.
+			GROUP BY f.sqlstate, regexp_replace(f.message, '(?<![0-9])([0-9]{1,2}|[0-9]{4,})(?![0-9])', '0', 'g')) AS g))
 FROM ruststream.subscriptions AS s
 WHERE s.name = $1
