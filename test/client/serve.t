@@ -315,6 +315,28 @@ ok($partial->{timed_out}, 'a search says that it has reached its time limit');
 is_deeply([ map { $_->{id} } @{ $partial->{tasks} } ], [ 4, 3 ], '.. and keeps the tasks that it has found');
 app(q{SELECT ruststream.unsubscribe('first')}, 'DROP TABLE shared');
 
+# Each list would have to pass over 150,000 rows.  A session reports the rows that it has read when it ends.
+if (ClientTest::long_run())
+{
+	app(q{SELECT ruststream.subscribe('large', ruststream.create_queue('large', 'lease'), NULL)},
+		q{INSERT INTO large (payload, processed_at) SELECT '{}', CASE WHEN n <= 150000 THEN now() END
+		FROM generate_series(1, 300000) AS n},
+		'ANALYZE large');
+	my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = 'large'};
+	stop($child);
+	for my $choice ([ text => 'nothing' ], map { [ state => $_ ] } qw(waiting running dead cancelled))
+	{
+		my $before = app($read);
+		($child, $place) = serve({}, 'app?application_name=lister');
+		is_deeply((ask('GET', "${place}api/tasks?name=large&choice=" . choice(@$choice)))[1]{tasks}, [], "@$choice is empty");
+		stop($child);
+		ClientTest::eventually { !app(q{SELECT count(*) FROM pg_stat_activity WHERE application_name = 'lister'}) };
+		cmp_ok(app($read) - $before, '<', 150000, '.. and reads only a part of the queue');
+	}
+	app('DROP TABLE large');
+	($child, $place) = serve({}, 'app', '--allow-actions');
+}
+
 # Two partitions have a task 1 in the dead-letter group.
 app('CREATE TABLE parted (id serial, tenant int, kind text NOT NULL, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant)',
 	(map { "CREATE TABLE parted_$_ PARTITION OF parted FOR VALUES IN ($_)" } 1, 2),

@@ -525,6 +525,9 @@ function deadActions(list, name) {
 		h('button', {'data-action': action, 'data-name': name, 'data-ids': JSON.stringify(ids), disabled: progress !== null}, `${verb} ${words}`));
 }
 
+const searchNote = found => (found > 0 ? '' : 'No task was found. An ended task may have been deleted. ') +
+	'A search for a text covers the newest 100,000 tasks of a table.';
+
 /* Say why a list is empty or incomplete. */
 function listNote(list) {
 	const note = (text, kind = 'facts') => h('p', {class: 'answer ' + kind, role: 'status', 'data-key': 'note'}, text);
@@ -536,11 +539,11 @@ function listNote(list) {
 		return note('The search stopped at its time limit, so tasks may be missing. The table is large or locked.', 'notice late');
 	if (list.capped)
 		return note('Only the newest 10,000 dead tasks were compared.', 'notice late');
+	if (choice.text !== undefined)
+		return note(searchNote(list.tasks.length));
 	if (list.tasks.length > 0)
 		return null;
-	if (choice.text !== undefined)
-		return note('No task has this id, or this text in its payload. An ended task may have been deleted.');
-	return note(`There are no ${choice.skip > 0 ? 'more ' : ''}${choice.state} tasks.`);
+	return note(`There are no ${choice.skip > 0 ? 'more ' : ''}${choice.state} tasks${ENDS.includes(choice.state) ? ' among the newest 100,000' : ''}.`);
 }
 
 function tasksPart(row, more, name) {

@@ -232,7 +232,8 @@ list_tasks(postgres *me, const char *sql, const json_t *choice)
 
 	(void) snprintf(
 		settings, sizeof(settings),
-		"SET LOCAL statement_timeout = '%ds'; SET LOCAL max_parallel_workers_per_gather = 0",
+		"SET LOCAL statement_timeout = '%ds'; SET LOCAL max_parallel_workers_per_gather = 0;"
+		" SET LOCAL enable_seqscan = off",
 		LIST_SECONDS);
 	/* A sort returns nothing until it has read the whole table. */
 	if (text_of(choice, "text") != NULL)

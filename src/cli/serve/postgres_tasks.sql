@@ -2,11 +2,15 @@
  * Return the query that lists tasks of subscription $1, for "ruststream serve".  tasks.c describes the choice $2.  That
  * query returns one row per task, so that the time limit does not lose the tasks that it has found.
  */
-WITH part AS (
+WITH part AS MATERIALIZED (
 	-- The expressions for a row "q".  Those without coalesce are NULL if the table lacks their column.
 	SELECT s.name, s.queue, s.kind, s.dead_letter, coalesce(s.group_name, s.name) AS group_name,
 		$2::jsonb AS choice,
 		c.locked_until_column IS NULL AND c.lock_key IS NULL AS uses_row_locks,
+		(SELECT CASE r.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || s.queue
+			FROM pg_class AS r WHERE r.oid = s.queue) AS relation,
+		ARRAY(SELECT d.id FROM ruststream.running_delivery AS d WHERE d.subscription = s.name AND d.id IS NOT NULL)
+			AS running_ids,
 		'q.' || quote_ident(c.id_column) AS id,
 		'q.' || quote_ident(c.group_column) AS grp,
 		'q.' || quote_ident(c.priority_column) AS priority,
@@ -46,40 +50,55 @@ condition AS (
 		coalesce(p.grp || CASE p.group_name
 			WHEN '*' THEN coalesce(' <> ' || quote_literal(p.dead_letter), ' IS NOT NULL')
 			ELSE ' = ' || quote_literal(p.group_name) END, 'true') AS in_group,
-		format('(%s = ANY (%L) OR %s)', p.id,
-			ARRAY(SELECT d.id FROM ruststream.running_delivery AS d WHERE d.subscription = p.name AND d.id IS NOT NULL),
-			p.is_leased) AS is_running
+		format('(%s = ANY (%L) OR %s)', p.id, p.running_ids, p.is_leased) AS is_running,
+		concat_ws(', ', p.priority, p.due, p.id) AS claim_order
 	FROM part AS p),
 clause AS (
 	SELECT c.*,
 		format($$CASE WHEN NOT %s THEN coalesce(%s::text, 'completed') WHEN %s THEN 'dead' WHEN %s THEN 'running'
 			WHEN %s THEN 'waiting' ELSE 'ready' END$$,
 			c.is_open, c.outcome, c.in_dead_group, c.is_running, c.is_delayed) AS state,
-		-- The conditions and orders match the partial indexes on open, dead and other ended rows.
+		-- The rows to choose from.  They are limited unless an index finds the chosen ones.  The conditions and orders
+		-- match the partial indexes on open, dead and other ended rows.
+		CASE
+			WHEN w.state IN ('ready', 'waiting') OR w.id IS NOT NULL THEN c.relation
+			WHEN w.state = 'running'
+				THEN format('(SELECT * FROM %s AS q WHERE %s = ANY (%L) UNION ALL
+						(SELECT * FROM %1$s AS q WHERE %2$s <> ALL (%3$L) AND %s AND %s ORDER BY %s LIMIT 10000))',
+					c.relation, c.id, c.running_ids, c.in_group, c.is_open, c.claim_order)
+			WHEN w.state = 'dead'
+				THEN format($$((SELECT * FROM %s AS q WHERE %s AND NOT %s AND %s = 'dead' ORDER BY %s DESC LIMIT %s)
+						UNION ALL (SELECT * FROM %1$s AS q WHERE %7$s AND %3$s ORDER BY %8$s DESC LIMIT 100000))$$,
+					c.relation, c.in_group, c.is_open, c.outcome, c.id, w.skip + w.limit, c.in_dead_group,
+					concat_ws(' DESC, ', c.priority, c.due, c.id))
+			WHEN w.state IS NOT NULL
+				THEN format($$(SELECT * FROM %s AS q WHERE NOT %s AND (%s IS NULL OR %3$s <> 'dead')
+						ORDER BY %s DESC LIMIT 100000)$$,
+					c.relation, c.is_open, c.outcome, coalesce(c.ended, c.id))
+			ELSE format('(SELECT * FROM %s AS q ORDER BY %s DESC LIMIT 100000)', c.relation, c.id)
+		END AS candidates,
 		CASE
 			WHEN w.state = 'ready'
-				THEN format('%s AND %s AND NOT %s AND NOT %s', c.in_group, c.is_open, c.is_delayed, c.is_running)
+				THEN format('%s AND %s AND %s AND NOT %s',
+					c.in_group, c.is_open, coalesce(c.due || ' <= now()', 'true'), c.is_running)
 			WHEN w.state = 'waiting'
 				THEN format('%s AND %s AND %s > now() AND NOT %s',
 					c.in_group, c.is_open, coalesce(c.due, 'NULL'), c.is_running)
 			WHEN w.state = 'running' THEN format('%s AND %s AND %s', c.in_group, c.is_open, c.is_running)
-			WHEN w.state = 'dead'
-				THEN format($$%s AND NOT %s AND %s = 'dead' OR %s AND %2$s$$,
-					c.in_group, c.is_open, c.outcome, c.in_dead_group)
+			WHEN w.state = 'dead' THEN 'true'
 			WHEN w.state IS NOT NULL
-				THEN format($$(%s OR %s) AND NOT %s AND (%s IS NULL OR %4$s <> 'dead')
-						AND coalesce(%4$s::text, 'completed') = %5$L$$,
-					c.in_group, c.in_dead_group, c.is_open, c.outcome, w.state)
+				THEN format($$(%s OR %s) AND coalesce(%s::text, 'completed') = %L$$,
+					c.in_group, c.in_dead_group, c.outcome, w.state)
 			WHEN w.id IS NOT NULL THEN format('(%s OR %s) AND %s = %L', c.in_group, c.in_dead_group, c.id, w.id)
 			ELSE format('(%s OR %s) AND strpos(lower(%s COLLATE "default"), lower(%L)) > 0',
 				c.in_group, c.in_dead_group, c.payload, w.text)
 		END AS is_chosen,
 		CASE
-			WHEN w.state IN ('ready', 'waiting', 'running') THEN concat_ws(', ', c.priority, c.due, c.id)
+			WHEN w.state IN ('ready', 'waiting', 'running') THEN c.claim_order
 			WHEN w.state <> 'dead' THEN coalesce(c.ended, c.id) || ' DESC'
 			ELSE c.id || ' DESC'
 		END AS ordering
-	FROM condition AS c, jsonb_to_record(c.choice) AS w (state text, id text, text text))
+	FROM condition AS c, jsonb_to_record(c.choice) AS w (state text, id text, text text, skip bigint, "limit" bigint))
 SELECT CASE
 	WHEN q.kind <> 'queue' THEN jsonb_build_object('refused', true, 'error', 'this subscription has no queue')
 	WHEN ruststream_internal.citus_kind(q.queue) IS NOT NULL
@@ -102,7 +121,6 @@ SELECT CASE
 		format(q.header, 'ruststream-reason'), format(q.header, 'ruststream-origin-group'),
 		q.published, coalesce(q.due, 'NULL'),
 		coalesce(q.ended, 'NULL'), format(q.header, 'ruststream-dead-lettered-at'),
-		(SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || q.queue FROM pg_class AS c WHERE c.oid = q.queue),
-		q.is_chosen, q.ordering, q.choice ->> 'skip', q.choice ->> 'limit'))
+		q.candidates, q.is_chosen, q.ordering, q.choice ->> 'skip', q.choice ->> 'limit'))
 	END
 FROM clause AS q

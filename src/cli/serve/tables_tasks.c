@@ -18,6 +18,7 @@
 #define IN_DEAD_GROUP "[group:{group} = :dead_group][!group:FALSE]"
 #define IN_EITHER_GROUP "(" IN_GROUP " OR " IN_DEAD_GROUP ")"
 #define IS_DELAYED "[retry_after:{due} > {due:now}][!retry_after:FALSE]"
+#define IS_DUE "[retry_after:{due} <= {due:now}][!retry_after:TRUE]"
 #define IS_DEAD_IN_PLACE IN_GROUP " AND " HAS_ENDED " AND [outcome:{outcome} = 'dead'][!outcome:FALSE]"
 
 /* Without leases, the workers report their tasks.  These ids are untrusted, so they are written in hex. */
@@ -38,6 +39,10 @@
 
 #define NEWEST_FIRST " ORDER BY {id} DESC"
 #define NEWEST_ROWS "(SELECT * FROM {table}" NEWEST_FIRST " LIMIT 10000) AS newest"
+
+/* These limit the lists that no index finds. */
+#define FIRST_ROWS "(SELECT * FROM {table}{index} WHERE " IN_GROUP " AND " IS_OPEN CLAIM_ORDER " LIMIT 10000) AS front"
+#define IS_RECENT "{id} >= (SELECT MIN({id}) FROM (SELECT {id} FROM {table}" NEWEST_FIRST " LIMIT 100000) AS recent)"
 /* clang-format on */
 
 /* ----------------------------------------------------------- the time limit */
@@ -119,16 +124,20 @@ condition_of(tables *me, const rs_plan *plan, const json_t *choice, const char *
 		return IN_EITHER_GROUP " AND {id} = :id AND CAST({id} AS CHAR) = :id";
 	if (state == NULL)
 		return IN_EITHER_GROUP
-			" AND INSTR(LOWER(" COLUMN("payload") "), LOWER(:id)) > 0" NEWEST_FIRST;
+			" AND INSTR(LOWER(" COLUMN("payload") "), LOWER(:id)) > 0 AND " IS_RECENT NEWEST_FIRST;
 	if (is_equal(state, "dead") && plan->subscription.dead_letter == NULL)
 		return IS_DEAD_IN_PLACE NEWEST_FIRST;
 	if (is_equal(state, "dead"))
 		return IS_DEAD_IN_PLACE " OR " IN_DEAD_GROUP " AND " IS_OPEN NEWEST_FIRST;
-	if (is_equal(state, "ready") || is_equal(state, "waiting") || is_equal(state, "running"))
-		return rs_print(&me->arena, IN_GROUP " AND " IS_OPEN " AND %s = '%s'" CLAIM_ORDER,
-						state_of_row, state);
+	/* The comparison of the time lets the index skip the rows of the other state. */
+	if (is_equal(state, "ready") || is_equal(state, "waiting"))
+		return rs_print(&me->arena, IN_GROUP " AND " IS_OPEN " AND %s AND %s = '%s'" CLAIM_ORDER,
+						is_equal(state, "ready") ? IS_DUE : IS_DELAYED, state_of_row, state);
+	if (is_equal(state, "running"))
+		return rs_print(&me->arena, "%s = 'running'" CLAIM_ORDER, state_of_row);
 	if (is_equal(state, "completed"))
-		return IN_EITHER_GROUP " AND " HAS_ENDED " AND " OUTCOME " = 'completed'" NEWEST_FIRST;
+		return IN_EITHER_GROUP " AND " HAS_ENDED " AND " OUTCOME
+							   " = 'completed' AND " IS_RECENT NEWEST_FIRST;
 	/* The other ends are rare, so they need the index on the outcome. */
 	return rs_print(&me->arena,
 					IN_EITHER_GROUP " AND " HAS_ENDED " AND [!outcome:FALSE]"
@@ -179,6 +188,8 @@ find_newest_first(tables *me, const rs_plan *plan, const json_t *choice)
 	json_t *newest = NULL;
 	json_t *all;
 
+	if (is_equal(text_of(choice, "state"), "running"))
+		return find_tasks(me, plan, choice, FIRST_ROWS);
 	if (text_of(choice, "text") != NULL)
 		newest = find_tasks(me, plan, choice, NEWEST_ROWS);
 	all = find_tasks(me, plan, choice, "{table}");
