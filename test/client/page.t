@@ -249,6 +249,7 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('run') ]}")}), 'a sc
 $browser->click(button('run'));
 becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') },
 	1, '.. and has run');
+shows('[data-key=Runs]', qr/started.*took \d.*succeeded/s, '.. as its list of runs shows');
 
 server->sql('postgres', 'CREATE SCHEMA ruststream_tasks AUTHORIZATION app');
 app(q{SELECT ruststream.subscribe('default', ruststream.create_queue('ruststream_tasks.task', 'lease', groups => true), NULL)},
@@ -258,7 +259,34 @@ shows(
 	'table',
 	qr/ready\s+waiting\s+running\s+failing\s+dead\s+shop\.mail\s+1\s+0\s+0\s+0\s+0/,
 	'a queue of Python shows its functions');
-app('DROP TABLE ruststream_tasks.task');
+
+my $function = 'shop.notifications.' . 'send_the_order_confirmation_' x 3 . 'again';
+my $call = qq{$function(9007199254740993, "a true needle", copy=[True, None])};
+app('DELETE FROM ruststream_tasks.task',
+	qq{SELECT ruststream.publish('ruststream_tasks.task',
+		'{"task": "$function", "args": [9007199254740993, "a true needle"], "kwargs": {"copy": [true, null]}}', 'default')},
+	q{SELECT FROM ruststream.claim('default')},
+	q{SELECT ruststream.heartbeat('web-1', 42, now(), '{"default": {"slots": 1, "free_slots": 0, "tasks": ["2"]}}')},
+	q{INSERT INTO mails (payload, processed_at, outcome, headers) VALUES
+		('"needle"', now(), 'dead', '{"ruststream-detail": "line 1\nline 2"}'),
+		('"needle"', now(), 'discarded', '{"ruststream-reason": "replaced by task 9"}')});
+tab('running');
+shows('.task', qr/^\Q$call\E.*process 42 on web-1/s, 'a task of Python reads as a call, and names its worker');
+shows('[data-key^=Workers]', qr/web-1\s+full.*1 slot.*1 running/s, '.. which is listed as full');
+$browser->resize(360, 740);
+ok($browser->value('document.documentElement.scrollWidth <= 360'), 'a long name of a function fits on a phone');
+$browser->resize(1200, 900);
+$browser->click('nav a');
+$browser->type('input[name=text]', "needle\n");
+shows(
+	'[data-key^=Find]',
+	qr/default\s+\Q$call\E.*running\s+mails.*discarded.*dead/s,
+	'the overview searches all queues');
+shows('[data-key="found mails"] .task', qr/\A(?!.*attempt).*discarded/s, 'a replaced task has had no attempt');
+$browser->click('[data-key="found mails"] .task:last-child a');
+$browser->click('[data-key=History] summary');
+shows('[data-key=History]', qr/dead.*line 1\nline 2/s, 'a dead task has its traceback, even if its failure is gone');
+app('DROP TABLE ruststream_tasks.task', 'DELETE FROM mails');
 
 if (has_extension())
 {

@@ -328,7 +328,8 @@ if (ClientTest::long_run())
 	{
 		my $before = app($read);
 		($child, $place) = serve({}, 'app?application_name=lister');
-		is_deeply((ask('GET', "${place}api/tasks?name=large&choice=" . choice(@$choice)))[1]{tasks}, [], "@$choice is empty");
+		is_deeply((ask('GET', "${place}api/tasks?name=large&choice=" . choice(@$choice)))[1]{tasks},
+			[], "@$choice is empty");
 		stop($child);
 		ClientTest::eventually { !app(q{SELECT count(*) FROM pg_stat_activity WHERE application_name = 'lister'}) };
 		cmp_ok(app($read) - $before, '<', 150000, '.. and reads only a part of the queue');

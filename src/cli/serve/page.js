@@ -9,6 +9,7 @@
 
 const REFRESH = 2000;
 const PAGE = 20; // tasks per page
+const RUNS = 10; // earlier runs of a schedule are folded
 const COUNT_LIMIT = 10000;
 const STATES = ['ready', 'waiting', 'running', 'dead']; // the overview counts these
 const ENDS = ['completed', 'discarded', 'cancelled'];
@@ -25,6 +26,7 @@ let progress = null; // the text about a running action on many tasks
 let trouble = null; // the last action's error
 let offline = false;
 let filter = '';
+let search = null; // the search in all queues: its text, and a list for each subscription that has answered
 
 /* -------------------------------------------------------------- elements */
 
@@ -120,6 +122,7 @@ const compact = value => value >= 1e7 ? value.toLocaleString(undefined, {notatio
 const errorText = answer => answer.error + (answer.hint ? `. ${answer.hint}` : '');
 const plain = name => name.replace(/^public\./, '');
 const hasKeys = row => row.kind === 'change' || row.kind === 'view';
+const hasTasks = row => row.kind ? row.kind === 'queue' : row.queue !== 'ruststream_schedule'; // only PostgreSQL has kinds
 const viewOf = row => overview.views?.find(view => view.subscription === row.subscription);
 
 function percent(share) {
@@ -140,7 +143,7 @@ function elapsed(seconds) {
 function health(row) {
 	if (!row.healthy)
 		return 'ill';
-	if (row.state === 'behind')
+	if (['behind', 'degraded'].includes(row.state))
 		return 'late';
 	return ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 }
@@ -194,14 +197,14 @@ const metrics = row => [
 	metric('running', number(row.running)),
 	metric('failed', number(row.failed), row.state === 'failing' && 'bad'),
 	metric('dead', count(row, 'dead'), row.dead > 0 && 'bad'),
-	metric('oldest', row.oldest === null ? '–' : duration(row.oldest), row.state === 'behind' && 'late')];
+	metric('oldest', row.oldest === null ? '–' : duration(row.oldest), {behind: 'late', stalled: 'bad'}[row.state])];
 
 const button = (label, action, name, id) => overview.allows_actions &&
 	h('button', {'data-action': action, 'data-name': name, 'data-id': id === undefined ? null : id}, label);
 
 const section = (title, ...content) => h('section', {'data-key': title}, h('h2', {}, title), ...content);
 
-const taskAddress = id => `#${encodeURIComponent(chosen())}/${encodeURIComponent(id)}`;
+const taskAddress = (id, name = chosen()) => `#${encodeURIComponent(name)}/${encodeURIComponent(id)}`;
 
 /* Show a task's id as a link to its page, or a key as a button that asks why it waits.  A schedule's run has neither. */
 function idLink(id, noun) {
@@ -435,9 +438,10 @@ function headline(views, others) {
 	const problems = [
 		[others.filter(row => !row.healthy), 'subscription needs', 'subscriptions need', 'attention'],
 		[views.filter(row => !row.healthy), 'view needs', 'views need', 'attention'],
-		[others.filter(row => health(row) === 'late'), 'subscription is', 'subscriptions are', 'behind'],
+		[others.filter(row => row.state === 'behind'), 'subscription is', 'subscriptions are', 'behind'],
 		[views.filter(row => health(row) === 'late'), 'view is', 'views are', 'behind'],
 		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead tasks'],
+		[others.filter(row => row.state === 'degraded'), 'subscription is', 'subscriptions are', 'degraded'],
 		[others.filter(row => health(row) === 'idle'), 'subscription is', 'subscriptions are', 'not running'],
 		[views.filter(row => health(row) === 'idle'), 'view is', 'views are', 'not kept fresh']];
 	for (const [rows, one, many, problem] of problems)
@@ -447,7 +451,7 @@ function headline(views, others) {
 }
 
 const urgency = row => ['late', 'ill'].indexOf(health(row));
-const byUrgency = (a, b) => urgency(b) - urgency(a);
+const byUrgency = (a, b) => urgency(b) - urgency(a) || b.behind - a.behind;
 
 function overviewPage() {
 	const views = overview.subscriptions.filter(viewOf).sort(byLoad), others = overview.subscriptions.filter(row => !viewOf(row)).sort(byUrgency);
@@ -467,12 +471,17 @@ function overviewPage() {
 		otherRows.length > 0 && h('div', {class: 'group', 'data-key': 'others'},
 			h('h2', {}, 'Queues and schedules'), h('div', {class: 'rows'}, otherRows),
 			hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')})),
+		others.some(hasTasks) && searchPart(),
+		workersPart(),
 		overview.derived?.length > 0 && graphPart());
 }
 
+const folded = (title, content) => h('details', {}, h('summary', {}, title), content);
+const detailPart = text => text && (text.includes('\n') ? folded('Traceback', h('pre', {}, text)) : h('p', {}, text));
+
 const errorParts = one => [
 	h('p', {class: 'message'}, one.message),
-	one.detail && (one.detail.includes('\n') ? h('details', {}, h('summary', {}, 'Traceback'), h('pre', {}, one.detail)) : h('p', {}, one.detail)),
+	detailPart(one.detail),
 	one.hint && h('p', {}, 'Hint: ' + one.hint)];
 
 const failure = (one, noun) => h('li', {}, errorParts(one),
@@ -492,15 +501,28 @@ function taskTime(one) {
 	return ['published ', when(one.published)];
 }
 
+/* Spell the constants of JSON as Python does, except inside strings.  The last string may be cut. */
+const pythonCall = call => call.replace(/^[^(]*|"(?:\\.|[^"\\])*"?|\b(true|false|null)\b(?!=)/g,
+	(text, constant) => ({true: 'True', false: 'False', null: 'None'})[constant] ?? text);
+
+/* Name the worker of a running task, if it is known. */
+function workerOf(name, id) {
+	const outside = overview.external_workers?.find(one => one.subscription === name && one.tasks?.includes(id));
+	if (outside)
+		return `process ${outside.pid} on ${outside.host}`;
+	const {worker, pid} = (detail?.name === name && detail.running?.find(one => one.id === id)) || {};
+	return worker ? `worker ${worker}` : pid && `process ${pid}`;
+}
+
 /* Show a task in a list.  "before" and "after" are its controls. */
-function taskItem(one, before, after) {
+function taskItem(one, before, after, name = chosen()) {
 	return h('li', {class: 'line task', 'data-key': 'task ' + one.id},
 		before,
-		h('a', {href: taskAddress(one.id)},
+		h('a', {href: taskAddress(one.id, name)},
 			one.reason && h('p', {class: 'message'}, one.reason),
-			h('p', {class: 'preview'}, one.payload?.slice(0, 200)),
+			h('p', {class: one.call ? 'preview call' : 'preview'}, one.call ? pythonCall(one.call) : one.payload?.slice(0, 200)),
 			factsLine(h('span', {class: 'link'}, `task ${one.id}`), taskTime(one), one.origin && `from ${one.origin}`,
-				one.state !== 'running' && one.attempts > 0 && some(one.attempts, 'attempt', 'attempts'))),
+				one.state === 'running' ? workerOf(name, one.id) : one.attempts > 0 && some(one.attempts, 'attempt', 'attempts'))),
 		after);
 }
 
@@ -564,6 +586,19 @@ function tasksPart(row, more, name) {
 			chooser('Next', {...choice, skip: skip + PAGE}, {disabled: !list.hasMore})));
 }
 
+/* Show the search in all queues.  Omit the subscriptions that have no match. */
+function searchPart() {
+	const lists = search?.lists.filter(list => list.error || list.timed_out || list.tasks.length > 0) ?? [];
+	const found = lists.flatMap(list => list.tasks ?? []).length;
+	return section('Find a task in all queues',
+		idForm('everywhere', 'An id, or text in the payload', 'Find', search?.text),
+		lists.map(list => h('div', {class: 'found', 'data-key': 'found ' + list.name},
+			h('h2', {}, h('a', {href: '#' + encodeURIComponent(list.name)}, list.name)),
+			h('ul', {}, list.tasks?.map(one => taskItem(one, null, taskState(one.state), list.name))),
+			factsLine(list.error, list.timed_out && 'The search stopped at its time limit.', list.hasMore && 'Search on the page of this subscription for more.'))),
+		search && h('p', {class: 'answer facts', role: 'status', 'data-key': 'note'}, search.isDone ? searchNote(found) : 'Searching …'));
+}
+
 /* Replace tasksPart if the role or the queue allows no lists. */
 function unlistedParts(row, more, name) {
 	const letters = more.letters.dead_letters;
@@ -583,8 +618,17 @@ function historyPart(task, failures) {
 		task.published && event('published', task.published),
 		...failures.map(one => event(one.attempt ? `attempt ${one.attempt} failed` : 'failed', one.at, errorParts(one))).reverse(),
 		task.state === 'waiting' && event('due', task.due),
-		hasEnded(task.state) && event(task.state, task.ended, task.reason !== failures[0]?.message && h('p', {}, task.reason))].filter(Boolean);
+		hasEnded(task.state) && event(task.state, task.ended, task.reason !== failures[0]?.message && h('p', {}, task.reason),
+			task.state === 'dead' && task.detail !== failures[0]?.detail && detailPart(task.detail))].filter(Boolean);
 	return events.length > 0 && section('History', h('ul', {}, events));
+}
+
+function payloadPart({call, payload}) {
+	const raw = h('pre', {}, payload || 'no payload');
+	const note = payload?.length >= PAYLOAD_LENGTH && factsLine(`At most ${number(PAYLOAD_LENGTH)} characters are shown.`);
+	if (call)
+		return section('Call', h('pre', {}, pythonCall(call)), note, folded('Payload', raw));
+	return section('Payload', raw, note);
 }
 
 function taskPage(name, id) {
@@ -602,8 +646,7 @@ function taskPage(name, id) {
 			h('p', {}, story.error ?? story.explanation), story.remedy && [h('p', {class: 'answer facts'}, 'Remedy'), h('pre', {}, story.remedy)]),
 		h('div', {class: 'columns even', 'data-key': 'columns'},
 			historyPart(task, failures),
-			(task.state || error) && section('Payload', task.state ? h('pre', {}, task.payload || 'no payload') : h('p', {}, error),
-				task.payload?.length >= PAYLOAD_LENGTH && factsLine(`At most ${number(PAYLOAD_LENGTH)} characters are shown.`))));
+			task.state ? payloadPart(task) : error && section('Payload', h('p', {}, error))));
 }
 
 /* ------------------------------------------------------- a subscription */
@@ -633,9 +676,32 @@ function schedule(one, name) {
 		button('Run now', 'run', name));
 }
 
+const RUN_CLASSES = {succeeded: 'well', failed: 'ill'};
+
+const runItem = run => h('li', {},
+	h('div', {class: 'line'},
+		factsLine(h('b', {}, new Date(run.run_at).toLocaleString()), run.started_at && ['started ', when(run.started_at)],
+			run.seconds !== null && `took ${duration(run.seconds)}`, run.attempts > 1 && `${run.attempts} attempts`),
+		h('span', {class: 'state ' + (RUN_CLASSES[run.result] ?? 'idle')}, run.result)),
+	run.error && h('p', {class: 'problem'}, run.error));
+
+const runsPart = runs => section('Runs', h('ul', {}, runs.slice(0, RUNS).map(runItem)),
+	runs.length > RUNS && folded('Earlier runs', h('ul', {}, runs.slice(RUNS).map(runItem))));
+
+/* List the workers outside the server that serve this subscription, or any.  Other queues can fill a worker's slots. */
+function workersPart(name) {
+	const workers = (overview.external_workers ?? []).filter(one => name === undefined || one.subscription === name);
+	return workers.length > 0 && section('Workers outside the server', h('ul', {}, workers.map(one => h('li', {},
+		h('div', {class: 'line'}, h('p', {class: 'message'}, one.host),
+			h('span', {class: 'state ' + (one.free_slots > 0 ? 'well' : 'late')}, one.free_slots > 0 ? `${number(one.free_slots)} free` : 'full')),
+		factsLine(name === undefined && h('a', {class: 'link', href: '#' + encodeURIComponent(one.subscription)}, one.subscription),
+			`process ${one.pid}`, some(one.slots, 'slot', 'slots'), `${number(one.running)} running`,
+			['started ', when(one.started_at)], ['seen ', when(one.seen_at)])))));
+}
+
 /* Make a form with one field.  The listener of "submit" knows the purposes. */
 const idForm = (purpose, label, verb, value = null) => h('form', {'data-purpose': purpose},
-	h('input', {name: 'id', value, placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
+	h('input', {name: purpose === 'everywhere' ? 'text' : 'id', value, placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
 	h('button', {}, verb));
 
 const whyPart = name => section('Why does a key wait?', idForm('key', 'A key', 'Ask'),
@@ -659,8 +725,8 @@ function functionsPart(name) {
 }
 
 function runningTask(one, name, noun) {
-	const facts = [one.seconds && duration(one.seconds), one.attempt && `attempt ${one.attempt}`, one.pid && `process ${one.pid}`,
-		one.worker && `worker ${one.worker}`];
+	const facts = [one.seconds && duration(one.seconds), one.attempt && `attempt ${one.attempt}`,
+		one.id === null ? one.pid && `process ${one.pid}` : workerOf(name, one.id)];
 	return h('li', {class: 'line', 'data-key': one.id},
 		factsLine(idLink(one.id, noun), ...facts),
 		noun !== 'task' && one.can_cancel && one.id !== null && button('Interrupt', 'cancel', name, one.id));
@@ -704,10 +770,11 @@ function subscriptionPage(name) {
 				lists && tasksPart(row, more, name),
 				more.letters && unlistedParts(row, more, name),
 				hasKeys(row) && whyPart(name),
+				more.runs?.length > 0 && runsPart(more.runs),
 				row.state !== 'failing' && failures,
 				// This list comes last, because its length changes all the time.
 				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name, noun))))),
-			h('div', {}, timesPart(row), section('Settings', h('dl', {}, settings.map(one => setting(one, more.times)))))));
+			h('div', {}, workersPart(name), timesPart(row), section('Settings', h('dl', {}, settings.map(one => setting(one, more.times)))))));
 }
 
 /* ---------------------------------------------------------------- updates */
@@ -868,6 +935,19 @@ async function choose(wanted) {
 	await loop();
 }
 
+/* Search one subscription after the other, so that other requests get the connection in between. */
+async function searchEverywhere(text) {
+	const mine = search = {text, lists: [], isDone: false};
+	for (const {subscription: name} of overview.subscriptions.filter(hasTasks)) {
+		if (search !== mine)
+			return; // a newer search has begun
+		show();
+		mine.lists.push({name, ...await askPage(name, {text}).catch(failed)});
+	}
+	mine.isDone = true;
+	show();
+}
+
 async function askWhy(name, id) {
 	why = {name, id};
 	document.querySelector('input[name=id]').value = id;
@@ -937,9 +1017,11 @@ addEventListener('click', event => {
 });
 addEventListener('submit', event => {
 	event.preventDefault();
-	const {purpose} = event.target.dataset, text = event.target.elements.id.value.trim();
+	const {purpose} = event.target.dataset, text = event.target.elements[0].value.trim();
 	if (purpose === 'search')
 		choose({text});
+	else if (purpose === 'everywhere')
+		searchEverywhere(text);
 	else if (purpose === 'task')
 		location.hash = taskAddress(text);
 	else

@@ -7,6 +7,7 @@ SELECT jsonb_build_object('dead_letters', coalesce(
 		'payload', left(d.payload, 20000),
 		'origin', ruststream_internal.header(d.headers, 'ruststream-origin-group'),
 		'reason', coalesce(ruststream_internal.header(d.headers, 'ruststream-reason'), f.message),
+		'detail', left(ruststream_internal.header(d.headers, 'ruststream-detail'), 20000),
 		'ended', coalesce(ruststream_internal.header(d.headers, 'ruststream-dead-lettered-at'), to_jsonb(f.at) ->> 0))),
 	'[]'))
 FROM (SELECT * FROM ruststream.dead_letters($1) LIMIT 50) AS d

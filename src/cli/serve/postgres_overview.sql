@@ -4,6 +4,8 @@ SELECT jsonb_build_object(
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),
 	'functions', (SELECT coalesce(jsonb_agg(f ORDER BY f.subscription, f.function), '[]')
 		FROM ruststream.stat_function AS f),
+	'external_workers', (SELECT coalesce(jsonb_agg(w ORDER BY w.host, w.pid, w.subscription), '[]')
+		FROM ruststream.external_workers AS w),
 	'subscriptions', coalesce(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
 			'address', v.address,

@@ -26,6 +26,11 @@ SELECT jsonb_build_object(
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
 		FROM ruststream.schedules AS r
 		WHERE r.name = s.name),
+	'runs', (
+		SELECT coalesce(jsonb_agg(to_jsonb(r) || jsonb_build_object(
+			'seconds', extract(epoch FROM r.ended_at - r.started_at)) ORDER BY r.started_at DESC), '[]')
+		FROM ruststream.schedule_runs AS r
+		WHERE r.name = s.name),
 	'running', (
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
 			-- The plain SQL edition cannot interrupt a run, and no edition can interrupt a worker outside the server.
@@ -43,6 +48,7 @@ SELECT jsonb_build_object(
 			FROM ruststream.failure AS f
 			WHERE f.subscription = s.name
 			-- Three digits may be an HTTP status.
-			GROUP BY f.sqlstate, regexp_replace(f.message, '(?<![0-9])([0-9]{1,2}|[0-9]{4,})(?![0-9])', '0', 'g')) AS g))
+			GROUP BY f.sqlstate,
+				regexp_replace(f.message, '(?<![0-9])([0-9]{1,2}|[0-9]{4,})(?![0-9])', '0', 'g')) AS g))
 FROM ruststream.subscriptions AS s
 WHERE s.name = $1

@@ -30,6 +30,13 @@ WITH part AS MATERIALIZED (
 				THEN format('encode(q.%I, ''escape'')', c.payload_column)
 			ELSE format('concat(q.%I)', c.payload_column)
 		END AS payload,
+		-- The page could not build a Python task's call, because it gets a cut payload, and rounds large numbers.
+		CASE WHEN s.queue::text = 'ruststream_tasks.task' AND c.payload_column = 'payload' THEN $$(
+			SELECT (p.body ->> 'task') || '(' || array_to_string(
+				ARRAY(SELECT a::text FROM jsonb_path_query(p.body, '$.args[*]') AS a)
+				|| ARRAY(SELECT (k ->> 'key') || '=' || (k -> 'value')::text
+					FROM jsonb_path_query(p.body, '$.kwargs.keyvalue()', silent => true) AS k), ', ') || ')'
+			FROM to_jsonb(q.payload) AS p (body))$$ ELSE 'NULL' END AS call,
 		CASE
 			WHEN c.headers_column IS NULL THEN 'nullif(NULL, %L)'
 			WHEN EXISTS (SELECT FROM pg_attribute AS a
@@ -107,17 +114,21 @@ SELECT CASE
 	-- The column "attempt" has the number of the next attempt, unless a delivery with a row lock has ended the task.
 	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
 		SELECT to_jsonb(t) || jsonb_build_object(
-			'attempts', t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')))::integer,
+			'attempts', t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')
+				AND (t.state = 'discarded' AND t.reason LIKE 'replaced by task %%') IS NOT true))::integer,
 			'reason', left(CASE t.state WHEN 'completed' THEN NULL WHEN 'cancelled' THEN t.reason ELSE coalesce(
 				t.reason,
 				(SELECT jsonb_object_agg(f.id, f.message ORDER BY f.at) FROM ruststream.failure AS f
 					WHERE f.subscription = %L AND f.id IS NOT NULL) ->> t.id) END, 1000))
 		FROM (
 			SELECT %s::text AS id, %s AS state, %s::numeric AS attempts, left(%s, %L) AS payload,
+				left(%s, %L) AS call, left(%s, 20000) AS detail,
 				%s AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,
 				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended
 			FROM (SELECT * FROM %s AS q WHERE %s ORDER BY %s OFFSET %L LIMIT %L) AS q) AS t$$,
 		q.uses_row_locks, q.name, q.id, q.state, q.attempt, q.payload, q.choice ->> 'length',
+		q.call, q.choice ->> 'length',
+		CASE WHEN q.choice ->> 'id' IS NULL THEN 'NULL' ELSE format(q.header, 'ruststream-detail') END,
 		format(q.header, 'ruststream-reason'), format(q.header, 'ruststream-origin-group'),
 		q.published, coalesce(q.due, 'NULL'),
 		coalesce(q.ended, 'NULL'), format(q.header, 'ruststream-dead-lettered-at'),

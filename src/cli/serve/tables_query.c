@@ -257,12 +257,15 @@ finished_attempts(const rs_plan *plan, const json_t *task)
 	const char *state = text_of(task, "state");
 	bool was_settled =
 		is_equal(state, "completed") || is_equal(state, "discarded") || is_equal(state, "dead");
+	const char *reason = text_of(task, "reason");
+	bool was_replaced = is_equal(state, "discarded") && reason != NULL &&
+						strstr(reason, "replaced by task ") == reason;
 	long long attempt;
 
 	if (text_of(task, "attempt") == NULL)
 		return json_null();
 	attempt = strtoll(text_of(task, "attempt"), NULL, 10);
-	if (was_settled && rs_table_form(&plan->table) == RS_FORM_ROW_LOCK)
+	if (was_settled && !was_replaced && rs_table_form(&plan->table) == RS_FORM_ROW_LOCK)
 		return json_integer(attempt);
 	return json_integer(MAX(attempt, 1) - 1);
 }
@@ -281,6 +284,7 @@ tables_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 	else if (reason == NULL && !is_equal(state, "cancelled"))
 		reason = text_of(failure, "message");
 	json_object_set_new(task, "reason", json_string(reason));
+	json_object_set_new(task, "detail", json_string(text_of(headers, "ruststream-detail")));
 	json_object_set_new(task, "origin", json_string(text_of(headers, "ruststream-origin-group")));
 	json_object_set_new(task, "attempts", finished_attempts(plan, task));
 	/* A row of a dead-letter group has no processed_at. */

@@ -12,9 +12,9 @@
  *	skip	the number of tasks on earlier pages
  *
  * A source gets the checked choice with "skip", "limit", and the "length" at which it cuts
- *payloads. It returns "tasks" with the members id, state, attempts, payload, reason, origin,
- *published, due and ended, as far as the table has them.  After LIST_SECONDS, it returns the tasks
- *that it has found so far, and sets "timed_out".
+ * payloads.  It returns "tasks" with the members id, state, attempts, payload, call, reason,
+ * detail, origin, published, due and ended, as far as the table has them.  After LIST_SECONDS, it
+ * returns the tasks that it has found so far, and sets "timed_out".
  *
  *-------------------------------------------------------------------------
  */
