@@ -67,6 +67,7 @@ typedef struct worker
 	PGresult *settings;
 	int64_t loaded_at;
 	const char *queue;
+	rs_outcome on_error; /* as on a queue with retry_after, which a URL needs */
 	rs_outcome on_decode_error;
 	int64_t max_attempts;
 	int64_t lease;
@@ -234,7 +235,8 @@ enum
 	ON_DECODE_ERROR,
 	LEASE,
 	RETRY_AFTER_COLUMN,
-	MAX_RETRY_DELAY
+	MAX_RETRY_DELAY,
+	ON_ERROR
 };
 
 static int64_t
@@ -255,7 +257,7 @@ load(worker *me, const char *name)
 			 " AND NOT queue_settings OPERATOR(pg_catalog.?) 'outcome_column'"
 			 " THEN 'retry_after' ELSE 'dead_letter' END),"
 			 " extract(epoch FROM lease), retry_after_column,"
-			 " extract(epoch FROM max_retry_delay)"
+			 " extract(epoch FROM max_retry_delay), coalesce(on_error, 'retry_after')"
 			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
 			 PARAMETERS(name)))
 		return false;
@@ -280,6 +282,7 @@ load(worker *me, const char *name)
 	me->queue = PQgetvalue(me->settings, 0, QUEUE);
 	me->max_attempts = atoll(PQgetvalue(me->settings, 0, MAX_ATTEMPTS));
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_DECODE_ERROR), &me->on_decode_error);
+	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_ERROR), &me->on_error);
 	me->lease = time_setting(me, LEASE);
 	me->max_retry_delay = time_setting(me, MAX_RETRY_DELAY);
 	return me->program == NULL || rs_program_check(me->program, &me->error);
@@ -520,7 +523,7 @@ action_of(const worker *me, const rs_answer *answer)
 {
 	if (answer->undecodable)
 		return rs_outcome_word(me->on_decode_error);
-	if (answer->failed)
+	if (answer->failed && !(answer->is_busy && rs_outcome_ends(me->on_error)))
 		return "failed";
 	return rs_outcome_word(answer->outcome);
 }
@@ -683,6 +686,8 @@ call_handler(worker *me)
 		.has_json = true,
 		.timeout = me->timeout / RS_MILLISECOND,
 		.max_delay = me->max_retry_delay,
+		.keeps_place = me->on_error == RS_OUTCOME_RETRY,
+		.max_attempts = me->max_attempts,
 		.is_cancelled = watch_handler,
 		.arg = me,
 	};

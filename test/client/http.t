@@ -138,7 +138,6 @@ sub responses
 {
 	my %response = (
 		accepted => [ 202, undef, 'x' x 300_000 ],
-		gone => [410],
 		busy => [503],
 		error => [ 500, undef, "out of \xffink\nmore" ],
 		missing => [ 404, 'Retry-After: 3000000000' ],
@@ -146,6 +145,9 @@ sub responses
 		date => [ 503, 'Retry-After: Fri, 01 Jan 2100 12:00:00 GMT' ],
 		redirect => [ 307, "Location: $target" ],
 		truncated => [ 200, 'Content-Length: 100', 'half' ]);
+	my $count_failed =
+	  'SELECT failed FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter');
+	my $failed_before = ask($count_failed);
 	my $worker = work([ keys %response, 'reset' ], 3600, '--batch-size', 20);
 	my %request = receive_all(1 + keys %response);
 	is(ask($engine->{transactions} // 'BEGIN IMMEDIATE; SELECT 0'),
@@ -153,17 +155,16 @@ sub responses
 	answer($request{$_}, @{ $response{$_} }) for keys %response;
 	setsockopt($request{reset}{socket}, SOL_SOCKET, SO_LINGER, pack('ii', 1, 0));
 	close $request{reset}{socket};
-	like((finish($worker))[2], qr/delivered 10, of which 5 failed/, 'each request has its own outcome');
+	like((finish($worker))[2], qr/delivered 9, of which 8 failed/, 'each request has its own outcome');
 	is( ask(q{SELECT id FROM jobs WHERE retry_after > '2001-01-01' ORDER BY id}),
 		'busy,date,error,missing,redirect,reset,seconds,truncated',
-		'.. and only 2xx and 410 end a task');
+		'.. and only 2xx ends a task');
 	# The backoff is about one hour, and max_retry_delay is five.
 	my ($early, $late) =
 	  map { POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + $_ * 3600)) } 4, 5.5;
 	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"),
 		'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
-	is(ask('SELECT discarded FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter')),
-		1, '410 discards');
+	is(ask($count_failed) - $failed_before, 8, '.. and count as failures');
 	is(failure('error'), 'HTTP status 500: out of ?ink', 'an error is recorded with its body');
 	like(failure('redirect'), qr/307 \(redirects are not followed\)/, 'a redirect is a failure');
 	like(failure($_), qr/the request failed/, "so is a response that is $_") for qw(reset truncated);
@@ -237,7 +238,7 @@ sub history
 	answer(receive(), 429);
 	finish($worker);
 	is(ask("SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 's'"),
-		1000, "$name: reasons without a failure are limited, too");
+		1000, "$name: the recorded failures are limited");
 	return;
 }
 
@@ -261,6 +262,70 @@ sub cancel
 		sub { failure('long') },
 		'the request was cancelled',
 		"$name: a user can cancel a request, also a worker's first one");
+	stop($worker);
+	return;
+}
+
+# Start a worker for two tasks of one key, in a queue that keeps its dead tasks.
+sub work_in_order
+{
+	my ($on_error) = @_;
+	my @options = ('--url', $target);
+
+	ask("DELETE FROM ordered; INSERT INTO ordered (id, partition_key) VALUES ('first', 'k'), ('second', 'k')");
+	if ($name eq 'postgres')
+	{
+		ask("SELECT ruststream.subscribe('o', 'ordered', NULL, on_error => '$on_error', max_attempts => 2, lease => '2 s')"
+		);
+	}
+	else
+	{
+		my ($code, undef, $err) = run('subscribe', $engine->{url}, qw(o ordered --max-attempts 2 --lease 2 --on-error),
+			$on_error, splice @options);
+		die $err if $code != 0;
+	}
+	return start({}, 'work', $engine->{url}, qw(o --grace 0), @options);
+}
+
+# Give these responses in turn, and return the ids of their requests.
+sub answer_in_turn
+{
+	return join ',', map { my $request = receive(); answer($request, @$_); $request->{'Idempotency-Key'} } @_;
+}
+
+sub policies
+{
+	my @roles = qw(id partition_key attempt retry_after locked_until processed_at outcome);
+	my $outcomes = sub { ask('SELECT outcome FROM ordered ORDER BY id') };
+
+	ask("CREATE TABLE ordered (id VARCHAR(40) NOT NULL PRIMARY KEY, partition_key VARCHAR(40), attempt INTEGER, outcome VARCHAR(20),"
+		  . " retry_after $engine->{time} NOT NULL DEFAULT '2000-01-01', locked_until $engine->{time}, processed_at $engine->{time})"
+	);
+	if ($name eq 'postgres')
+	{
+		ask("CREATE INDEX ON ordered ($_) WHERE processed_at IS NULL") for 'retry_after, id', 'partition_key, retry_after, id';
+		ask('CREATE INDEX ON ordered (partition_key, locked_until) WHERE locked_until IS NOT NULL');
+		ask("SELECT ruststream.attach_queue('ordered', " . join(', ', map { "${_}_column => '$_'" } @roles) . ')');
+	}
+	else
+	{
+		run('attach', $engine->{url}, qw(ordered --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
+	}
+
+	my $worker = work_in_order('retry');
+	is(answer_in_turn([ 503, 'Retry-After: 1' ], [200], [410]),
+		'first,first,second', "$name: after 503, a task keeps its place");
+	becomes($outcomes, 'completed,dead', '410 makes a task dead');
+	ask("INSERT INTO ordered (id, partition_key) VALUES ('third', 'k')");
+	answer_in_turn([ 429, 'Retry-After: 3000' ]);
+	my $lease = ask("SELECT locked_until FROM ordered WHERE id = 'third'");
+	becomes(sub { ask("SELECT attempt FROM ordered WHERE locked_until > '$lease'") },
+		2, 'the worker keeps the lease during Retry-After');
+	stop($worker);
+
+	$worker = work_in_order('discard');
+	answer_in_turn(([429]) x 4);
+	becomes($outcomes, 'dead,dead', '429 is retried up to max_attempts, whatever on_error says');
 	stop($worker);
 	return;
 }
@@ -323,6 +388,7 @@ for (sort keys %ENGINE)
 	requests();
 	responses();
 	snooze();
+	policies();
 	parallel();
 	if ($name ne 'postgres')
 	{

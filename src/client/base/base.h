@@ -108,6 +108,7 @@ typedef struct rs_answer
 {
 	bool failed;       /* an error: ignore the outcome and see the session's error */
 	bool is_cancelled; /* it failed because the worker ended the HTTP request or the program */
+	bool is_busy;      /* it failed with HTTP 429 or 503, so it is retried whatever on_error says */
 	bool undecodable;
 	rs_outcome outcome;
 	bool has_delay;

@@ -202,6 +202,8 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
 		.timeout = worker->plan.subscription.timeout,
 		.max_delay = worker->plan.policy.max_retry_delay,
+		.keeps_place = worker->plan.policy.on_error == RS_OUTCOME_RETRY,
+		.max_attempts = worker->plan.policy.max_attempts,
 		.is_cancelled = is_cancelled,
 		.arg = &worker->watch,
 	};

@@ -43,13 +43,16 @@ rs_decide(rs_row *row)
 {
 	const rs_plan *plan = &row->worker->plan;
 	const rs_answer *answer = &row->answer;
+	rs_attempt_status status = status_of(row);
 
 	if (row->is_released)
 	{
 		row->settlement = rs_hand_back(&plan->table, &plan->policy);
 		return;
 	}
-	row->settlement = rs_settle(&plan->table, &plan->policy, status_of(row), answer->outcome,
+	if (answer->is_busy && plan->policy.on_error != RS_OUTCOME_RETRY)
+		status = RS_ATTEMPT_ANSWERED;
+	row->settlement = rs_settle(&plan->table, &plan->policy, status, answer->outcome,
 								answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
 		rs_fail_row(row, "55000", "Attach the queue with --outcome, or set dead_letter to a group.",

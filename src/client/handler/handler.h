@@ -22,10 +22,12 @@ typedef struct rs_call
 	rs_answer **answers; /* receive the result of each task; the reason describes a failure */
 	int count;
 	bool is_batch;
-	bool is_scheduled; /* the task is a run of a schedule */
-	bool has_json;     /* all payloads are JSON */
-	int64_t timeout;   /* of a request, in milliseconds; 0: the default */
-	int64_t max_delay; /* the limit for Retry-After, in microseconds */
+	bool is_scheduled;    /* the task is a run of a schedule */
+	bool has_json;        /* all payloads are JSON */
+	int64_t timeout;      /* of a request, in milliseconds; 0: the default */
+	int64_t max_delay;    /* the limit for Retry-After, in microseconds */
+	bool keeps_place;     /* on_error is retry, so Retry-After must not move a task back */
+	int64_t max_attempts; /* 0: no limit */
 	bool (*is_cancelled)(void *arg);
 	void *arg;
 } rs_call;

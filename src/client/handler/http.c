@@ -293,6 +293,7 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 
 	if (status == 429 || status == 503)
 	{
+		answer->failed = answer->is_busy = true;
 		answer->outcome = RS_OUTCOME_RETRY_AFTER;
 		answer->has_delay = seconds > 0;
 		if (seconds > call->max_delay / RS_SECOND)
@@ -301,13 +302,34 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 			answer->delay = seconds * RS_SECOND;
 	}
 	else if (status == 410)
-		answer->outcome = RS_OUTCOME_DISCARD;
+		answer->outcome = RS_OUTCOME_DEAD_LETTER;
 	else
 		answer->failed = true;
 	one->body[strcspn(one->body, "\r\n")] = '\0';
 	(void) snprintf(answer->reason, sizeof(answer->reason), "HTTP status %ld%s%s%s", status,
 					status / 100 == 3 ? " (redirects are not followed)" : "",
 					one->body[0] != '\0' ? ": " : "", one->body);
+}
+
+/*
+ * Wait for the longest Retry-After, or until the call is cancelled.  The tasks stay claimed
+ * meanwhile, so no worker repeats them early, and no task of their keys overtakes them.
+ */
+static void
+wait_for_receiver(const rs_call *call, CURLM *connections)
+{
+	int64_t began = rs_monotonic();
+	int64_t longest = 0;
+
+	for (int i = 0; i < call->count; i++)
+	{
+		bool is_last = call->max_attempts > 0 && call->tasks[i]->attempt >= call->max_attempts;
+
+		if (call->answers[i]->is_busy && !is_last)
+			longest = MAX(longest, call->answers[i]->delay);
+	}
+	while (rs_monotonic() - began < longest && !call->is_cancelled(call->arg))
+		(void) curl_multi_poll(connections, NULL, 0, RS_CANCEL_INTERVAL_MS, NULL);
 }
 
 static void
@@ -352,6 +374,8 @@ rs_http_send(const rs_call *call, void **connections)
 		curl_slist_free_all(transfers[i].headers);
 	}
 	free(transfers);
+	if (call->keeps_place)
+		wait_for_receiver(call, *connections);
 }
 
 void
