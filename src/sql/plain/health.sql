@@ -14,7 +14,7 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN coalesce(attempt, 1) = CASE WHEN lease_has_expired THEN least(max_attempts, 2) ELSE 1 END;
+	RETURN CASE WHEN lease_has_expired THEN attempt = least(max_attempts, 2) ELSE attempt <= 1 END;
 END $$;
 
 -- Return the health after some completions, and then some scored failures.  It is NULL at first.

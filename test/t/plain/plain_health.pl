@@ -1,4 +1,4 @@
-# The plain edition computes the score of a subscription from its counters.
+# The plain edition computes the score of a subscription from its counters, and agrees with the core's cases.
 use strict;
 use warnings;
 
@@ -76,5 +76,60 @@ is(sql($merge, $score), 5, '.. and so does the next merge');
 
 is(sql(map { "SELECT FROM ruststream_internal.score($id, $_); $score" } qw(true false)),
 	"6\n5", 'a failure and a completion can be scored without a delivery');
+
+# ------------------------------------------------------- the cases of the core
+
+sql(<<'SQL');
+CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.schedule('nightly', '0 3 1 1 *', 'tick');
+DELETE FROM ruststream_internal.memo WHERE kind = 'resumed';
+
+-- Return the row of the counters for an event of a case.
+CREATE FUNCTION counted(s ruststream_internal.subscription, max_attempts int, what text, attempt int, at int)
+RETURNS ruststream_internal.counter LANGUAGE plpgsql AS $$
+DECLARE
+	state ruststream_internal.state;
+	d ruststream_internal.delivery;
+	counter ruststream_internal.counter;
+BEGIN
+	DELETE FROM ruststream_internal.counter;
+	s.max_attempts := nullif(max_attempts, 0);
+	d.id := '1';
+	d.attempt := attempt;
+	d.status := 'answer';
+	IF what = 'error' THEN
+		d.status := 'error';
+		d.error.code := 'P0001';
+	ELSIF what = 'reason' THEN
+		d.answer := ruststream.retry_after('1 h', 'busy');
+	ELSE
+		d.answer := ROW(what, '1 h', NULL);
+	END IF;
+	IF what <> 'expiry' THEN
+		d := ruststream_internal.decide(s, ruststream_internal.queue_of(s.queue), d);
+		state := ruststream_internal.conclude(state, s, d);
+		PERFORM ruststream_internal.count(s.id, state.events, state.acked, state.failed_after);
+	ELSIF ruststream_internal.failure_is_scored(attempt, s.max_attempts, lease_has_expired => true) THEN
+		PERFORM ruststream_internal.score(s.id, has_failed => true);
+	END IF;
+	UPDATE ruststream_internal.counter SET since = to_timestamp(at) RETURNING * INTO counter;
+	RETURN counter;
+END $$;
+SQL
+
+for my $case (grep { /^[^#]/ } split /\n/, slurp_file(source_dir() . '/test/core/health_cases.txt'))
+{
+	my ($name, $kind, $max_attempts, $events, $now, $wait, $has_bad_task, @expected) = split /\|/, $case;
+	my $counters = join ', ', map { sprintf "counted(s, $max_attempts, '%s', %d, %d)", split /[:@]/ } split ' ', $events;
+
+	is(sql(<<"SQL"), join('|', @expected), $name);
+SELECT h.score, coalesce(ruststream_internal.health_state(
+	ruststream_internal.is_failing(h, to_timestamp($now)), max_wait => '300 s', longest_wait => '$wait s',
+	idle => to_timestamp($now) - coalesce(h.completed_at, 'epoch'), has_dead => '$has_bad_task', stuck_age => NULL),
+	'running')
+FROM ruststream_internal.subscription AS s, ruststream_internal.health_of(s.id, ARRAY[$counters]) AS h
+WHERE s.kind = '$kind'
+SQL
+}
 
 done_testing();
