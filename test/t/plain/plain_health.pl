@@ -37,6 +37,7 @@ BEGIN
 		WHEN 'refused' THEN RETURN ruststream.retry_after('1 h', 'busy');
 		WHEN 'poll' THEN RETURN ruststream.retry_after('1 h');
 		WHEN 'snooze' THEN RETURN ruststream.snooze('1 h');
+		WHEN 'spin' THEN RETURN ruststream.snooze('0');
 	END CASE;
 END $$;
 SELECT ruststream.create_queue('jobs');
@@ -76,6 +77,12 @@ is(sql($merge, $score), 5, '.. and so does the next merge');
 
 is(sql(map { "SELECT FROM ruststream_internal.score($id, $_); $score" } qw(true false)),
 	"6\n5", 'a failure and a completion can be scored without a delivery');
+
+is(sql(<<'SQL'), '1|t', 'a snooze without a delay uses no attempt, but does not spin');
+INSERT INTO jobs (payload) VALUES ('"spin"') RETURNING id, now() AS began \gset
+CALL ruststream.drain('jobs', 1);
+SELECT attempt, retry_after - '100 ms'::interval >= :'began' FROM jobs WHERE id = :id;
+SQL
 
 # ------------------------------------------------------- the cases of the core
 
@@ -120,7 +127,8 @@ SQL
 for my $case (grep { /^[^#]/ } split /\n/, slurp_file(source_dir() . '/test/core/health_cases.txt'))
 {
 	my ($name, $kind, $max_attempts, $events, $now, $wait, $has_bad_task, @expected) = split /\|/, $case;
-	my $counters = join ', ', map { sprintf "counted(s, $max_attempts, '%s', %d, %d)", split /[:@]/ } split ' ', $events;
+	my $counters = join ', ', map { sprintf "counted(s, $max_attempts, '%s', %d, %d)", split /[:@]/ } split ' ',
+	  $events;
 
 	is(sql(<<"SQL"), join('|', @expected), $name);
 SELECT h.score, coalesce(ruststream_internal.health_state(
