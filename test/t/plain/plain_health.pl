@@ -13,7 +13,8 @@ my $subscribe = q{SELECT FROM ruststream.subscribe('jobs', 'jobs', 'handle', wor
 my $resume = q{SELECT FROM ruststream.resume('jobs');};
 my $drain = q{CALL ruststream.drain('jobs');};
 my $id = q{(SELECT id FROM ruststream_internal.subscription WHERE name = 'jobs')};
-my $score = "SELECT (ruststream_internal.health_of($id, array_agg(c))).score FROM ruststream_internal.counter AS c;";
+my $score = "SELECT (ruststream_internal.health_of($id, array_agg(c))).score FROM ruststream_internal.counter AS c
+	WHERE c.subscription_id = $id;";
 my $is_failing = q{SELECT state = 'failing' FROM ruststream.status;};
 my $progress = 'SELECT progress_at FROM ruststream_internal.counters();';
 
@@ -82,6 +83,16 @@ is(sql(<<'SQL'), '1|t', 'a snooze without a delay uses no attempt, but does not 
 INSERT INTO jobs (payload) VALUES ('"spin"') RETURNING id, now() AS began \gset
 CALL ruststream.drain('jobs', 1);
 SELECT attempt, retry_after - '100 ms'::interval >= :'began' FROM jobs WHERE id = :id;
+SQL
+
+is(sql(<<"SQL"), 2, 'the settlements and ack_many of external workers count');
+SELECT FROM ruststream.unsubscribe('jobs');
+SELECT FROM ruststream.create_queue('leased', form => 'lease');
+SELECT FROM ruststream.subscribe('jobs', 'leased', NULL, retry_delay => '1 h');
+INSERT INTO leased (payload) SELECT '1' FROM generate_series(1, 8);
+SELECT FROM ruststream.claim('jobs', 5), ruststream.settle('jobs', id, ruststream.failed('no'), lease);
+SELECT ruststream.ack_many('jobs', array_agg(id), array_agg(lease)) FROM ruststream.claim('jobs', 3) \\gset
+$score
 SQL
 
 # ------------------------------------------------------- the cases of the core
