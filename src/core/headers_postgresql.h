@@ -28,7 +28,8 @@
  * The headers of a row that ends in place.  Here, :origin is NULL if there is no reason.  An
  * application may have reopened the row, so remove the reason of its earlier end.
  */
-#define REASON_NAMES "pg_catalog.string_to_array('ruststream-reason ruststream-sqlstate', ' ')"
+#define REASON_NAMES                                                                               \
+	"pg_catalog.string_to_array('ruststream-reason ruststream-sqlstate ruststream-detail', ' ')"
 #define HEADERS_WITH_REASON                                                                        \
 	"[json:ruststream_internal.change_headers(" HEADERS ", " REASON_NAMES                          \
 	", :origin::pg_catalog.json)]"                                                                 \

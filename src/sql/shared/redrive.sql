@@ -81,7 +81,7 @@ DECLARE
 	wanted pg_catalog.text := nullif(group_name, '*');
 	is_wanted pg_catalog.text := ' OPERATOR(pg_catalog.=) ' || quote_literal(wanted) || '::pg_catalog.text';
 	defaults pg_catalog.jsonb := ruststream_internal.default_origins(relation, wanted);
-	reasons CONSTANT pg_catalog.text[] := '{ruststream-reason, ruststream-sqlstate}';
+	reasons CONSTANT pg_catalog.text[] := '{ruststream-reason, ruststream-sqlstate, ruststream-detail}';
 	origins CONSTANT pg_catalog.text[] := '{ruststream-origin-queue, ruststream-origin-group,
 		ruststream-origin-subscription, ruststream-dead-lettered-at}';
 	statements pg_catalog.text[] := '{NULL, NULL, NULL}';

@@ -9,9 +9,12 @@
  *	ruststream-origin-subscription	the subscription that moved it
  *	ruststream-reason				the error's message, or the reason that the handler gave
  *	ruststream-sqlstate				the error's code; absent if the handler returned an outcome
+ *	ruststream-detail				the error's detail and context, or the reason's further lines
  *	ruststream-dead-lettered-at		when, as ISO 8601 in UTC
  *
- * A task that is discarded or dead in its own row gets only the reason and the SQLSTATE.
+ * A task that is discarded or dead in its own row gets only the reason and the SQLSTATE, and a dead
+ * one also the detail.  That must be in the row, because a dead task outlives its recorded
+ *failures.
  *
  * The statement of the move adds the group, which it reads from the row
  * (core/headers_postgresql.h).  sql/shared/redrive.sql also lists the names.
@@ -31,6 +34,9 @@
 /* The largest size of a reason in the headers.  The history keeps up to 8,192 bytes. */
 #define REASON_BYTES 1024
 
+/* The size of a detail, apart from the rest of its first character. */
+#define DETAIL_BYTES 8000
+
 /* Add a header to the text of an object. */
 static void
 add(StringInfo object, const char *name, const char *value)
@@ -47,13 +53,43 @@ clipped(const char *reason)
 	return pnstrdup(reason, rs_clipped_length(reason, REASON_BYTES));
 }
 
+/* Add a detail, if there is one.  Keep the end of a long one, where a traceback names the error. */
+static void
+add_detail(StringInfo object, const char *detail)
+{
+	int length = detail != NULL ? strlen(detail) : 0;
+
+	if (length > DETAIL_BYTES)
+		detail += rs_clipped_length(detail, length - DETAIL_BYTES);
+	if (length > 0)
+		add(object, "ruststream-detail", detail);
+}
+
+/* Return the detail and the context of an error, or NULL if it has neither. */
+static const char *
+traceback_of(const ErrorData *error)
+{
+	if (error->detail != NULL && error->context != NULL)
+		return psprintf("%s\n%s", error->detail, error->context);
+	return error->detail != NULL ? error->detail : error->context;
+}
+
 /* Add the delivery's error, or else the reason that its handler gave, if there is one. */
 static void
 add_reason(StringInfo object, const RsDelivery *delivery)
 {
 	const ErrorData *error = delivery->error;
 	const char *reason = error != NULL ? error->message : delivery->answer.reason;
+	const char *line_break = reason != NULL ? strchr(reason, '\n') : NULL;
+	bool is_dead = delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER;
 
+	if (is_dead && error != NULL)
+		add_detail(object, traceback_of(error));
+	else if (is_dead && line_break != NULL)
+	{
+		add_detail(object, line_break + 1);
+		reason = pnstrdup(reason, line_break - reason);
+	}
 	if (reason != NULL)
 		add(object, "ruststream-reason", clipped(reason));
 	if (error != NULL && error->sqlerrcode != 0)

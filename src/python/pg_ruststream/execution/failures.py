@@ -119,7 +119,7 @@ def _outcome(
             return "dead_letter", reason
         return "retry_after", delay, reason
     if is_last and delivery.attempt != subscription.max_attempts:
-        # The server would retry, and only the outcome "failed" has a detail.
+        # The server would retry.  It takes the further lines of a reason as the detail.
         return "dead_letter", f"{reason}\n{detail}"
     return "failed", reason, failure.sqlstate, detail, delay
 
