@@ -212,6 +212,7 @@ typedef struct RsClaimedRow
 	int64 priority;           /* 0 if the queue has no such column */
 	TimestampTz due;          /* its retry_after; DT_NOBEGIN if the queue has no such column */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
+	TimestampTz old_lease;    /* its locked_until before the claim; DT_NOBEGIN: none */
 	TransactionId xmin;       /* of its ordering group's candidate; see cutoff.c */
 	Oid table_oid;            /* row lock form: the row's location at the time of the claim */
 	ItemPointerData tid;

@@ -125,7 +125,8 @@
 	"[headers:ruststream_row.{headers}][!headers:NULL::pg_catalog.jsonb], " carried                \
 	", [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8"                      \
 	", [retry_after:ruststream_row.{retry_after}][!retry_after:NULL::pg_catalog.timestamptz]"      \
-	"[published_at:, ruststream_row.{published_at} AS ruststream_published]"
+	"[published_at:, ruststream_row.{published_at} AS ruststream_published]"                      \
+	"[locked_until:, ruststream_row.{locked_until} AS ruststream_lease]"
 
 /*
  * PostgreSQL hashes the subquery of NOT .. = ANY, unlike <> ALL, so it reads pg_locks once.  The

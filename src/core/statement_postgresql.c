@@ -631,26 +631,28 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
  *     AND ruststream_row."locked_until" OPERATOR(pg_catalog.<=) :now
  * ORDER BY ruststream_row."locked_until"
  */
-#define EXPIRED                                                                                    \
-	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}[fifo:" READ_GROUP                 \
-	"][!fifo:" READ_KEY "]" UNPROCESSED WHERE                                                      \
-	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now ORDER BY "                        \
+#define EXPIRED(selected)                                                                          \
+	"SELECT " selected " FROM {table} AS ruststream_row{}[fifo:" READ_GROUP "][!fifo:" READ_KEY    \
+	"]" UNPROCESSED WHERE " ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now ORDER BY "  \
 	"ruststream_row.{locked_until}"
-	[RS_OP_EXPIRED] = {.statements = {EXPIRED},
+	[RS_OP_EXPIRED] = {.statements = {EXPIRED("ruststream_row.{id}")},
 					   .needs = RS_ROLE_LOCKED_UNTIL,
 					   .ordering = FIFO | KEYS},
 
 	/*
-	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = NULL
-	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(.. RS_OP_EXPIRED ..
-	 *     FOR UPDATE SKIP LOCKED))
+	 * WITH ruststream_found (..) AS MATERIALIZED (
+	 *     .. RS_OP_EXPIRED with the columns of a claim, but no input .. FOR UPDATE SKIP LOCKED)
+	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = NULL FROM ruststream_found
+	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ruststream_found.id
+	 * RETURNING ruststream_found.*
 	 *
 	 * If the rows of a key may overlap, this happens only if the key has no free permit.
 	 */
 	[RS_OP_REVOKE] =
-		{.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE WHERE
-						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(" EXPIRED LOCK_ROWS
-						"))[overlap: AND" KEY_IS_FULL "]"},
+		{.statements = {FOUND EXPIRED(CLAIMED("true")) LOCK_ROWS
+						") UPDATE {table} AS ruststream_row SET " END_LEASE " FROM ruststream_found"
+						" WHERE ruststream_row.{id} OPERATOR(pg_catalog.=) ruststream_found.id"
+						"[overlap: AND" KEY_IS_FULL "] RETURNING ruststream_found.*"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
 		 .ordering = FIFO | KEYS},
 

@@ -86,6 +86,7 @@ def test_each_task_has_its_own_limit(db, connection):
     assert runs == [1, 3, 3, 3]
     assert db.dead() == ["default"] * 2
     assert all("in fail" in text for text in db.failures("concat(message, detail)"))
+    assert db.tasks("headers ->> 'ruststream-detail' ~ 'in fail'") == [True] * 2
     assert db.column("SELECT ruststream.redrive('ruststream_tasks.task')") == [2]
 
 

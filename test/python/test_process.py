@@ -101,7 +101,10 @@ def test_only_the_task_that_crashes_its_worker_becomes_dead(db, worker, concurre
     db.until(EMPTY)
     assert db.done() == list(range(1, 21))
     assert db.dead() == ["default"]
-    assert db.failures() == ["the worker was lost during the last attempt"]
+    assert set(db.failures()) == {
+        "the lease expired before the task was settled",
+        "the worker was lost during the last attempt",
+    }
 
 
 # A run reads its key's version, and writes it later, so a change can come in between.

@@ -137,8 +137,6 @@ extern bool rs_prune_within(RsEngine *engine);
 /* Release a row unchanged, for any session to claim. */
 extern void rs_release_row(RsDelivery *delivery);
 
-#define RS_ERRCODE_LEASE_LOST MAKE_SQLSTATE('5', '5', 'R', '0', '1') /* RS_STATE_LEASE_LOST */
-
 /*
  * End a delivery that has lost its lease, its key or its row.  That is a failure, unless the task
  * was cancelled.  The caller must have rolled back.

@@ -18,8 +18,8 @@ BEGIN
 END $$;
 
 /*
- * Lease the first due rows, and return them as show_N does.  Lease none if one of them has a partition key, or is
- * behind a hundred priorities.  claim_N then takes the rows that this statement has locked.
+ * Lease the first due rows, and return them as show_N does.  Lease none if one of them has a partition key or an
+ * expired lease, or is behind a hundred priorities.  claim_N then takes the rows that this statement has locked.
  *
  * As in scan_template(), the search reads the due rows of one priority after another.  Lateral subqueries with OFFSET
  * or a lock can only be joined by nested loops, so the rows stay in claim order, and the limit ends all scans.  The
@@ -48,7 +48,7 @@ BEGIN
 			WHERE l.number < 100),]]
 		taken AS MATERIALIZED (
 			SELECT r.* FROM [[priority: levels AS l, LATERAL]] (
-				(SELECT CASE WHEN true {keyless} THEN q.ctid END FROM {table} AS q
+				(SELECT CASE WHEN q.{locked_until} IS NULL {keyless} THEN q.ctid END FROM {table} AS q
 					WHERE {own_rows} {due} {free} AND q.{id} <> ALL (quarantined)
 						[[priority: AND q.{priority} = l.priority
 							AND ([[retry_after: q.{retry_after},]] q.{id}) >= ([[retry_after: l.due,]] l.id)]]

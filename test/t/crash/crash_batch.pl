@@ -95,7 +95,8 @@ SQL
 		'0',
 		"$queue: exactly the published tasks have effects");
 	is( ask(    "SELECT count(*) FROM ${queue}_effect AS e JOIN ruststream.failure AS f"
-			  . " ON f.subscription = '$queue' AND f.id = e.id::text AND f.attempt = e.attempt"),
+			  . " ON f.subscription = '$queue' AND f.id = e.id::text AND f.attempt = e.attempt AND f.sqlstate <> '55R01'"
+		),
 		'0',
 		"$queue: failed attempts have no effect");
 	note "$queue: "

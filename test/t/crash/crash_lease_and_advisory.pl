@@ -189,7 +189,7 @@ recorded AS (
 SELECT (SELECT count(*) FROM ((TABLE failed EXCEPT ALL TABLE recorded) UNION ALL
 	(TABLE recorded EXCEPT ALL TABLE failed)) AS differs)
 	+ (SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'
-		AND message <> 'the first attempt fails')
+		AND message NOT IN ('the first attempt fails', 'the lease expired before the task was settled'))
 SQL
 	return;
 }

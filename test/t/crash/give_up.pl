@@ -224,7 +224,7 @@ SQL
 	}
 	is(ends($name), $case->{ends}, "$name: the row was delivered $case->{ends} times");
 	is( sql("SELECT f.sqlstate, f.message, f.id = q.id::text FROM ruststream.failure AS f
-			LEFT JOIN $name AS q ON true WHERE f.subscription = '$name'"),
+			LEFT JOIN $name AS q ON true WHERE f.subscription = '$name' AND f.sqlstate <> '55R01'"),
 		'57P02|the delivery has ended its process too often|t',
 		"$name: the failure is recorded");
 }
@@ -302,7 +302,7 @@ like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}),
 
 # Deliveries that were running during a crash of another process do not count.
 is(sql(q{SELECT count(*) FROM neighbour, neighbour_leased}), '1', 'the other deliveries have not ended yet');
-is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighbour%'}),
+is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighbour%' AND sqlstate <> '55R01'}),
 	'0', 'the other deliveries have not failed');
 
 # Deliveries that are terminated, or interrupted by a shutdown, do not count either.

@@ -300,7 +300,7 @@ for my $payload ('{}', '{"retry": true}')
 		'the lease is counted as lost');
 	wait_for(
 		$node,
-		"SELECT message LIKE '%lease was lost%' FROM ruststream.failure WHERE id = '$id'",
+		"SELECT bool_or(message LIKE '%lease was lost%') FROM ruststream.failure WHERE id = '$id'",
 		'the lost lease is recorded as a failure');
 	is($node->safe_psql('postgres', "SELECT locked_until, attempt FROM jobs WHERE id = $id"),
 		"$theirs|3", 'the worker has not settled the row');

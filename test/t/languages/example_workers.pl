@@ -225,7 +225,7 @@ sub test_cases
 	$worker->finish;
 	$start->(200);
 	$becomes->(
-		"SELECT message ~ 'crashed' FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'",
+		"SELECT bool_or(message ~ 'crashed') FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'",
 		't',
 		'a task that crashes its worker becomes a dead letter');
 	my $id = $publish->('hang');

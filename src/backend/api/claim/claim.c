@@ -418,6 +418,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	{
 		const RsDelivery *delivery = &claim.deliveries[i];
 
+		rs_record_expired(engine, &delivery->row);
 		rs_stats_count_for(engine->subscription_id);
 		rs_stats_waited(delivery, delivery->claimed_at);
 		rs_claimant_add(engine->subscription, delivery);

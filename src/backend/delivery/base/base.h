@@ -183,6 +183,9 @@ extern void rs_read_arrival(int row, RsClaimedRow *head);
 /* Return a value as its type prints it, in the current context. */
 extern char *rs_datum_text(Datum value, Oid type);
 
+/* Copy a row, except its input, from the result of a claim's statement into the current context. */
+extern void rs_read_row(const RsEngine *engine, int row, RsClaimedRow *claimed);
+
 /* Copy a row from the result of a claim's statement into a delivery, in the claim's memory. */
 extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
@@ -199,6 +202,23 @@ extern int rs_query_candidates(RsEngine *engine, rs_operation operation, const R
 							   RsDelivery *candidates);
 
 #define RS_MAX_CANDIDATES 10
+
+/* ---------------------------------------------------------------- failure.c */
+
+#define RS_ERRCODE_LEASE_LOST MAKE_SQLSTATE('5', '5', 'R', '0', '1') /* RS_STATE_LEASE_LOST */
+
+/*
+ * Record a failure of a delivery in ruststream_internal.failure_history, in the current
+ * transaction, as the owner of our catalogs.  Needs SPI and a snapshot.
+ */
+extern void rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery,
+							  const ErrorData *error);
+
+/*
+ * Delete all failures except the newest 1,000 of each subscription, in the
+ * current transaction.  Opens its own connection to SPI.
+ */
+extern void rs_failure_prune(void);
 
 /* -------------------------------------------------------------- lock_set.c */
 

@@ -184,50 +184,61 @@ as_queue_row(const RsEngine *engine, Datum row)
 }
 
 void
-rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *delivery)
+rs_read_row(const RsEngine *engine, int row, RsClaimedRow *claimed)
 {
 	const RsQueue *queue = &engine->subscription->queue;
-	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
 	Oid headers_type =
 		OidIsValid(queue->type[RS_ROLE_HEADERS]) ? queue->type[RS_ROLE_HEADERS] : JSONBOID;
-	/* A handler can read its input from the TOAST table only in the claim's transaction. */
-	Datum (*fetch)(int, int, Oid, bool *) = engine->form->locks_rows ? fetch_toasted : rs_fetch;
-	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
-	Datum columns[9]; /* six common columns, published_at, tableoid, ctid */
+	Datum columns[9]; /* six common columns, published_at, and the lease or tableoid and ctid */
 	bool nulls[lengthof(columns)];
 	int column = 6;
 	bool isnull;
 
+	claimed->id = rs_fetch_required(row, 1, queue->type[RS_ROLE_ID]);
+	claimed->id_text = rs_datum_text(claimed->id, queue->type[RS_ROLE_ID]);
+	claimed->attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
+	claimed->headers = rs_fetch(row, 3, headers_type, &claimed->headers_isnull);
+	claimed->priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &isnull));
+	claimed->due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
+	if (isnull)
+		claimed->due = DT_NOBEGIN;
+	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
+	Assert(SPI_tuptable->tupdesc->natts <= (int) lengthof(columns));
+	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
+	claimed->published_at = DT_NOBEGIN;
+	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]))
+	{
+		if (!nulls[column])
+			claimed->published_at = DatumGetTimestampTz(columns[column]);
+		column++;
+	}
+	claimed->old_lease = DT_NOBEGIN;
+	if (OidIsValid(queue->type[RS_ROLE_LOCKED_UNTIL]) && !nulls[column])
+		claimed->old_lease = DatumGetTimestampTz(columns[column]);
+	if (engine->form->locks_rows)
+	{
+		claimed->table_oid = DatumGetObjectId(columns[column++]);
+		claimed->tid = *(ItemPointer) DatumGetPointer(columns[column]);
+	}
+	claimed->replaced = 0;
+}
+
+void
+rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *delivery)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
+	/* A handler can read its input from the TOAST table only in the claim's transaction. */
+	Datum (*fetch)(int, int, Oid, bool *) = engine->form->locks_rows ? fetch_toasted : rs_fetch;
+	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+
 	delivery->claimed_at = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	delivery->row.id = rs_fetch_required(row, 1, queue->type[RS_ROLE_ID]);
-	delivery->row.id_text = rs_datum_text(delivery->row.id, queue->type[RS_ROLE_ID]);
-	delivery->row.attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
-	delivery->row.headers = rs_fetch(row, 3, headers_type, &delivery->row.headers_isnull);
+	rs_read_row(engine, row, &delivery->row);
 	delivery->row.input =
 		fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : engine->table->row_type,
 			  &delivery->row.input_isnull);
 	if (!takes_payload && engine->table != queue)
 		delivery->row.input = as_queue_row(engine, delivery->row.input);
-	delivery->row.priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &isnull));
-	delivery->row.due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
-	if (isnull)
-		delivery->row.due = DT_NOBEGIN;
-	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
-	Assert(SPI_tuptable->tupdesc->natts <= (int) lengthof(columns));
-	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
-	delivery->row.published_at = DT_NOBEGIN;
-	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]))
-	{
-		if (!nulls[column])
-			delivery->row.published_at = DatumGetTimestampTz(columns[column]);
-		column++;
-	}
-	if (engine->form->locks_rows)
-	{
-		delivery->row.table_oid = DatumGetObjectId(columns[column++]);
-		delivery->row.tid = *(ItemPointer) DatumGetPointer(columns[column]);
-	}
-	delivery->row.replaced = 0;
 	MemoryContextSwitchTo(save);
 }
 

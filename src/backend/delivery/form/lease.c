@@ -28,6 +28,8 @@ claim_rows(RsClaim *claim)
 
 	if (count == 0)
 		rs_lease_unreserve();
+	for (int i = 0; i < count; i++)
+		rs_record_expired(claim->engine, &claim->deliveries[i].row);
 	return count;
 }
 

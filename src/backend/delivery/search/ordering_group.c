@@ -249,7 +249,7 @@ revoke_leases(RsEngine *engine, const RsValues *values)
 {
 	if (rs_execute(engine->plans, RS_OP_EXPIRED, values) <= 0)
 		return true;
-	(void) rs_execute(engine->plans, RS_OP_REVOKE, values);
+	(void) rs_revoke_expired(engine, values);
 	return rs_execute(engine->plans, RS_OP_EXPIRED, values) == 0;
 }
 
@@ -390,7 +390,7 @@ try_head(Search *search, Datum name)
 
 	is_found = query_head(search, &values, head);
 	/* Expired leases may have all permits of the key. */
-	if (!is_found && may_overlap(engine) && rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
+	if (!is_found && may_overlap(engine) && rs_revoke_expired(engine, &values) > 0)
 		is_found = query_head(search, &values, head);
 	if (!is_found)
 	{

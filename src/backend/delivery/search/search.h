@@ -268,4 +268,12 @@ extern int rs_claim_fair(RsClaim *claim, int limit);
 /* With "fair", move the round's position past the claim's first "count" rows. */
 extern void rs_advance_round(const RsClaim *claim, int count);
 
+/* --------------------------------------------------------------- expired.c */
+
+/* Record a failure if the claim of this row has replaced the expired lease of a worker. */
+extern void rs_record_expired(RsEngine *engine, const RsClaimedRow *row);
+
+/* Clear and record the expired leases of an ordering group, and return their number. */
+extern int rs_revoke_expired(RsEngine *engine, const RsValues *values);
+
 #endif /* RUSTSTREAM_DELIVERY_SEARCH_H */

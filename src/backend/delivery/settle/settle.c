@@ -457,7 +457,10 @@ rs_count_delivery(const RsDelivery *delivery)
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
 	rs_crashes_reset(subscription->id, delivery->row.id_text);
 
-	rs_stats_score(subscription->id, event, subscription->kind == RS_FOR_SCHEDULE);
+	/* The claim that finds an expired lease scores it. */
+	if (!delivery->is_unsettled || delivery->error == NULL ||
+		delivery->error->sqlerrcode != RS_ERRCODE_LEASE_LOST)
+		rs_stats_score(subscription->id, event, subscription->kind == RS_FOR_SCHEDULE);
 	rs_stats_count(RS_COUNT_DELIVERIES);
 	if (rs_was_two_phase())
 		rs_stats_count(RS_COUNT_TWO_PHASE);

@@ -94,19 +94,4 @@ extern void rs_count_delivery(const RsDelivery *delivery);
 /* Review and count a delivery whose transaction has ended. */
 extern void rs_conclude(RsDelivery *delivery);
 
-/* ---------------------------------------------------------------- failure.c */
-
-/*
- * Record a failure of a delivery in ruststream_internal.failure_history, in the current
- * transaction, as the owner of our catalogs.  Needs SPI and a snapshot.
- */
-extern void rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery,
-							  const ErrorData *error);
-
-/*
- * Delete all failures except the newest 1,000 of each subscription, in the
- * current transaction.  Opens its own connection to SPI.
- */
-extern void rs_failure_prune(void);
-
 #endif /* RUSTSTREAM_DELIVERY_SETTLE_H */

@@ -4,15 +4,15 @@
  *	  The history of failures: ruststream_internal.failure_history.
  *
  * A failure is recorded in the transaction that settles its row, so each failed delivery has
- * exactly one record.  The owner of our catalogs writes it, because the subscription's owner has no
- * privileges on that table.
+ * exactly one record.  A claim adds one for an expired lease (search/expired.c).  The owner of our
+ * catalogs writes it, because the subscription's owner has no privileges on that table.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/delivery/settle/settle.h"
+#include "backend/delivery/base/base.h"
 #include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"

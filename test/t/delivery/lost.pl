@@ -1,0 +1,112 @@
+# In both editions, a claim records an expired lease as a failure, and a dead task keeps its traceback.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('lost');
+$node->safe_psql('postgres', 'CREATE DATABASE plain');
+$node->safe_psql('plain', slurp_file(plain_script()));
+
+my $database;
+sub sql { return $node->safe_psql($database, "SET client_min_messages = error; $_[0]"); }
+
+# Return a query for the counter "failed", and the ids and attempts of the expired leases.
+sub lost
+{
+	my ($name) = @_;
+
+	return "SELECT failed, (SELECT string_agg(id || '.' || attempt, ' ' ORDER BY at) FROM ruststream.failure
+			WHERE subscription = '$name' AND sqlstate = '55R01')
+		FROM ruststream.stat_subscription WHERE subscription = '$name';";
+}
+
+# Return SQL that claims a task, and lets its lease expire.
+sub crash
+{
+	my ($name) = @_;
+
+	return "SELECT FROM ruststream.claim('$name');
+		UPDATE $name SET locked_until = now() - interval '1 s' WHERE locked_until IS NOT NULL;";
+}
+
+sub check_claims
+{
+	my ($name, $key, $options) = @_;
+	my ($claim, $crash, $lost) = ("SELECT FROM ruststream.claim('$name');", crash($name), lost($name));
+
+	is( sql("SELECT FROM ruststream.subscribe('$name', ruststream.create_queue('$name', 'lease', partition_key => true),
+				NULL, $options);
+			INSERT INTO $name (id, partition_key) VALUES (1, $key); $crash
+			CALL ruststream.wait('$name', '1 min');
+			BEGIN; $claim ROLLBACK;
+			BEGIN; SAVEPOINT a; SAVEPOINT b; $claim RELEASE b; ROLLBACK TO a; COMMIT; $lost"),
+		'0|',
+		"$database, $name: neither wait nor a claim that is rolled back records a lease");
+	is( sql("$crash
+			SELECT FROM ruststream.claim('$name'), ruststream.release('$name', id, lease, '1 us');
+			SELECT attempt FROM ruststream.claim('$name'); $lost"),
+		"3\n2|1.1 1.2",
+		"$database, $name: each expired lease is recorded once, except that of a release");
+	return;
+}
+
+# The state "failing" takes a minute, so read the stored score.  The extension has a file from a score of 3.
+sub check_score
+{
+	my $is_high = "SELECT count(*) > 0 FROM pg_ls_dir('pg_stat') AS f WHERE f LIKE 'ruststream.failing.%'";
+	my $crash = "SELECT FROM ruststream.claim('looping', 3); UPDATE looping SET locked_until = now();";
+
+	$is_high = "SELECT (ruststream_internal.health_of(subscription_id, array_agg(c))).score = 3
+		FROM ruststream_internal.counter AS c GROUP BY subscription_id" if $database eq 'plain';
+	is( sql("SELECT FROM ruststream.subscribe('looping', ruststream.create_queue('looping', 'lease'), NULL);
+			INSERT INTO looping (id) VALUES (1), (2), (3); $crash $crash $is_high"),
+		'f',
+		"$database: the first expired lease of a task is not scored");
+	sql($crash);
+	ok($node->poll_query_until($database, $is_high), "$database: the second one is scored");
+	return;
+}
+
+for (qw(postgres plain))
+{
+	$database = $_;
+	check_score();
+	check_claims('keyless', 'NULL', 'fair => false');
+	check_claims('keyed', 7, 'fair => false');
+	check_claims('fair', 7, 'fair => true');
+	check_claims('overlapping', 7, 'workers_per_key => 2');
+	is( sql("UPDATE keyed SET locked_until = now() - interval '1 s';
+			INSERT INTO keyed (id, partition_key, retry_after) VALUES (2, 7, '2000-01-01');
+			SELECT id FROM ruststream.claim('keyed');" . lost('keyed')),
+		"2\n3|1.1 1.2 1.3",
+		"$database: a lease is recorded if the claim of another row revokes it");
+
+	sql(<<'SQL');
+CREATE FUNCTION fail(payload jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+BEGIN
+	IF payload = '1' THEN
+		RAISE 'broken' USING DETAIL = repeat('x', 9000) || ' the cause';
+	END IF;
+	RETURN ruststream.dead_letter(E'hopeless\nline 1\nline 2');
+END $$;
+SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', 'lease'), 'fail', max_attempts => 1, workers => 0);
+INSERT INTO jobs (id, payload) VALUES (1, '1'), (2, '2');
+SQL
+	is(sql(crash('jobs') . "CALL ruststream.drain('jobs');" . lost('jobs')), '2|1.1',
+		"$database: drain records it too");
+	like(
+		sql(q{SELECT headers ->> 'ruststream-reason', headers ->> 'ruststream-detail'
+			FROM ruststream.dead_letters('jobs') ORDER BY id}),
+		qr/^broken\|x{7000,8000} the cause\n.*fail\(jsonb\) line 4.*\nhopeless\|line 1\nline 2$/s,
+		"$database: a dead task keeps the detail and the context, or the further lines of its reason");
+	is(sql(q{SELECT ruststream.redrive('jobs'); SELECT DISTINCT headers FROM jobs}),
+		"2\n{}", "$database: redrive removes them");
+}
+
+$node->stop;
+done_testing();
