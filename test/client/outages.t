@@ -1,4 +1,5 @@
-# Four outages in a browser: all tasks fail, a schedule fails, a lock blocks, and no worker runs.  None may be green.
+# Outages in a browser: all tasks fail, a schedule fails, a lock blocks, a task hangs, and no worker runs.  None may be
+# green.  The state "failing" takes a minute.
 # If RUSTSTREAM_PICTURES names a directory, it gets a picture of each page.
 use strict;
 use warnings;
@@ -24,6 +25,10 @@ SELECT ruststream.subscribe('orders', ruststream.create_queue('orders'), 'reserv
 SELECT ruststream.subscribe('thumbnails', ruststream.create_queue('thumbnails'), NULL);
 SELECT ruststream.subscribe('mails', ruststream.create_queue('mails'), 'send');
 SELECT ruststream.subscribe('exports', ruststream.create_queue('exports'), 'send', rate_limit => 1, rate_period => '1 min');
+CREATE FUNCTION hang(task jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(600)';
+SELECT ruststream.subscribe('imports', ruststream.create_queue('imports'), 'hang', max_wait => '1 s');
+SELECT ruststream.subscribe('credits', ruststream.create_queue('credits'), NULL);
+INSERT INTO credits (payload, processed_at, outcome) VALUES ('{}', now(), 'dead');
 SQL
 my ($child, $place) = serve({}, 'app', '--allow-actions');
 my $locker = server->session('postgres');
@@ -32,7 +37,7 @@ my $blocker = app(q{SELECT pid FROM pg_stat_activity WHERE application_name = 'm
 app(<<'SQL');
 SELECT ruststream.schedule('report', '1 second', 'report');
 SELECT ruststream.publish('payments', jsonb_build_object('payment', gen_random_uuid())) FROM generate_series(1, 6);
-SELECT ruststream.publish(q, jsonb_build_object('order', n)) FROM unnest('{orders,mails}'::regclass[]) AS q, generate_series(1, 3) AS n;
+SELECT ruststream.publish(q, jsonb_build_object('order', n)) FROM unnest('{orders,mails,imports}'::regclass[]) AS q, generate_series(1, 3) AS n;
 INSERT INTO thumbnails (payload, retry_after, published_at)
 	SELECT jsonb_build_object('image', n), now() - interval '1 h', now() - interval '1 h' FROM generate_series(1, 10100) AS n;
 INSERT INTO exports (payload, retry_after, published_at) SELECT payload, retry_after, published_at FROM thumbnails LIMIT 30;
@@ -75,12 +80,14 @@ shows(
 	'no worker runs, and the count is capped');
 shows('orders', qr/orders\s+locked.*\b$blocker\b.*task 2/s, 'a lock blocks, and the page names its holder');
 shows('orders/2', qr/Task 2.*\b$blocker\b/s, '.. also for a task that waits behind it');
+shows('imports', qr/imports\s+stalled/, 'a task hangs');
 shows(
 	'',
-	qr/4 subscriptions need attention.*the bank refused.*thumbnails.*exports\s+behind.*mails/s,
+	qr/5 subscriptions need attention.*the bank refused.*thumbnails.*exports\s+behind.*credits\s+degraded.*mails/s,
 	'the overview begins with the outages');
-is(color($_), 'red', "$_ is red") for qw(payments report orders thumbnails);
+is(color($_), 'red', "$_ is red") for qw(payments report orders imports thumbnails);
 is(color('exports'), 'amber', 'a subscription that is behind is a warning');
+is(color('credits'), 'amber', '.. and so is a degraded one');
 is(color('mails'), 'green', 'a healthy one is green');
 
 $locker->close;
