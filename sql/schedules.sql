@@ -285,6 +285,7 @@ SELECT count(*) FROM ruststream.schedules;
 SELECT count(*) FROM ruststream.schedule_runs;
 EXPLAIN SELECT FROM ruststream.schedule;
 SELECT ruststream.run_now('paused');
+SELECT ruststream_internal.report_run('paused', 'paused', NULL, NULL, 1, 'failed', NULL);
 SELECT ruststream.unschedule('paused');
 SELECT ruststream.schedule('paused', '1 s', 'rs_schedule.note');
 SELECT ruststream.schedule(:'single_run', '1 s', 'rs_schedule.note');

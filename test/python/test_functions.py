@@ -64,15 +64,12 @@ def test_a_failure_shows_behind_a_large_backfill(db):
         SELECT ruststream.settle('default', id, ruststream.failed('no'), lease)
         FROM ruststream.claim('default')"""
     )
-    state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
-    assert db.column(state) == ["failing"]
     metrics = "SELECT failing, ready <= 10001 FROM ruststream.stat_function"
     assert db.execute(metrics).fetchall() == [(1, True)]
 
 
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_metrics_of_each_function(db):
-    state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
     metrics = """SELECT function, ready, waiting, running, failing, dead
         FROM ruststream.stat_function ORDER BY 1"""
     mail = pg_ruststream.task(name="mail")(print)
@@ -84,16 +81,13 @@ def test_metrics_of_each_function(db):
     mail.using(delay=3600).enqueue(db.connection)
     mails = "mail", 1, 1, 0, 0, 0
     assert db.execute(metrics).fetchall() == [("follow", 0, 0, 1, 0, 0), mails]
-    assert db.column(state) == ["no_workers"]
 
     where = "WHERE payload ->> 'task' = 'follow'"
     db.execute(f"UPDATE {TASKS} SET locked_until = NULL {where}")
     assert db.execute(metrics).fetchall() == [("follow", 1, 0, 0, 1, 0), mails]
-    assert db.column(state) == ["failing"]
 
     db.execute(f"UPDATE {TASKS} SET processed_at = now(), outcome = 'dead' {where}")
     assert db.execute(metrics).fetchall() == [("follow", 0, 0, 0, 0, 1), mails]
-    assert db.column(state) == ["failing"]
 
     db.execute("SELECT ruststream.redrive('ruststream_tasks.task')")
-    assert db.column(state) == ["no_workers"]
+    assert db.execute(metrics).fetchall() == [("follow", 1, 0, 0, 0, 0), mails]

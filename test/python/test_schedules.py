@@ -13,12 +13,22 @@ from pg_ruststream import apply, cron, run_pending, unschedule, unschedule_async
 from pg_ruststream.api import definitions
 
 
-def come_due(db, name, *days):
-    """Call the handler of a schedule as if these days were due.  Return its actions."""
-    call = """SELECT action FROM ruststream_tasks.enqueue_scheduled(
-        make_timestamptz(2030, 1, %s, 12, 0, 0), jsonb_populate_record(
-            NULL::ruststream.delivery, jsonb_build_object('subscription', %s::text)))"""
-    return [db.execute(call, [day, name]).fetchone()[0] for day in days]
+def look(db, name):
+    """Let a schedule without workers look at its tasks.  Return its runs, oldest first."""
+    with psycopg.connect(dbname=db.connection.info.dbname) as admin:
+        skip_delays = """UPDATE ruststream.schedule SET due = run_at
+            WHERE name = %s AND processed_at IS NULL AND run_at < now()"""
+        count = admin.execute(skip_delays, [name]).rowcount
+    db.execute(f"CALL ruststream.drain('{name}', {count})")
+    runs = "SELECT result, attempts FROM ruststream.schedule_runs ORDER BY run_at"
+    return db.execute(runs).fetchall()
+
+
+def come_due(db, name):
+    """Add a run to a schedule, stop its workers, and return the result of look."""
+    db.execute("SELECT ruststream.alter_subscription(%s, workers => 0)", [name])
+    db.execute("SELECT ruststream.run_now(%s)", [name])
+    return look(db, name)
 
 
 def scheduled(db, column="name"):
@@ -41,18 +51,20 @@ def report(db):
 
 
 def test_a_schedule_waits_only_for_its_own_task(db, report):
-    days = []
-    cron("0 3 1 6 *", name="digest")(lambda at: days.append(at.day))
+    times = []
+    cron("0 3 1 6 *", name="digest")(lambda at: times.append(at))
     apply(db.connection)
     report.using(partition_key="digest").enqueue(db.connection, 7)
-    assert come_due(db, "digest", 1, 2) == ["ack", "snooze"]
-    run_pending(db.connection)
-    assert come_due(db, "digest", 3) == ["ack"]
-    run_pending(db.connection)
-    assert (days, db.done()) == ([1, 3], [7])
-    assert db.tasks("outcome") == ["completed"] * 3
-    times = db.tasks("payload ->> 'scheduled_at'", "payload ->> 'schedule' = 'digest'")
-    assert [time[:10] for time in times] == ["2030-01-01", "2030-01-03"]
+    assert come_due(db, "digest") == [("waiting", 0)]
+    come_due(db, "digest")
+    assert run_pending(db.connection) == 2
+    assert look(db, "digest") == [("succeeded", 1), ("waiting", 0)]
+    assert run_pending(db.connection) == 1
+    assert db.done() == [7]
+    assert times == db.column("SELECT run_at FROM ruststream.schedule_runs ORDER BY 1")
+    assert times == db.tasks(
+        "(payload ->> 'scheduled_at')::timestamptz", "payload ->> 'schedule' = 'digest'"
+    )
 
 
 @pytest.mark.long
@@ -60,27 +72,51 @@ def test_a_schedule_waits_for_a_retry_in_its_former_queue(db, report):
     moved = pg_ruststream.task(name="moved", queue="other")(print)
     apply(db.connection)
     report.schedule(db.connection, "x", "0 3 1 6 *")
-    come_due(db, "x", 1)
+    come_due(db, "x")
     db.execute(
         "SELECT ruststream.settle('default', id, ruststream.failed('no'), lease)"
         " FROM ruststream.claim('default')"
     )
     moved.schedule(db.connection, "x", "0 3 1 6 *")
-    assert come_due(db, "x", 2) == ["snooze"]
+    come_due(db, "x")
+    assert db.groups() == ["default"]
 
 
 @pytest.mark.long
-def test_a_schedule_neither_minds_nor_deletes_ended_tasks(db):
-    cron("0 3 1 6 *", name="x", max_attempts=1)(lambda at: 1 / (at.day - 3))
+@pytest.mark.parametrize("retention", ["1 day", "0"])
+def test_a_run_ends_as_its_task_does(db, retention):
+    errors = [pg_ruststream.Discard("no"), pg_ruststream.DeadLetter("bad")]
+
+    @cron("0 3 1 6 *", name="x")
+    def run(at):
+        if errors:
+            raise errors.pop(0)
+
+    pg_ruststream.retention(retention)
     apply(db.connection)
-    come_due(db, "x", 1)
+    come_due(db, "x")
     pg_ruststream.cancel(db.connection, *db.tasks("id"))
-    for day in 2, 3, 4:
-        come_due(db, "x", day)
+    for _ in range(3):
+        come_due(db, "x")
         run_pending(db.connection, raise_errors=False)
-    assert db.tasks("outcome") == ["cancelled", "completed", "dead", "completed"]
-    state = "SELECT state FROM ruststream.status WHERE subscription = 'x'"
-    assert db.column(state) == ["failing"]
+    ends = [("cancelled", 0), ("discarded", 1), ("failed", 1), ("succeeded", 1)]
+    assert look(db, "x") == ends
+    assert scheduled(db, "duration > '0'") == [True]
+    assert "dead" in db.tasks("outcome")
+    state = "SELECT state, last_error FROM ruststream.status WHERE subscription = 'x'"
+    assert db.execute(state).fetchall() == [("no_workers", "bad")]
+
+
+@pytest.mark.long
+def test_a_failed_attempt_is_one_failure_of_the_schedule(db, work):
+    cron("0 3 1 6 *", name="x", retry_delay=3600)(lambda at: 1 / 0)
+    work()
+    db.execute("SELECT ruststream.run_now('x')")
+    db.until("result = 'failed' FROM ruststream.schedules")
+    db.until("count(*) > 0 FROM ruststream.failure WHERE subscription = 'x'")
+    assert look(db, "x") == [("failed", 1)]
+    failures = "SELECT message FROM ruststream.failure WHERE subscription = 'x'"
+    assert db.column(failures) == scheduled(db, "error")
 
 
 @pytest.mark.long
@@ -90,7 +126,10 @@ def test_a_slow_cron_misses_times_and_has_no_transaction(db, work):
     @cron("1 s", name="slow")
     def slow(at):
         if not seen:
-            db.until("missed > 0 FROM ruststream.schedules")
+            db.until(
+                "bool_and(result = 'running' AND run_at < now() - interval '2 s')"
+                " FROM ruststream.schedule_runs"
+            )
             db.until(
                 "count(*) = 0 FROM pg_stat_activity"
                 " WHERE datname = current_database() AND state = 'idle in transaction'"
@@ -100,6 +139,7 @@ def test_a_slow_cron_misses_times_and_has_no_transaction(db, work):
     work(concurrency=2)
     db.until(lambda: len(seen) >= 2)
     assert (seen[:2], db.failures()) == ([["default"]] * 2, [])
+    assert scheduled(db, "missed > 0") == [True]
 
 
 @pytest.mark.long

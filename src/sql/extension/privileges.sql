@@ -7,9 +7,9 @@
  * have this protection (restore.sql).
  */
 ALTER TABLE ruststream_internal.failure_history ENABLE ROW LEVEL SECURITY;
+ALTER TABLE ruststream_internal.schedule_run ENABLE ROW LEVEL SECURITY;
 -- Heartbeats have the ids of such rows.
 ALTER TABLE ruststream_internal.external_worker ENABLE ROW LEVEL SECURITY;
-ALTER TABLE ruststream_internal.schedule_run ENABLE ROW LEVEL SECURITY;
 
 /*
  * After a GRANT, revoke the privileges to write our tables, or to attach code to them.  With TRIGGER or REFERENCES, a

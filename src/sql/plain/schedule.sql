@@ -237,6 +237,16 @@ BEGIN
 		VALUES (ruststream_internal.single_run_id($1, now), $1, false, now, now);
 END $$;
 
+CREATE OR REPLACE FUNCTION ruststream_internal.report_run(
+	name text, row_id text, started_at timestamptz, ended_at timestamptz, attempts integer, result text, error text)
+RETURNS boolean
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ruststream_internal.schedule_found(name);
+SELECT ruststream_internal.record_delegated_run(name, row_id, started_at, ended_at, attempts, result, error);
+$$;
+
 -- Return a day's first time after the given one that has these hours and minutes in the current time zone, or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.next_time_of_day(
 	day date, hours integer[], minutes integer[], after timestamptz)
@@ -345,6 +355,7 @@ AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	is_single boolean := old.schedule IS NULL;
+	is_replaceable boolean := NOT is_single AND NOT new.catch_up AND new.delegated_run IS DISTINCT FROM new.run_at;
 BEGIN
 	IF new.processed_at IS NOT NULL OR new.name <> old.name THEN
 		-- The run has ended, successfully or not.
@@ -360,7 +371,7 @@ BEGIN
 	ELSIF new.attempt > old.attempt THEN
 		-- A worker takes the run.  A snooze lowers the attempt again.
 		new.started_at := now;
-		IF NOT is_single THEN
+		IF is_replaceable THEN
 			new := ruststream_internal.newest_run(new, now);
 		END IF;
 	ELSIF is_single THEN
@@ -373,7 +384,7 @@ BEGIN
 		new.run_at := ruststream_internal.next_run(new, now);
 		new.due := new.run_at;
 		new.attempt := 1;
-	ELSIF new.due <> old.due AND NOT new.catch_up THEN
+	ELSIF new.due <> old.due AND is_replaceable THEN
 		-- Retry a failed run, but no later than the next scheduled time, which replaces it.
 		new.due := least(new.due, ruststream_internal.next_run(new, new.run_at));
 	END IF;

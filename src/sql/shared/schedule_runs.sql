@@ -4,6 +4,9 @@
  * The claim of a run records its start, and the settlement its result.  Both hold the key of the schedule, so only one
  * session writes its runs.  An old snapshot can keep many deleted runs in the table.  So each statement finds a single
  * run through an index.
+ *
+ * The handler of the Python package delegates its run to a task, and snoozes until that task has ended.  It reports the
+ * task's progress, so the claims and settlements of a delegated run record nothing.  No later time replaces such a run.
  */
 
 -- Return the newest run of a row of ruststream.schedule, or NULL.
@@ -58,7 +61,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE TRIGGER record_run_start AFTER UPDATE ON ruststream.schedule
-	FOR EACH ROW WHEN (old.started_at IS DISTINCT FROM new.started_at)
+	FOR EACH ROW WHEN (old.started_at IS DISTINCT FROM new.started_at AND new.delegated_run IS DISTINCT FROM new.run_at)
 	EXECUTE FUNCTION ruststream_internal.record_run_start();
 
 -- Record the settlement of a row of ruststream.schedule.  "message" is the error, or else the handler's reason.
@@ -82,7 +85,38 @@ BEGIN
 			WHEN outcome = 'snooze' THEN 'waiting'
 			ELSE 'failed' END,
 		error = ruststream_internal.left(message, 1024)
-	WHERE r.name = run.name AND r.number = run.number;
+	WHERE r.name = run.name AND r.number = run.number
+		AND NOT EXISTS (SELECT FROM ruststream.schedule AS o WHERE o.id = $1 AND o.delegated_run = run.run_at);
+END $$;
+
+-- Do the work of report_run.  The caller must own the tables.
+CREATE OR REPLACE FUNCTION ruststream_internal.record_delegated_run(
+	name text, row_id text, started_at timestamptz, ended_at timestamptz, attempts integer, result text, error text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET jit = off
+AS $$
+#variable_conflict use_variable
+DECLARE
+	run ruststream_internal.schedule_run := ruststream_internal.last_run(row_id);
+BEGIN
+	IF EXISTS (SELECT FROM ruststream.schedule AS o
+		WHERE o.name = name AND o.processed_at IS NULL AND o.delegated_run = o.run_at AND o.id <> row_id)
+	THEN
+		RETURN false;
+	END IF;
+	UPDATE ruststream.schedule AS o SET delegated_run = o.run_at
+	WHERE o.id = row_id AND o.name = name AND o.delegated_run IS DISTINCT FROM o.run_at;
+
+	error := ruststream_internal.left(error, 1024);
+	UPDATE ruststream_internal.schedule_run AS r
+	SET started_at = started_at, ended_at = ended_at, attempts = attempts, result = result, error = error
+	WHERE r.name = name AND r.number = run.number AND r.row_id = row_id
+		AND (r.started_at, r.ended_at, r.attempts, r.result, r.error)
+			IS DISTINCT FROM (started_at, ended_at, attempts, result, error);
+	RETURN true;
 END $$;
 
 -- Delete the runs of a deleted schedule.

@@ -108,7 +108,8 @@ CREATE TABLE ruststream.schedule (
 	ended_at timestamptz,
 	paused_at timestamptz,
 	pauses tstzmultirange NOT NULL DEFAULT '{}',
-	missed bigint NOT NULL DEFAULT 0
+	missed bigint NOT NULL DEFAULT 0,
+	delegated_run timestamptz -- run_at of the last run that was delegated to a task (schedule_runs.sql)
 );
 CREATE INDEX schedule_due ON ruststream.schedule (name, due, id) WHERE processed_at IS NULL;
 

@@ -54,9 +54,7 @@ $$;
  * status and the views of statistics divide these columns.  Our programs read them here, to count the rows only once.
  */
 CREATE OR REPLACE VIEW ruststream_internal.full_status WITH (security_barrier) AS
-WITH failing_function AS MATERIALIZED (
-	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
-stall AS MATERIALIZED (
+WITH stall AS MATERIALIZED (
 	SELECT o.subscription_id, min(o.explanation) AS explanation FROM ruststream_internal.stalls() AS o GROUP BY 1),
 heard AS MATERIALIZED (
 	SELECT o.subscription_id, count(*) FILTER (WHERE o.is_alive)::integer AS workers
@@ -129,7 +127,10 @@ FROM ruststream_internal.visible_subscription AS s
 		LIMIT 1) AS f ON true
 	-- A schedule has one row for all its times, so depth() cannot see that the next time waits for an unfinished run.
 	LEFT JOIN LATERAL (
-		SELECT clock_timestamp() - ruststream_internal.next_time(o.schedule, o.time_zone, o.run_at) AS longest_wait,
+		SELECT clock_timestamp() - ruststream_internal.next_time(o.schedule, o.time_zone, least(o.run_at, (
+				-- While a run waits for the task of run_now, later times keep replacing it.
+				SELECT min(p.run_at) FROM ruststream.schedule AS p
+				WHERE p.name = o.name AND p.processed_at IS NULL AND p.delegated_run = p.run_at))) AS longest_wait,
 			CASE WHEN o.attempt - w.running > 3 THEN clock_timestamp() - o.run_at END AS stuck_age
 		FROM ruststream.schedule AS o
 		WHERE s.kind = 'schedule' AND o.id = s.name AND o.started_at > coalesce(o.ended_at, '-infinity')
@@ -204,12 +205,6 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN health.state = 'failing' AND (s.workers = 0 OR coalesce(n.no_workers, 'plain') = 'plain') THEN
 				ARRAY['failing', concat('tasks keep failing or being retried', health.error,
 					': fix the cause, then resume')]
-			-- The Python package gives the name of a function to the subscription that publishes its tasks.
-			WHEN s.kind <> 'queue' AND s.name IN (SELECT o.function FROM failing_function AS o)
-			THEN ARRAY['failing', (
-				SELECT format('its tasks fail (to be retried: %s, dead: %s): see the subscription %s',
-					sum(o.failing), sum(o.dead), string_agg(o.subscription, ', '))
-				FROM failing_function AS o WHERE o.function = s.name)]
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
 			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
@@ -436,7 +431,11 @@ END $generate$;
 -- One row per schedule.  The last run may be one that run_now has added.
 CREATE OR REPLACE VIEW ruststream.schedules WITH (security_barrier) AS
 SELECT s.name, r.schedule, r.time_zone, u.handler, s.owner,
-	CASE WHEN NOT (s.paused OR s.copied) THEN r.due END AS next_time,
+	CASE
+		WHEN s.paused OR s.copied THEN NULL
+		WHEN r.delegated_run = r.run_at THEN ruststream_internal.next_time(r.schedule, r.time_zone, r.run_at)
+		ELSE r.due
+	END AS next_time,
 	l.started_at AS last_time,
 	coalesce(l.ended_at, clock_timestamp()) - l.started_at AS duration,
 	l.result,

@@ -37,6 +37,7 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_schedule);
 PG_FUNCTION_INFO_V1(rs_sql_run_now);
+PG_FUNCTION_INFO_V1(rs_sql_report_run);
 PG_FUNCTION_INFO_V1(rs_sql_unschedule);
 PG_FUNCTION_INFO_V1(rs_sql_next_time);
 PG_FUNCTION_INFO_V1(rs_sql_settle_schedule);
@@ -58,7 +59,8 @@ enum
 	PAUSED_AT, /* the start of the current pause; NULL: the schedule is not paused */
 	PAUSES,    /* the earlier pauses that end after run_at; their times never run */
 	MISSED,
-	COLUMNS = MISSED
+	DELEGATED_RUN, /* equals run_at while the run waits for its task (schedule_runs.sql) */
+	COLUMNS = DELEGATED_RUN
 };
 
 /* --------------------------------------------------------------------- times */
@@ -233,6 +235,14 @@ plan_run(RsRow *row, TimestampTz time)
 	rs_row_set(row, ATTEMPT, Int32GetDatum(1));
 }
 
+/* Return true if a later time of the schedule may replace the current run. */
+static bool
+is_replaceable(const RsRow *row)
+{
+	return !rs_row_isnull(row, SCHEDULE) && !DatumGetBool(rs_row_get(row, CATCH_UP)) &&
+		   time_of(row, DELEGATED_RUN) != time_of(row, RUN_AT);
+}
+
 /*
  * Begin the run that a worker is claiming.  Return false if a later run of the schedule is already
  * due and replaces this one.
@@ -251,7 +261,7 @@ begin_run(RsRow *row, TimestampTz now)
 	int64 missed = 0;
 
 	rs_row_set(row, STARTED_AT, TimestampTzGetDatum(now));
-	if (rs_row_isnull(row, SCHEDULE) || DatumGetBool(rs_row_get(row, CATCH_UP)))
+	if (!is_replaceable(row))
 		return true;
 	load_timetable(row, &timetable);
 	newest = newest_time(&timetable, time_of(row, RUN_AT), now, &missed);
@@ -302,7 +312,7 @@ delay_run(RsRow *row)
 	Timetable timetable;
 	TimestampTz next;
 
-	if (rs_row_isnull(row, SCHEDULE) || DatumGetBool(rs_row_get(row, CATCH_UP)))
+	if (!is_replaceable(row))
 		return;
 	load_timetable(row, &timetable);
 	next = next_time(&timetable, time_of(row, RUN_AT));
@@ -510,6 +520,14 @@ rs_sql_run_now(PG_FUNCTION_ARGS)
 							  lengthof(types), types, values, NULL);
 	wake_schedule(PG_GETARG_DATUM(0));
 	PG_RETURN_VOID();
+}
+
+/* report_run(): check the caller, and pass all arguments on. */
+Datum
+rs_sql_report_run(PG_FUNCTION_ARGS)
+{
+	check_schedule(text_argument(fcinfo, 0, "name"));
+	return rs_call_as_extension("record_delegated_run", PG_NARGS(), fcinfo->args).value;
 }
 
 /* ruststream.unschedule: the schedule's row is deleted with its subscription. */

@@ -1,8 +1,15 @@
-"""Schedules that enqueue a task at each time, and wait while their previous task is open.
+"""Schedules that enqueue a task at each time, and follow it until it has ended.
 
 Each is a schedule of ruststream.schedule, and a row of the same name that describes its
 task.  All share one SQL handler.  It adds the fields "schedule" and "scheduled_at" to
 the payload, and never changes an existing task.
+
+The handler snoozes while the task is open, fails when it fails, and ends as it has ended.
+So the state of the schedule describes the function.  The handler polls, because a task
+can end without a worker, and a trigger on the table would slow down all tasks.
+
+A snooze must keep the handler's writes, so the schedule is not transactional.  The table
+last_run keeps a repeated call from enqueueing the task again.
 """
 
 from typing import Any
@@ -18,11 +25,77 @@ CREATE TABLE IF NOT EXISTS ruststream_tasks.schedule (
     priority integer NOT NULL,
     payload jsonb NOT NULL)"""
 
+# The newest task of each schedule.  Workers set the last four columns (results.py),
+# because a task's row lacks its start, and a short retention deletes the row.
+_LAST_RUN = """
+CREATE TABLE IF NOT EXISTS ruststream_tasks.last_run (
+    name text PRIMARY KEY,
+    run_at timestamptz NOT NULL,
+    task_id bigint NOT NULL UNIQUE,
+    started_at timestamptz,
+    ended_at timestamptz,
+    attempts integer NOT NULL DEFAULT 0,
+    outcome text)"""
+
 # All schedules.  is_cron is NULL for one that was made in SQL.  The name alone cannot
 # tell, because ruststream.unschedule leaves our row behind.
 _ALL = """ruststream.schedules AS s LEFT JOIN ruststream_tasks.schedule AS own
     ON own.name OPERATOR(pg_catalog.=) s.name
         AND pg_catalog.starts_with(s.handler, 'ruststream_tasks.enqueue_scheduled(')"""
+
+# Report the progress of a run's task, and return the outcome of the run.
+_FOLLOW = """
+CREATE OR REPLACE FUNCTION ruststream_tasks.follow_task(delivery ruststream.delivery)
+RETURNS ruststream.outcome
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    run pg_catalog.record;
+    failure pg_catalog.record;
+    result pg_catalog.text;
+    answer ruststream.outcome;
+BEGIN
+    -- If the task is gone and no worker has ended it, it was cancelled or deleted.
+    SELECT r.task_id, r.started_at, r.attempts, t.group_name,
+        coalesce(t.processed_at, r.ended_at, clock_timestamp()) AS ended_at,
+        CASE WHEN t.id IS NULL THEN coalesce(r.outcome, 'cancelled')
+            WHEN t.processed_at IS NOT NULL THEN t.outcome END AS outcome,
+        t.headers ->> 'ruststream-reason' AS error,
+        t.locked_until > clock_timestamp() AS is_running,
+        -- The longer the task takes, the less often the schedule looks.
+        least(greatest((clock_timestamp() - t.published_at) / 4, '50 ms'), '10 s') AS delay
+    INTO run
+    FROM ruststream_tasks.last_run AS r
+        LEFT JOIN ruststream_tasks.task AS t ON t.id = r.task_id
+    WHERE r.name = delivery.subscription;
+
+    IF run.outcome = 'completed' THEN
+        result := 'succeeded';
+        answer := ruststream.ack();
+    ELSIF run.outcome = 'dead' THEN
+        result := 'failed';
+        answer := ruststream.dead_letter(run.error);
+    ELSIF run.outcome IS NOT NULL THEN
+        result := run.outcome;
+        answer := ruststream.discard();
+    ELSE
+        -- The first lost lease does not count, because deployments cause it.
+        SELECT f.at, f.attempt, f.message INTO failure FROM ruststream.failure AS f
+        WHERE run.attempts > 0 AND f.subscription = run.group_name
+            AND f.id = run.task_id::text AND (f.sqlstate, f.attempt) <> ('55R01', 1)
+        ORDER BY f.at DESC LIMIT 1;
+        result := CASE WHEN run.is_running THEN 'running'
+            WHEN failure.attempt >= run.attempts THEN 'failed' ELSE 'waiting' END;
+        run.ended_at := CASE WHEN result = 'failed' THEN failure.at END;
+        run.error := failure.message;
+        -- Fail once for each failed attempt of the task.
+        answer := CASE WHEN failure.attempt >= delivery.attempt
+            THEN ruststream.retry_after(run.delay, failure.message)
+            ELSE ruststream.snooze(run.delay) END;
+    END IF;
+    PERFORM ruststream_internal.report_run(delivery.subscription, delivery.id,
+        run.started_at, run.ended_at, run.attempts, result, run.error);
+    RETURN answer;
+END $$"""
 
 _HANDLER = """
 CREATE OR REPLACE FUNCTION ruststream_tasks.enqueue_scheduled(
@@ -31,31 +104,45 @@ RETURNS ruststream.outcome
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     own ruststream_tasks.schedule;
-    age interval;
+    delay interval := least(greatest((clock_timestamp() - at) / 4, '50 ms'), '10 s');
 BEGIN
     SELECT * INTO own FROM ruststream_tasks.schedule WHERE name = delivery.subscription;
     IF NOT FOUND THEN
         RETURN ruststream.dead_letter('ruststream_tasks.schedule lacks this schedule');
     END IF;
 
-    -- The schedule may have had another queue.  Other tasks may share its key.
-    SELECT max(clock_timestamp() - published_at) INTO age FROM ruststream_tasks.task
+    PERFORM FROM ruststream_tasks.last_run WHERE name = own.name AND run_at = at;
+    IF FOUND THEN
+        RETURN ruststream_tasks.follow_task(delivery);
+    END IF;
+
+    -- Wait for an earlier task, such as one of run_now or a redriven one.  The schedule
+    -- may have had another queue.  Other tasks may share its key.
+    PERFORM FROM ruststream_tasks.task
     WHERE group_name = ANY (ARRAY(SELECT name FROM ruststream_tasks.queue))
         AND partition_key = own.name AND processed_at IS NULL
         AND payload ->> 'schedule' = own.name;
-    IF age IS NOT NULL THEN
-        -- The longer the task takes, the less often the schedule looks.
-        RETURN ruststream.snooze(least(greatest(age / 4, '20 ms'), '10 s'));
+    IF FOUND THEN
+        RETURN ruststream.snooze(delay);
+    END IF;
+
+    -- An earlier run may not yet have seen the end of its task.
+    IF NOT ruststream_internal.report_run(own.name, delivery.id, started_at => NULL,
+        ended_at => NULL, attempts => 0, result => 'waiting', error => NULL)
+    THEN
+        RETURN ruststream.snooze(delay);
     END IF;
 
     IF own.is_cron THEN
         own.payload := jsonb_set(own.payload, '{args}', jsonb_build_array(at));
     END IF;
-    PERFORM ruststream.publish(
+    DELETE FROM ruststream_tasks.last_run WHERE name = own.name;
+    INSERT INTO ruststream_tasks.last_run (name, run_at, task_id)
+    VALUES (own.name, at, ruststream.publish(
         'ruststream_tasks.task'::regclass,
         own.payload || jsonb_build_object('schedule', own.name, 'scheduled_at', at),
-        own.queue, own.priority, partition_key => own.name);
-    RETURN ruststream.ack();
+        own.queue, own.priority, partition_key => own.name)::bigint);
+    RETURN ruststream_tasks.follow_task(delivery);
 END $$"""
 
 # These run as the owner of the queues, so that it owns every schedule.  Otherwise the
@@ -82,7 +169,8 @@ BEGIN
     SELECT new.* ON CONFLICT (name)
     DO UPDATE SET (name, is_cron, queue, priority, payload) = ROW(excluded.*);
     PERFORM ruststream.schedule(
-        new.name, times, 'ruststream_tasks.enqueue_scheduled', zone, catch_up);
+        new.name, times, 'ruststream_tasks.enqueue_scheduled', zone, catch_up,
+        transactional => false);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_tasks.delete_schedule(
@@ -101,6 +189,7 @@ BEGIN
     PERFORM ruststream.unschedule(s.name) FROM {_ALL} WHERE own.name = target;
     did_exist := FOUND;
     DELETE FROM ruststream_tasks.schedule WHERE name = target;
+    DELETE FROM ruststream_tasks.last_run WHERE name = target;
     RETURN did_exist;
 END $$;
 
@@ -116,8 +205,8 @@ DELETE = "SELECT ruststream_tasks.delete_schedule({}, false)"
 
 
 def install(connection: Any) -> None:
-    """Create the table unless it exists, and the functions."""
-    execute(connection, ";".join([_TABLE, _HANDLER, _CALLS]))
+    """Create the tables unless they exist, and the functions."""
+    execute(connection, ";".join([_TABLE, _LAST_RUN, _FOLLOW, _HANDLER, _CALLS]))
 
 
 def names(connection: Any, *, is_cron: bool) -> set[str]:

@@ -3,6 +3,8 @@
 A result lives in its task's row, whose outcome and lease give the status.  A worker
 writes a return value or an error after the settlement, in the same transaction.  So only
 the owner of the lease writes them.  A task that returns None needs no such write.
+
+In the same way, a worker records the start and the end of a schedule's task.
 """
 
 import json
@@ -25,6 +27,18 @@ _SUCCEED = f"UPDATE {TABLE} SET return_value = %s WHERE id = %s"
 
 _FAIL = f"UPDATE {TABLE} SET errors = errors || %s::text WHERE id = %s"
 
+# Do not wait for a transaction that is deleting the schedule.
+_OF_RUN = """WHERE name = (SELECT name FROM ruststream_tasks.last_run
+    WHERE task_id = %s FOR UPDATE SKIP LOCKED)"""
+
+_BEGIN_RUN = f"""
+    UPDATE ruststream_tasks.last_run SET attempts = %d, outcome = NULL, ended_at = NULL,
+        started_at = coalesce(started_at, pg_catalog.clock_timestamp()) {_OF_RUN}"""
+
+_END_RUN = f"""
+    UPDATE ruststream_tasks.last_run
+    SET outcome = %s, ended_at = pg_catalog.clock_timestamp() {_OF_RUN}"""
+
 # Further elements of the arrays date from before a redrive or a snooze.  The reader may
 # lack the privilege to call ruststream_internal.release_reason, so this reads the header.
 READ = f"""
@@ -41,29 +55,48 @@ READ = f"""
     FROM {TABLE} WHERE id = %s::bigint AND payload ? 'result'"""
 
 
-def is_kept(delivery: Delivery) -> bool:
-    """Return true if a delivery's task keeps its result."""
+def _has_field(delivery: Delivery, field: str) -> bool:
+    """Return true if a delivery is of a task whose payload has this field."""
     payload = delivery.row.get("payload")
     is_task = delivery.subscription in definitions.queues
-    return is_task and isinstance(payload, dict) and "result" in payload
+    return is_task and isinstance(payload, dict) and field in payload
+
+
+def is_kept(delivery: Delivery) -> bool:
+    """Return true if a delivery's task keeps its result."""
+    return _has_field(delivery, "result")
+
+
+def _end_run(delivery: Delivery, outcome: str) -> list[str]:
+    """Return the statements that record the end of a task, if a schedule enqueued it."""
+    if not _has_field(delivery, "schedule"):
+        return []
+    return [_END_RUN % (quote(outcome), quote(delivery.id))]
 
 
 def begin(claimed: list[Delivery]) -> list[str]:
     """Return the statements that record the start of attempts, after their claim."""
     ids = [delivery.id for delivery in claimed if is_kept(delivery)]
-    return [_BEGIN % quote(ids)] if ids else []
+    records = [_BEGIN % quote(ids)] if ids else []
+    for delivery in claimed:
+        if _has_field(delivery, "schedule"):
+            records.append(_BEGIN_RUN % (delivery.attempt, quote(delivery.id)))
+    return records
 
 
 def succeed(delivery: Delivery, value: Any) -> list[str]:
     """Return the statements that record the return value, after the ack."""
-    if value is None or not is_kept(delivery):
-        return []
-    return [_SUCCEED % (quote(json.dumps(value)), quote(delivery.id))]
+    records = _end_run(delivery, "completed")
+    if value is not None and is_kept(delivery):
+        records.append(_SUCCEED % (quote(json.dumps(value)), quote(delivery.id)))
+    return records
 
 
 def fail(delivery: Delivery, path: str, traceback: str, has_ended: bool) -> list[str]:
     """Return the statements that record an error, after its settlement."""
-    if not is_kept(delivery):
-        return []
-    error = {"class": path, "traceback": traceback, "is_last": has_ended}
-    return [_FAIL % (quote(json.dumps(error)), quote(delivery.id))]
+    # A schedule reads this outcome only if the row is gone, and a dead task's row stays.
+    records = _end_run(delivery, "discarded") if has_ended else []
+    if is_kept(delivery):
+        error = {"class": path, "traceback": traceback, "is_last": has_ended}
+        records.append(_FAIL % (quote(json.dumps(error)), quote(delivery.id)))
+    return records
