@@ -118,7 +118,7 @@ show_subscriptions(const request *asked, const PGresult *result)
 /* ------------------------------------------------------------- statements */
 
 /* clang-format off */
-#define SETTINGS " handler transactional max-attempts on-error retry-delay backoff max-retry-delay timeout "
+#define SETTINGS " handler transactional max-attempts on-error retry-delay backoff max-retry-delay timeout max-wait "
 
 static const statement statements[] = {
 	{"publish", 2, "SELECT ruststream.publish($1::pg_catalog.regclass, $2::pg_catalog.jsonb",

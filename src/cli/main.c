@@ -106,6 +106,7 @@ run_subscribe(const request *asked, ruststream *db)
 		.max_attempts = (int) option_number(asked, "max-attempts", 1, 1000000, 0),
 		.batch_size = (int) option_number(asked, "batch-size", 1, 10000, 0),
 		.retry_delay = option_duration(asked, "retry-delay", 1, 0),
+		.max_wait = option_duration(asked, "max-wait", 1, 0),
 		.max_retry_delay = option_duration(asked, "max-retry-delay", 1, 0),
 		.lease = option_duration(asked, "lease", 1, 0),
 		.timeout = option_duration(asked, "timeout", 1, 0),
@@ -149,6 +150,7 @@ static const option_text subscribe_options[] = {
 	{"max-retry-delay", "TIME", "limit of the backoff; default 1h"},
 	{"lease", "TIME", "duration of a lease; default 30s"},
 	{"timeout", "TIME", "cancel handlers that run longer"},
+	{"max-wait", "TIME", "status warns if a due task waits longer; default 5m"},
 	{"poll-interval", "TIME", "how often an idle worker looks for rows; default 1s"},
 	{NULL, NULL, NULL}};
 

@@ -239,6 +239,7 @@ typedef struct ruststream_subscription
 	int64_t max_retry_delay; /* 3600000 by default */
 	int64_t lease;           /* 30000 by default; rounded up to whole seconds */
 	int64_t timeout;         /* of a handler; none by default */
+	int64_t max_wait; /* the status warns if a due task waits longer; 300000 by default */
 	int64_t poll_interval;   /* 1000 by default */
 	int batch_size; /* most rows per call, up to 10000; 0: no batches.  Needs transactional off */
 
@@ -346,8 +347,9 @@ typedef struct ruststream_status
 {
 	const char *subscription;
 	const char *queue;
-	const char *state;       /* running, behind, failing, paused, no_workers, unserved or broken */
-	const char *explanation; /* the reason why it is behind, failing or broken, or NULL */
+	/* running, degraded, behind, stalled, failing, paused, no_workers, unserved or broken */
+	const char *state;
+	const char *explanation; /* the cause of the state and its remedy, or NULL */
 	int64_t workers;
 	int64_t workers_wanted;
 	int64_t ready; /* -1 if the rows cannot be counted, like the next three */

@@ -75,7 +75,7 @@ answer_overview(tables *me)
 #define SETTINGS                                                                                   \
 	"name,queue,handler,program,group_name,transactional,workers,batch_size,max_attempts,"         \
 	"dead_letter,on_error,on_decode_error,decode,backoff,retry_delay,max_retry_delay,lease,"       \
-	"timeout,poll_interval,coalescing,schedule,catch_up"
+	"timeout,max_wait,poll_interval,coalescing,schedule,catch_up"
 
 /* Do not show a handler's URL, which may contain a password or a token. */
 static const char settings_query[] =
@@ -85,6 +85,7 @@ static const char settings_query[] =
 	"batch_size, "
 	"max_attempts, dead_letter, on_error, on_decode_error, decode, backoff, "
 	"retry_delay_ms / 1e3, max_retry_delay_ms / 1e3, lease_ms / 1e3, timeout_ms / 1e3, "
+	"max_wait_ms / 1e3, "
 	"poll_interval_ms / 1e3, NULLIF(coalescing, 0), schedule, NULLIF(catch_up, 0) FROM "
 	"ruststream_subscription WHERE name = ?";
 
@@ -124,8 +125,8 @@ answer_subscription(tables *me, const char *name)
 		return source_error("there is no such subscription", NULL);
 	/* A broken queue has no plan, but its settings and failures still matter. */
 	plan = tables_queue(me, queue);
-	return json_pack("{s:O, s:[s, s, s, s, s], s:O?, s:O, s:o, s:b, s:b, s:b}", "settings",
-					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout",
+	return json_pack("{s:O, s:[s, s, s, s, s, s], s:O?, s:O, s:o, s:b, s:b, s:b}", "settings",
+					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout", "max_wait",
 					 "poll_interval", "schedule", schedule, "failures",
 					 tables_failures(me, name, NULL), "running", find_running(me, name, queue),
 					 "has_tasks", schedule == NULL, "keeps_ended",

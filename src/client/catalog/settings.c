@@ -83,6 +83,7 @@ static const setting of_subscription[MAX_SETTINGS] = {
 	{OF(max_retry_delay), TIME_FROM(0), .otherwise.integer = 3600000},
 	{OF(lease), TIME_FROM(1), .otherwise.integer = 30000},
 	{OF(timeout), TIME_FROM(0)},
+	{OF(max_wait), TIME_FROM(1), .otherwise.integer = 300000},
 	{OF(poll_interval), TIME_FROM(1), .otherwise.integer = 1000},
 	{OF(batch_size), NUMBER, .most = 10000, .hint = "Use 1 to 10000, or omit it."},
 	{OF(coalescing), FLAG},

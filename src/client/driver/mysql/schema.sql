@@ -54,6 +54,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	max_retry_delay_ms BIGINT NOT NULL DEFAULT 3600000 CHECK (max_retry_delay_ms >= 0),
 	lease_ms BIGINT NOT NULL DEFAULT 30000 CHECK (lease_ms > 0),
 	timeout_ms BIGINT CHECK (timeout_ms > 0),
+	max_wait_ms BIGINT NOT NULL DEFAULT 300000 CHECK (max_wait_ms > 0),
 	poll_interval_ms BIGINT NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	resumed INT NOT NULL DEFAULT 0 COMMENT 'counts the calls of resume, so that workers notice each one',

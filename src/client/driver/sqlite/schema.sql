@@ -57,6 +57,7 @@ CREATE TABLE ruststream_subscription (
 	max_retry_delay_ms INTEGER NOT NULL DEFAULT 3600000 CHECK (max_retry_delay_ms >= 0),
 	lease_ms INTEGER NOT NULL DEFAULT 30000 CHECK (lease_ms > 0),
 	timeout_ms INTEGER CHECK (timeout_ms > 0),
+	max_wait_ms INTEGER NOT NULL DEFAULT 300000 CHECK (max_wait_ms > 0),
 	poll_interval_ms INTEGER NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	resumed INTEGER NOT NULL DEFAULT 0, -- counts the calls of resume, so that workers notice each one
