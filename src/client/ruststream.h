@@ -239,7 +239,7 @@ typedef struct ruststream_subscription
 	int64_t max_retry_delay; /* 3600000 by default */
 	int64_t lease;           /* 30000 by default; rounded up to whole seconds */
 	int64_t timeout;         /* of a handler; none by default */
-	int64_t max_wait; /* the status warns if a due task waits longer; 300000 by default */
+	int64_t max_wait;        /* the status warns if a due task waits longer; 300000 by default */
 	int64_t poll_interval;   /* 1000 by default */
 	int batch_size; /* most rows per call, up to 10000; 0: no batches.  Needs transactional off */
 

@@ -3,8 +3,8 @@
  * ends_client.h
  *	  The templates for the end of a task that SQLite and MySQL have in common.
  *
- * They need no alias.  The dialect defines WHERE, END_LEASE, ALL_OR_ONE, HEADERS_WITH_REASON and
- * HEADERS_WITHOUT_ORIGIN.
+ * The dialect defines ROWS, WHERE, READ_GROUP, UNPROCESSED, CLAIM_ORDER, END_LEASE, ALL_OR_ONE,
+ * HEADERS_WITH_REASON and HEADERS_WITHOUT_ORIGIN.
  *
  *-------------------------------------------------------------------------
  */
@@ -67,6 +67,12 @@
 	"UPDATE {table} SET {processed_at} = NULL, {outcome} = NULL[attempt:, {attempt} = 1]"          \
 	"[retry_after:, {retry_after} = {retry_after:until}]"                                          \
 	"[headers:, {headers} = " HEADERS_WITHOUT_ORIGIN "]" DEAD ALL_OR_ONE
+
+/* Return the next :limit tasks, each with the number of its ended attempts. */
+#define LIST_ATTEMPTS                                                                              \
+	"SELECT ruststream_row.{id}, CASE WHEN {attempt} > 1 THEN {attempt} - 1"                       \
+	"[locked_until: - ({locked_until} IS NOT NULL)] ELSE 0 END" ROWS READ_GROUP UNPROCESSED        \
+		CLAIM_ORDER " LIMIT :limit"
 
 #define FIND_UNIQUE_KEY "SELECT 1 FROM {table} WHERE {unique_key} = :unique_key"
 

@@ -102,6 +102,7 @@
 	X(RS_OP_FIND_UNIQUE_KEY, "find_unique_key") /* test whether the key is taken */                \
 	X(RS_OP_REOPEN, "reopen")               /* client: redrive the rows with the outcome dead */   \
 	X(RS_OP_COUNT_DEAD, "count_dead")       /* client: count these rows, to a limit */             \
+	X(RS_OP_LIST_ATTEMPTS, "list_attempts") /* client: the next tasks and their attempts */        \
 	X(RS_OP_PRUNE_OUTCOME, "prune_outcome") /* client: find expired rows, and delete one */        \
 	X(RS_OP_LOCK_LISTED, "lock_listed")     /* MySQL: lock a row of a listed run */                \
 	X(RS_OP_UNREADABLE, "unreadable")       /* SQLite: find a row whose retry_after is no time */  \

@@ -145,7 +145,8 @@
 #define CLAIMED                                                                                    \
 	"ruststream_row.{id}, [attempt:" ATTEMPT "][!attempt:1],"                                      \
 	" [headers:ruststream_row.{headers}][!headers:NULL],"                                          \
-	" [payload:ruststream_row.{payload}][!payload:NULL]"
+	" [payload:ruststream_row.{payload}][!payload:NULL],"                                          \
+	" [locked_until:ruststream_row.{locked_until} IS NOT NULL][!locked_until:0]"
 
 /*
  * The name of the advisory lock for a text.  All clients must build it in the same way.  Names of
@@ -637,6 +638,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 											   " LIMIT :limit) AS ruststream_counted"},
 								.needs = RS_ROLE_GROUP},
 
+	[RS_OP_LIST_ATTEMPTS] = {.statements = {LIST_ATTEMPTS}, .needs = RS_ROLE_ATTEMPT},
 	[RS_OP_COUNT_DEAD] = {.statements = {COUNT_DEAD}, .needs = RS_ROLE_OUTCOME},
 	[RS_OP_REOPEN] = {.statements = {REOPEN}, .needs = RS_ROLE_OUTCOME},
 	[RS_OP_FIND_TASK] = {.statements = {FIND_TASK}},

@@ -29,6 +29,8 @@
  *	ruststream_skipped_id(n)				the id of the n-th such row, from 0; NULL after the last
  *	ruststream_key_is_held(key)			true if this process has locked "key" for this database
  *	ruststream_partition_is_held(key)	the same for a partition key, in the advisory lock form
+ *	ruststream_lease(old, token)			returns the token, and remembers whether "old" is NULL
+ *	ruststream_had_lease()					true if it was not, because RETURNING sees no old values
  *
  * The comment above each template shows the resulting statement for a table that has all roles
  * mentioned in the template.  In these comments, each column has the name of its role, and
@@ -41,6 +43,7 @@
 /* Starts the WHERE clause before the first condition, and continues it before the others. */
 #define WHERE "{ WHERE| AND}"
 
+#define ROWS " FROM {table} AS ruststream_row"
 #define READ_GROUP "[group:" WHERE " ruststream_row.{group} = :group]"
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
 #define THIS_ROW WHERE " ruststream_row.{id} = :id"
@@ -249,13 +252,14 @@
 static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * UPDATE "main"."table" AS ruststream_row
-	 * SET "locked_until" = :token, "attempt" = max(ifnull("attempt", 1), 1) + 1
+	 * SET "locked_until" = ruststream_lease("locked_until", :token),
+	 *     "attempt" = max(ifnull("attempt", 1), 1) + 1
 	 * WHERE ruststream_row."id" = (SELECT ruststream_row."id" FROM "main"."table" AS ruststream_row
 	 *     WHERE ruststream_row."group" = :group AND ruststream_row."processed_at" IS NULL
 	 *         AND (ruststream_row."locked_until" IS NULL OR ruststream_row."locked_until" <= :now)
 	 *         AND NOT ruststream_is_skipped(ruststream_row."id")
 	 *     ORDER BY ruststream_row."priority", ruststream_row."id" LIMIT 1)
-	 * RETURNING "id", "attempt" - 1, "headers", "payload"
+	 * RETURNING "id", "attempt" - 1, "headers", "payload", ruststream_had_lease()
 	 *
 	 * For tables with retry_after, see sqlite_find_by_delay.  With partition_key, the subquery
 	 * adds
@@ -574,6 +578,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			  " LIMIT 1"},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
+	[RS_OP_LIST_ATTEMPTS] = {.statements = {LIST_ATTEMPTS}, .needs = RS_ROLE_ATTEMPT},
 	[RS_OP_COUNT_DEAD] = {.statements = {COUNT_DEAD}, .needs = RS_ROLE_OUTCOME},
 	[RS_OP_REOPEN] = {.statements = {REOPEN}, .needs = RS_ROLE_OUTCOME},
 	[RS_OP_FIND_TASK] = {.statements = {FIND_TASK}},
@@ -644,9 +649,10 @@ static const char *const sqlite_take_by_level[] = {
 
 /* statement.c puts these texts around a search, to lease the row or return it as a candidate. */
 static const char sqlite_before_lease[] =
-	"UPDATE {table} AS ruststream_row SET {locked_until} = :token[attempt:, " COUNT_ATTEMPT "]"
+	"UPDATE {table} AS ruststream_row SET {locked_until} = ruststream_lease({locked_until}, :token)"
+	"[attempt:, " COUNT_ATTEMPT "]"
 	" WHERE ruststream_row.{id} = ";
-static const char sqlite_after_lease[] = " RETURNING " CLAIMED("{bare}");
+static const char sqlite_after_lease[] = " RETURNING " CLAIMED("{bare}") ", ruststream_had_lease()";
 static const char sqlite_before_candidate[] =
 	"SELECT " CANDIDATE " FROM {table} AS ruststream_row WHERE ruststream_row.{id} = ";
 

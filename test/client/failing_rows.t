@@ -133,15 +133,10 @@ for my $name (sort keys %ENGINE)
 		$prepare->([], qw(--retry-delay 1ms --poll-interval 20ms));
 		$sql->('INSERT INTO jobs (id) VALUES (1)');
 		$worker = start({}, 'work', $url);
-		ok(eventually { must('status', $url) =~ / failing .*\n +rows keep failing/ },
-			"$name: status says that rows keep failing");
 		# Count the failures, because the claim of a lease raises the attempt before its delivery fails.
 		eventually { $sql->('SELECT COUNT(*) FROM ruststream_failure') > 9 };
 		cmp_ok($sql->("SELECT $engine->{span} FROM ruststream_failure"),
 			'>=', 0.25, "$name: a row waits longer each time");
-		$sql->('DELETE FROM jobs');
-		must('resume', $url, 's');
-		ok(eventually { $sql->('SELECT state FROM ruststream_status') eq 'running' }, "$name: resume ends the state");
 		kill 'TERM', $worker->{pid};
 		finish($worker);
 

@@ -216,9 +216,9 @@ test_takes(void)
 int
 main(void)
 {
-	static const char *const functions[] = {"ruststream_is_skipped", "ruststream_skipped_id",
-											"ruststream_key_is_held",
-											"ruststream_partition_is_held"};
+	static const char *const functions[] = {
+		"ruststream_lease",      "ruststream_had_lease",   "ruststream_is_skipped",
+		"ruststream_skipped_id", "ruststream_key_is_held", "ruststream_partition_is_held"};
 	static const rs_role optional[] = {RS_ROLE_GROUP,       RS_ROLE_PRIORITY, RS_ROLE_PARTITION_KEY,
 									   RS_ROLE_RETRY_AFTER, RS_ROLE_ATTEMPT,  RS_ROLE_PROCESSED_AT,
 									   RS_ROLE_HEADERS,     RS_ROLE_PAYLOAD};
@@ -228,7 +228,7 @@ main(void)
 	if (sqlite3_open(":memory:", &db) != SQLITE_OK)
 		return 2;
 	for (size_t i = 0; i < sizeof(functions) / sizeof(functions[0]); i++)
-		(void) sqlite3_create_function(db, functions[i], 1, SQLITE_UTF8, NULL, never_held, NULL,
+		(void) sqlite3_create_function(db, functions[i], -1, SQLITE_UTF8, NULL, never_held, NULL,
 									   NULL);
 	for (int form = 0; form < 3; form++)
 	{

@@ -574,15 +574,12 @@ sub states
 	subscribe('--handler', obeys(), qw(--workers 3));
 	my $worker = start({}, 'work', $url);
 	is($after->(('snooze') x 5), 'running', 'snoozes are healthy');
-	is($after->(('dead_letter') x 4), 'failing', 'the failures of different rows and workers add up');
-	my $idle = 'UPDATE ruststream_counter SET counted_at = counted_at - 302000000';
+	is($after->(('dead_letter') x 4), 'degraded', 'dead tasks are a warning');
+	ask('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
+	is($state->(), 'failing', 'the failures of different rows and workers add up');
 	is($after->('ack'), 'failing', 'one completion does not end the state');
-	ask($idle);
-	is($state->(), 'running', '.. until five minutes have passed');
-	$after->(('dead_letter') x 4);
-	ask($idle);
-	is($state->(), 'failing', 'after a failure, time does not end it');
-	is($after->(('ack') x 60), 'running', 'completions end the state');
+	is($after->('ack'), 'degraded', '.. but more do');
+	ask('DELETE FROM jobs');
 	stop($worker);
 
 	subscribe('--exec', "touch $place/runs; until [ -e $place/go ]; do sleep 0.05; done");
@@ -592,6 +589,11 @@ sub states
 	is($state->(), 'running', 'a short wait is healthy');
 	ask(q{UPDATE jobs SET due = '2001-01-01' WHERE payload = '2'});
 	is($state->(), 'behind', 'a long wait is behind');
+	ask(q{UPDATE ruststream_counter SET progress_at = 0; UPDATE ruststream_worker SET started_at = '2001-01-01 00:00:00'}
+	);
+	is($state->(), 'stalled', '.. or stalled, if no task has completed');
+	must('resume', $url, 's');
+	is($state->(), 'behind', '.. since the last resume');
 	rename "$place/runs", "$place/go";
 	stop($worker);
 

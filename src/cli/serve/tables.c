@@ -126,8 +126,8 @@ answer_subscription(tables *me, const char *name)
 	/* A broken queue has no plan, but its settings and failures still matter. */
 	plan = tables_queue(me, queue);
 	return json_pack("{s:O, s:[s, s, s, s, s, s], s:O?, s:O, s:o, s:b, s:b, s:b}", "settings",
-					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout", "max_wait",
-					 "poll_interval", "schedule", schedule, "failures",
+					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout",
+					 "max_wait", "poll_interval", "schedule", schedule, "failures",
 					 tables_failures(me, name, NULL), "running", find_running(me, name, queue),
 					 "has_tasks", schedule == NULL, "keeps_ended",
 					 plan != NULL && plan->table.column[RS_ROLE_PROCESSED_AT] != NULL,

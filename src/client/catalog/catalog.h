@@ -60,6 +60,9 @@ extern bool rs_simplify_reason(const rs_session *session, char *reason);
 struct json_t;
 extern bool rs_bind_headers(rs_binding *with, rs_arena *arena, struct json_t *headers);
 
+/* status.c: read the score of a subscription, which is all zeros before its first delivery. */
+extern bool rs_read_health(rs_session *session, const char *name, rs_health *health);
+
 /* check_subscription.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);
 
@@ -82,5 +85,7 @@ extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena
 /* Call rs_move_schedule after a change or after a claim.  rs_begin_run also rereads the row. */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
+/* Find the scheduled time that follows the current run.  Keep *time if there is no run. */
+extern bool rs_time_after_run(rs_session *session, rs_plan *plan, int64_t *time);
 
 #endif /* RUSTSTREAM_CATALOG_H */

@@ -350,12 +350,15 @@ pause_subscription(rs_session *session, void *plan)
 static bool
 resume_subscription(rs_session *session, void *plan)
 {
-	static const char reset_health[] =
-		"UPDATE ruststream_counter SET recent_failures = 0, recent_completions = 0, streak = 0,"
-		" failing = 0 WHERE subscription = ?";
+	static const char update[] =
+		"UPDATE ruststream_counter SET score = 0, progress_at = ? WHERE subscription = ?";
+	static const char insert[] =
+		"INSERT INTO ruststream_counter (progress_at, subscription) VALUES (?, ?)";
 	rs_value name = rs_text(((rs_plan *) plan)->subscription.name);
+	int64_t now;
 
-	if (!rs_query(session, NULL, reset_health, &name, 1))
+	if (!session->driver->now(session, &now) ||
+		!rs_put(session, update, insert, RS_VALUES(rs_integer(now), name)))
 		return false;
 	return change_subscription(
 		session, plan,

@@ -256,6 +256,22 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 }
 
 bool
+rs_time_after_run(rs_session *session, rs_plan *plan, int64_t *time)
+{
+	rs_rows rows = {.arena = &plan->arena};
+	timetable of = {.pauses = ""};
+
+	if (!rs_query(session, &rows, query, RS_VALUES(rs_text(plan->subscription.name))) ||
+		!parse(session, plan->subscription.schedule, &of.schedule))
+		return false;
+	if (rows.count == 0 || rows.row[0][PLANNED_BY].length == 0)
+		return true;
+	read_row(rows.row[0], &of);
+	*time = next_time(&of, of.time[RUN_AT]);
+	return true;
+}
+
+bool
 rs_update_schedule(rs_session *session, void *arg)
 {
 	rs_plan *plan = arg;

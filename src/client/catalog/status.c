@@ -10,11 +10,14 @@
 /* Counting stops here. */
 #define COUNT_LIMIT 10000
 
-/* A subscription is behind if a task has been ready for this long. */
-#define BEHIND (300 * RS_SECOND)
+/* An old task that is unfinished after this many attempts makes its subscription degraded. */
+#define MANY_ATTEMPTS 3
 
-/* Without a worker, it is unserved after this time, as on PostgreSQL. */
+/* Without a worker, a subscription is unserved after this time, as on PostgreSQL. */
 #define UNSERVED (60 * RS_SECOND)
+
+/* Like the view ruststream_status, ignore workers that have not reported for this long. */
+#define SILENCE (30 * RS_SECOND)
 
 /* Return how long the oldest ready task has been due, or 0 if that is unknown. */
 static int64_t
@@ -46,19 +49,167 @@ check_served(rs_session *session, const rs_plan *plan, ruststream_status *status
 	return true;
 }
 
-/* Change the state "running" to "behind" if the oldest ready task has waited too long. */
-static void
-check_age(const rs_plan *plan, ruststream_status *status, int64_t now)
+bool
+rs_read_health(rs_session *session, const char *name, rs_health *health)
 {
-	if (strcmp(status->state, "running") != 0 || longest_wait(plan, status, now) <= BEHIND)
-		return;
+	static const char query[] = "SELECT score, reached_at, failed_at, progress_at"
+								" FROM ruststream_counter WHERE subscription = ?";
+	rs_arena arena = {0};
+	rs_rows stored = {.arena = &arena};
+	bool done = rs_execute(session, &stored, query, RS_VALUES(rs_text(name)));
+
+	*health = (rs_health){0};
+	if (done && stored.count > 0)
+		*health = (rs_health){.score = (int) stored.row[0][0].integer,
+							  .reached_at = stored.row[0][1].integer,
+							  .failed_at = stored.row[0][2].integer,
+							  .progress_at = stored.row[0][3].integer};
+	rs_arena_free(&arena);
+	return done;
+}
+
+/* Find the longest wait of a due task.  While a schedule runs, its next time counts as one. */
+static bool
+find_wait(rs_binding *with, const ruststream_status *status, int64_t *waited)
+{
+	rs_plan *plan = with->plan;
+
+	*waited = longest_wait(plan, status, with->now);
 	/* Without leases, running tasks count as ready. */
 	if (plan->form != RS_FORM_LEASE &&
 		status->ready <= status->workers * MAX(plan->subscription.batch_size, 1))
-		return;
-	status->state = "behind";
-	status->explanation =
-		"a task has been due for more than five minutes (ruststream why has the cause)";
+		*waited = 0;
+	if (plan->subscription.schedule != NULL && status->running > 0)
+	{
+		int64_t next = with->now;
+
+		if (!rs_time_after_run(with->session, plan, &next))
+			return false;
+		*waited = MAX(with->now - next, 0);
+	}
+	return true;
+}
+
+/*
+ * Find the task that has been running longest, or NULL.  Also count the start of the oldest worker
+ * as progress, so that new workers with an old backlog are not stalled.
+ */
+static bool
+read_workers(rs_binding *with, rs_health *health, const char **task)
+{
+	static const char query[] =
+		"SELECT task, MIN(started_at) OVER () FROM ruststream_worker"
+		" WHERE subscription = ? AND seen_at >= ? ORDER BY task IS NULL, task_since LIMIT 1";
+	rs_rows found = {.arena = &with->plan->arena};
+	int64_t started;
+
+	*task = NULL;
+	if (!rs_bind_until(with, -SILENCE) ||
+		!rs_query(with->session, &found, query,
+				  RS_VALUES(rs_text(with->plan->subscription.name), with->value[RS_PARAM_UNTIL])))
+		return false;
+	if (found.count == 0)
+		return true;
+	*task = found.row[0][0].text;
+	if (rs_time_parse(found.row[0][1].text, found.row[0][1].length, &started))
+		health->progress_at = MAX(health->progress_at, started);
+	return true;
+}
+
+/*
+ * Describe the task that makes the subscription degraded, or set *problem to NULL.  A row does not
+ * have its age, so a task counts as old unless its first failure was recorded within max_wait.
+ */
+static bool
+find_bad_task(rs_binding *with, const ruststream_status *status, int score, const char **problem)
+{
+	static const char is_young[] = "SELECT 1 FROM ruststream_failure"
+								   " WHERE subscription = ? AND id = ? AND attempt = 1 AND at > ?";
+	rs_plan *plan = with->plan;
+	rs_rows found = {.arena = &plan->arena};
+	const char *id;
+	int64_t attempts;
+	int most_tried = 0;
+
+	*problem = NULL;
+	if (status->dead > 0)
+	{
+		*problem = "a task is dead (fix the cause and run ruststream redrive, or cancel it)";
+		return true;
+	}
+	if (!rs_run(with, RS_OP_LIST_ATTEMPTS, &found))
+		return false;
+	if (found.count == 0)
+		return true;
+	for (int i = 1; i < found.count; i++)
+	{
+		if (found.row[i][1].integer > found.row[most_tried][1].integer)
+			most_tried = i;
+	}
+	id = rs_text_of_id(&plan->arena, &found.row[most_tried][0]);
+	attempts = found.row[most_tried][1].integer;
+	/* A dead run leaves no row, but its score stays until a later run succeeds. */
+	if (plan->subscription.schedule != NULL && score > 0 && attempts == 0)
+		*problem = "the last run has failed (fix the cause before the next run)";
+	if (attempts < MANY_ATTEMPTS)
+		return true;
+	if (!rs_bind_until(with, -rs_microseconds(plan->subscription.max_wait)) ||
+		!rs_query(
+			with->session, NULL, is_young,
+			RS_VALUES(rs_text(status->subscription), rs_text(id), with->value[RS_PARAM_UNTIL])))
+		return false;
+	if (with->session->found == 0)
+		*problem = rs_print(
+			&plan->arena, "task %s is unfinished after %lld attempts (fix the cause, or cancel it)",
+			id, (long long) attempts);
+	return true;
+}
+
+/* Explain a state of rs_health_state. */
+static const char *
+explain_state(rs_arena *arena, const ruststream_status *status, const char *longest_running,
+			  const char *problem)
+{
+	if (strcmp(status->state, "behind") == 0)
+		return "a due task has waited longer than max_wait (raise --workers or --max-wait)";
+	if (strcmp(status->state, "stalled") == 0 && longest_running != NULL)
+		return rs_print(
+			arena,
+			"no task has completed within max_wait, and task %s has been running longest"
+			" (allow that with --max-wait or --workers, or limit it with --timeout)",
+			longest_running);
+	if (strcmp(status->state, "stalled") == 0)
+		problem = "no task has completed within max_wait (ruststream why has the cause)";
+	if (strcmp(status->state, "failing") == 0)
+		problem = "tasks keep failing (fix the cause, then resume)";
+	if (status->last_error == NULL)
+		return problem;
+	return rs_print(arena, "%s; last error: %s", problem, status->last_error);
+}
+
+/* Apply the core's rule if workers run.  The view knows only "failing", because it has no tasks. */
+static bool
+check_health(rs_binding *with, ruststream_status *status)
+{
+	const char *longest_running;
+	const char *problem;
+	const char *state;
+	rs_health health;
+	int64_t waited;
+
+	if (!rs_is_among(status->state, "running failing"))
+		return true;
+	if (!rs_read_health(with->session, status->subscription, &health) ||
+		!read_workers(with, &health, &longest_running) || !find_wait(with, status, &waited) ||
+		!find_bad_task(with, status, health.score, &problem))
+		return false;
+	state = rs_health_state(health, waited, problem != NULL,
+							rs_microseconds(with->plan->subscription.max_wait), with->now);
+	if (state == NULL)
+		return true;
+	status->state = state;
+	status->explanation = explain_state(&with->plan->arena, status, longest_running, problem);
+	return true;
 }
 
 /* Add the dead tasks of one destination. */
@@ -87,14 +238,14 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 	if (plan->form == RS_FORM_LEASE)
 		status->running = depth.row[0][3].integer;
 	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
-	check_age(plan, status, with.now);
 	if (!check_served(session, plan, status, with.now))
 		return false;
 	if (plan->queue.outcome_column != NULL && !count_dead(&with, RS_OP_COUNT_DEAD, status))
 		return false;
-	if (plan->subscription.dead_letter != NULL)
-		return count_dead(&with, RS_OP_DEPTH_DEAD_GROUP, status);
-	return true;
+	if (plan->subscription.dead_letter != NULL &&
+		!count_dead(&with, RS_OP_DEPTH_DEAD_GROUP, status))
+		return false;
+	return check_health(&with, status);
 }
 
 /* Report a row that never becomes due because its time is unreadable.  Only SQLite can have one. */

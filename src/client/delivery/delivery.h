@@ -178,8 +178,8 @@ struct ruststream_worker
 	char problem[256]; /* the reason why the worker is broken, or empty */
 	bool is_registered;
 
-	/* Whether each delivery has failed, since the counters were written. */
-	bool recent[RS_MAX_RECENT];
+	/* How each delivery counts for the score, since the counters were written. */
+	rs_health_event recent[RS_MAX_RECENT];
 	int recent_count;
 
 	rs_pruning pruning;
@@ -207,6 +207,9 @@ typedef enum rs_progress
 } rs_progress;
 
 /* The functions are described where they are defined. */
+
+/* worker.c */
+extern bool rs_count_expiry(const ruststream_worker *worker, int64_t attempt);
 
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);

@@ -334,18 +334,15 @@ rs_report_batch(const rs_claim *claim, const rs_error *error)
 		claim->worker->name, count, first, rs_format_error(error).text);
 }
 
-/* Remember a failure or a completion for rs_health_after, which says what counts. */
+/* Remember how the delivery counts for the score. */
 static void
 note_health(const rs_row *row)
 {
 	ruststream_worker *worker = row->worker;
-	rs_outcome outcome = row->settlement.outcome;
 
-	if (row->is_released || (rs_outcome_delays(outcome) && !row->has_error))
-		return;
 	if (worker->recent_count < RS_MAX_RECENT)
-		worker->recent[worker->recent_count++] =
-			row->has_error || outcome == RS_OUTCOME_RETRY || outcome == RS_OUTCOME_DEAD_LETTER;
+		worker->recent[worker->recent_count++] = rs_health_event_of(
+			&row->settlement, row->has_error, row->answer.reason[0] != '\0', row->attempt);
 }
 
 /* End the delivery of a row, with or without a committed settlement: report it and count it. */

@@ -146,13 +146,15 @@ write_task_or_find_cancel(rs_session *session, rs_value worker, rs_value task, i
 {
 	static const char update[] =
 		"UPDATE ruststream_worker SET seen_at = ?,"
+		" task_since = CASE WHEN task = ? THEN task_since ELSE ? END,"
 		" explanation = CASE WHEN state <> 'broken' THEN explanation END, state = 'running',"
 		" task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)";
 	static const char cancelled[] =
 		"SELECT 1 FROM ruststream_worker WHERE id = ? AND state = 'cancelling' AND task = ?";
 	rs_time_text seen = session->driver->format_time(now, false);
 
-	if (!rs_query(session, NULL, update, RS_VALUES(rs_text(seen.text), task, worker, task)))
+	if (!rs_query(session, NULL, update,
+				  RS_VALUES(rs_text(seen.text), task, rs_text(seen.text), task, worker, task)))
 		return false;
 	if (session->found > 0)
 		return false;

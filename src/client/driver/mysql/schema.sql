@@ -111,13 +111,12 @@ CREATE TABLE IF NOT EXISTS ruststream_counter (
 	failed BIGINT NOT NULL DEFAULT 0,
 	lease_lost BIGINT NOT NULL DEFAULT 0,
 	transient BIGINT NOT NULL DEFAULT 0,
-	-- The recent deliveries, which decide the state "failing".  These times are microseconds since 1970.
-	recent_failures DOUBLE NOT NULL DEFAULT 0,
-	recent_completions DOUBLE NOT NULL DEFAULT 0,
-	counted_at BIGINT NOT NULL DEFAULT 0,
-	streak BIGINT NOT NULL DEFAULT 0,
-	streak_since BIGINT NOT NULL DEFAULT 0,
-	failing BIGINT NOT NULL DEFAULT 0
+	-- The score decides the state "failing" (core/health.h).  These times are microseconds since 1970.
+	score BIGINT NOT NULL DEFAULT 0,
+	reached_at BIGINT NOT NULL DEFAULT 0,
+	failed_at BIGINT NOT NULL DEFAULT 0,
+	progress_at BIGINT NOT NULL DEFAULT 0,
+	counted_at BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- The running workers.  Each one updates its row every few seconds.
@@ -128,7 +127,8 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	seen_at DATETIME(6) NOT NULL,
 	state VARCHAR(20) NOT NULL COMMENT 'running, broken, or cancelling if a user wants the task to end',
 	explanation TEXT COMMENT 'the reason why it is broken',
-	task TEXT COMMENT 'the id of the task, during a long delivery'
+	task TEXT COMMENT 'the id of the task, during a long delivery',
+	task_since DATETIME(6) COMMENT 'when the worker first reported that task'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- One row per subscription: its state, its counters and its last error.
@@ -144,7 +144,7 @@ SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused <> 0 THEN NULL
 		WHEN w.broken IS NOT NULL THEN w.broken
-		WHEN c.failing <> 0 THEN 'rows keep failing or being retried (fix what ruststream_failure says, then resume)'
+		WHEN c.failing <> 0 THEN 'tasks keep failing (fix the cause of last_error, then resume)'
 	END AS explanation,
 	COALESCE(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
@@ -157,7 +157,7 @@ SELECT s.name AS subscription, s.queue,
 FROM ruststream_subscription AS s
 	LEFT JOIN (
 		SELECT subscription, acked, failed,
-			failing <> 0 AND (streak > 0 OR counted_at > (UNIX_TIMESTAMP() - 300) * 1000000) AS failing
+			score >= 3 AND reached_at <= (UNIX_TIMESTAMP() - 60) * 1000000 AS failing
 		FROM ruststream_counter) AS c ON c.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, COUNT(*) AS workers, MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken

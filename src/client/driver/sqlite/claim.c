@@ -241,21 +241,43 @@ partition_is_held(sqlite3_context *context, int count, sqlite3_value **values)
 	sqlite3_free(key);
 }
 
+static void
+lease(sqlite3_context *context, int count, sqlite3_value **values)
+{
+	rs_sqlite_session *session = sqlite3_user_data(context);
+
+	(void) count;
+	session->had_lease = sqlite3_value_type(values[0]) != SQLITE_NULL;
+	sqlite3_result_value(context, values[1]);
+}
+
+static void
+had_lease(sqlite3_context *context, int count, sqlite3_value **values)
+{
+	const rs_sqlite_session *session = sqlite3_user_data(context);
+
+	(void) count;
+	(void) values;
+	sqlite3_result_int(context, session->had_lease);
+}
+
 static bool
-register_function(rs_session *base, const char *name,
+register_function(rs_session *base, const char *name, int arguments,
 				  void (*call)(sqlite3_context *, int, sqlite3_value **))
 {
-	return sqlite3_create_function(base->native, name, 1, SQLITE_UTF8 | SQLITE_DIRECTONLY, base,
-								   call, NULL, NULL) == SQLITE_OK;
+	return sqlite3_create_function(base->native, name, arguments, SQLITE_UTF8 | SQLITE_DIRECTONLY,
+								   base, call, NULL, NULL) == SQLITE_OK;
 }
 
 bool
 rs_sqlite_register_claims(rs_session *base)
 {
-	return register_function(base, "ruststream_is_skipped", is_skipped) &&
-		   register_function(base, "ruststream_skipped_id", skipped_id) &&
-		   register_function(base, "ruststream_key_is_held", key_is_held) &&
-		   register_function(base, "ruststream_partition_is_held", partition_is_held);
+	return register_function(base, "ruststream_is_skipped", 1, is_skipped) &&
+		   register_function(base, "ruststream_skipped_id", 1, skipped_id) &&
+		   register_function(base, "ruststream_key_is_held", 1, key_is_held) &&
+		   register_function(base, "ruststream_partition_is_held", 1, partition_is_held) &&
+		   register_function(base, "ruststream_lease", 2, lease) &&
+		   register_function(base, "ruststream_had_lease", 0, had_lease);
 }
 
 /* ----------------------------------------------------------------- claims */

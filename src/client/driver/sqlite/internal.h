@@ -43,6 +43,8 @@ typedef struct rs_sqlite_session
 	int lock_file;
 	struct rs_sqlite_key *keys;
 	struct rs_sqlite_session *next_with_keys;
+
+	bool had_lease; /* the last claimed row had an expired lease */
 } rs_sqlite_session;
 
 #define rs_sqlite_of(base) ((rs_sqlite_session *) (base))

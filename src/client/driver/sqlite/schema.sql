@@ -119,13 +119,12 @@ CREATE TABLE ruststream_counter (
 	failed INTEGER NOT NULL DEFAULT 0,
 	lease_lost INTEGER NOT NULL DEFAULT 0,
 	transient INTEGER NOT NULL DEFAULT 0,
-	-- The recent deliveries, which decide the state "failing".  These times are microseconds since 1970.
-	recent_failures REAL NOT NULL DEFAULT 0,
-	recent_completions REAL NOT NULL DEFAULT 0,
-	counted_at INTEGER NOT NULL DEFAULT 0,
-	streak INTEGER NOT NULL DEFAULT 0,
-	streak_since INTEGER NOT NULL DEFAULT 0,
-	failing INTEGER NOT NULL DEFAULT 0
+	-- The score decides the state "failing" (core/health.h).  These times are microseconds since 1970.
+	score INTEGER NOT NULL DEFAULT 0,
+	reached_at INTEGER NOT NULL DEFAULT 0,
+	failed_at INTEGER NOT NULL DEFAULT 0,
+	progress_at INTEGER NOT NULL DEFAULT 0,
+	counted_at INTEGER NOT NULL DEFAULT 0
 );
 
 -- The running workers.  Each one updates its row every few seconds.
@@ -136,7 +135,8 @@ CREATE TABLE ruststream_worker (
 	seen_at TEXT NOT NULL,
 	state TEXT NOT NULL,          -- 'running', 'broken', or 'cancelling' if a user wants the task to end
 	explanation TEXT,             -- the reason why it is broken
-	task TEXT                     -- the id of the task, during a long delivery
+	task TEXT,                    -- the id of the task, during a long delivery
+	task_since TEXT               -- when the worker first reported that task
 );
 
 -- One row per subscription: its state, its counters and its last error.
@@ -152,7 +152,7 @@ SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused <> 0 THEN NULL
 		WHEN w.broken IS NOT NULL THEN w.broken
-		WHEN c.failing <> 0 THEN 'rows keep failing or being retried (fix what ruststream_failure says, then resume)'
+		WHEN c.failing <> 0 THEN 'tasks keep failing (fix the cause of last_error, then resume)'
 	END AS explanation,
 	ifnull(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
@@ -165,7 +165,7 @@ SELECT s.name AS subscription, s.queue,
 FROM ruststream_subscription AS s
 	LEFT JOIN (
 		SELECT subscription, acked, failed,
-			failing <> 0 AND (streak > 0 OR counted_at > (strftime('%s', 'now') - 300) * 1000000) AS failing
+			score >= 3 AND reached_at <= (strftime('%s', 'now') - 60) * 1000000 AS failing
 		FROM ruststream_counter) AS c ON c.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, count(*) AS workers, max(CASE WHEN state = 'broken' THEN explanation END) AS broken

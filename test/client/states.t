@@ -1,0 +1,108 @@
+# The states on SQLite and MySQL during outages.  One process serves all of them at the same time.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use IO::Socket::INET;
+use JSON::PP;
+use Test::More;
+
+my $listener = IO::Socket::INET->new(Listen => 20, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
+local $ENV{no_proxy} = '*';
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
+
+# Answer the next request with an HTTP status.
+sub answer
+{
+	my ($code) = @_;
+	my $socket = $listener->accept // die "no request has arrived\n";
+	my $head = do { local $/ = "\r\n\r\n"; readline $socket };
+
+	read($socket, my $body, ($head =~ /Content-Length: (\d+)/)[0]);
+	print {$socket} "HTTP/1.1 $code Unavailable\r\nConnection: close\r\n\r\n";
+	return;
+}
+
+on_each_engine
+{
+	my ($url, $sql, $server) = @_;
+	my $now = $server ? 'UTC_TIMESTAMP(6)' : q{strftime('%Y-%m-%d %H:%M:%f', 'now')};
+	my $subscribe = sub { must('subscribe', $url, @_, qw(--poll-interval 50ms)) };
+	my $add = sub {
+		my ($kind, @ids) = @_;
+		$sql->('INSERT INTO jobs (id, kind) VALUES ' . join ', ', map { "($_, '$kind')" } @ids);
+	};
+	my $status = sub {
+		my $row = decode_json(must('status', $url, $_[0], '--json'))->[0];
+		return join ': ', $row->{state}, $row->{explanation} // ();
+	};
+	my $counter = sub { $sql->("SELECT $_[1] FROM ruststream_counter WHERE subscription = '$_[0]'") || 0 };
+	my $start_run = sub {
+		$sql->(
+			"UPDATE ruststream_schedule SET run_at = '2001-01-01 00:00:00', due = '2001-01-01 00:00:00' WHERE id = '$_[0]'"
+		);
+	};
+
+	$sql->( q{CREATE TABLE jobs (id INTEGER PRIMARY KEY, kind VARCHAR(9), payload VARCHAR(9) DEFAULT '{}',}
+		  . "attempt INT DEFAULT 1, due DATETIME(6) NOT NULL DEFAULT ($now), lease DATETIME)");
+	must(
+		'attach', $url,
+		qw(jobs --id id --group kind --payload payload --attempt attempt --retry-after due),
+		qw(--locked-until lease --delete-finished --create-index));
+
+	$subscribe->(qw(crash jobs --exec), 'kill -KILL $PPID');
+	$add->('crash', 9);
+	for (1 .. 3)
+	{
+		run('work', $url, '--drain');
+		$sql->(q{UPDATE jobs SET lease = '2001-01-01 00:00:00'});
+	}
+	like(
+		$sql->('SELECT id, attempt, message FROM ruststream_failure ORDER BY number'),
+		qr/\A9.1.*lease.*expired.*\n9.2.*lease.*expired.*\z/,
+		'each expired lease is a failure');
+	is($counter->('crash', 'score'), 1, '.. and the task counts once, although no worker has survived it');
+	must('unsubscribe', $url, 'crash');
+
+	$subscribe->(qw(hook jobs --retry-delay 1h --url), 'http://127.0.0.1:' . $listener->sockport);
+	$subscribe->(qw(poison jobs --retry-delay 20ms --max-wait 1d --exec false));
+	$subscribe->(qw(nightly --schedule @yearly --max-attempts 1 --exec), 'echo no sales >&2; false');
+	$subscribe->(
+		qw(hung --schedule @yearly --catch-up --max-wait 1ms --exec),
+		'while kill -0 $PPID; do sleep 0.2; done');
+	$add->('hook', 1 .. 3);
+	$add->('poison', 4);
+	$start_run->($_) for qw(nightly hung);
+	my $worker = start({}, 'work', $url);
+	answer($_) for 503, 429, 503;
+	eventually
+	{
+		$counter->('hook', '`delayed`') == 3 && $counter->('poison', 'failed') > 3 && $counter->('nightly', 'failed')
+	};
+	is($status->('hook'), 'running', 'a short outage is healthy');
+	like($status->('nightly'), qr/^degraded: the last run/, 'a dead run is a warning at first');
+
+	# Let a minute pass.
+	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
+	like($status->('hook'), qr/^failing: .*resume.*503/, 'all answers are 503 or 429');
+	like($status->('nightly'), qr/^failing: .*no sales/, 'a rare run has died');
+	is($sql->(q{SELECT subscription FROM ruststream_status WHERE state = 'failing' ORDER BY 1}),
+		"hook\nnightly", 'the view agrees');
+	is($status->('poison'), 'running', 'one task that always fails is no outage');
+	$sql->(q{UPDATE ruststream_failure SET at = '2001-01-01 00:00:00' WHERE subscription = 'poison'});
+	like($status->('poison'), qr/^degraded: task 4 is unfinished.*cancel/, '.. but a warning after max_wait');
+	ok(eventually { $status->('hung') =~ /^stalled: .*task hung .*--max-wait.*--timeout/ }, 'a hung run is stalled');
+	is_deeply([ map { $_->{state} } grep { $_->{healthy} } @{ decode_json(overview($url))->{subscriptions} } ],
+		['degraded'], 'the console counts only degraded as healthy');
+
+	must('resume', $url, 'hook');
+	is($status->('hook'), 'running', 'resume ends failing');
+	$subscribe->(qw(nightly --schedule @yearly --exec true));
+	$start_run->('nightly');
+	ok(eventually { $status->('nightly') eq 'running' }, 'so does the success of a later run');
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+};
+
+done_testing();
