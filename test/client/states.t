@@ -45,11 +45,19 @@ on_each_engine
 	};
 
 	$sql->( q{CREATE TABLE jobs (id INTEGER PRIMARY KEY, kind VARCHAR(9), payload VARCHAR(9) DEFAULT '{}',}
-		  . "attempt INT DEFAULT 1, due DATETIME(6) NOT NULL DEFAULT ($now), lease DATETIME)");
+		  . "attempt INT DEFAULT 1, due DATETIME(6) NOT NULL DEFAULT ($now), lease DATETIME, ran DATETIME(6))");
 	must(
 		'attach', $url,
 		qw(jobs --id id --group kind --payload payload --attempt attempt --retry-after due),
 		qw(--locked-until lease --delete-finished --create-index));
+
+	my $snooze = $server ? q{SET @ruststream_outcome = 'snooze', @ruststream_delay = 0} : 'SELECT ruststream_snooze(0)';
+	my $delay = $server ? 'TIMESTAMPDIFF(MICROSECOND, ran, due) / 1e6' : '(julianday(due) - julianday(ran)) * 86400';
+	$subscribe->(qw(poll jobs --transactional off --handler), "UPDATE jobs SET ran = $now; $snooze");
+	$add->('poll', 8);
+	must('work', $url, '--drain');
+	is($sql->("SELECT attempt FROM jobs WHERE $delay > 0.09"), 1, 'a snooze of 0 has a delay, and is no attempt');
+	must('unsubscribe', $url, 'poll');
 
 	$subscribe->(qw(crash jobs --exec), 'kill -KILL $PPID');
 	$add->('crash', 9);

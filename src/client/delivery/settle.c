@@ -210,6 +210,8 @@ delay_of(const rs_row *row)
 
 	if (!rs_outcome_delays(row->settlement.outcome))
 		return 0;
+	if (row->settlement.delay_is_given && row->settlement.outcome == RS_OUTCOME_SNOOZE)
+		return MAX(row->answer.delay, RS_MIN_SNOOZE);
 	if (row->settlement.delay_is_given)
 		return row->answer.delay;
 	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
