@@ -175,20 +175,6 @@ revoke_leases(rs_binding with, rs_arena *arena)
 	return done;
 }
 
-/* Record the failure of a claimed row's previous attempt, whose lease has expired. */
-static bool
-record_expiry(ruststream_worker *worker, const rs_value *claimed)
-{
-	rs_row lost = {.worker = worker,
-				   .attempt = MAX(claimed[RS_CLAIMED_ATTEMPT].integer - 1, 1),
-				   .delivery.queue = worker->plan.subscription.queue,
-				   .delivery.id = rs_text_of_id(&worker->arena, &claimed[RS_CLAIMED_ID])};
-
-	rs_fail_row(&lost, "55R01", "Check whether its worker has crashed, or needs a longer lease.",
-				"the lease expired before the task was settled");
-	return rs_record_failure(&lost) && rs_count_expiry(worker, lost.attempt);
-}
-
 /* Claim rows in the row lock or lease form. */
 static bool
 claim_directly(rs_claim *claim)
@@ -214,7 +200,8 @@ claim_directly(rs_claim *claim)
 		with.value[RS_PARAM_ID] = found.row[i][0];
 		if (!rs_run(&with, RS_OP_STAMP, NULL) || !revoke_leases(with, &worker->arena))
 			return false;
-		if (found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0 && !record_expiry(worker, found.row[i]))
+		if (found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0 &&
+			!rs_record_expiry(worker, found.row[i]))
 			return false;
 	}
 	if (found.count > 0 && worker->plan.subscription.schedule != NULL &&

@@ -208,9 +208,6 @@ typedef enum rs_progress
 
 /* The functions are described where they are defined. */
 
-/* worker.c */
-extern bool rs_count_expiry(const ruststream_worker *worker, int64_t attempt);
-
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
 extern int64_t rs_cool_down(ruststream_worker *worker);
@@ -243,15 +240,20 @@ extern bool rs_handle(rs_claim *claim);
 extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 
 /* settle.c */
-extern rs_error *rs_error_of(rs_row *row);
-#define rs_fail_row(row, ...)                                                                      \
-	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
 extern void rs_decide(rs_row *row);
 extern bool rs_find_cancelled(rs_binding with);
 extern bool rs_write_settlement(rs_row *row);
-extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
+
+/* record.c */
+extern rs_error *rs_error_of(rs_row *row);
+#define rs_fail_row(row, ...)                                                                      \
+	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
+extern const char *rs_reason_of(const rs_row *row);
+extern bool rs_record_failure(const rs_row *row);
+extern bool rs_write_counts(rs_session *session, void *arg);
+extern bool rs_record_expiry(ruststream_worker *worker, const rs_value *claimed);
 
 /* prune.c */
 extern void rs_prune(ruststream_worker *worker, int64_t until);

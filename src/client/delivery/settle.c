@@ -9,24 +9,6 @@
 
 #include <jansson.h>
 
-/* Mark a row as failed, and return the error for the caller to set. */
-rs_error *
-rs_error_of(rs_row *row)
-{
-	row->has_error = true;
-	row->is_reported = false;
-	return &row->error;
-}
-
-/* Return the row's error message, or else its handler's reason, which may be empty. */
-static const char *
-reason_of(const rs_row *row)
-{
-	if (row->has_error)
-		return row->error.message;
-	return row->answer.reason;
-}
-
 static rs_attempt_status
 status_of(const rs_row *row)
 {
@@ -105,7 +87,7 @@ run_with_reason(const rs_row *row, rs_binding *with, rs_operation operation)
 	if (with->plan->queue.headers_column == NULL ||
 		(operation != RS_OP_END && operation != RS_OP_MOVE_GROUP))
 		return rs_run(with, operation, NULL);
-	(void) snprintf(reason, sizeof(reason), "%s", reason_of(row));
+	(void) snprintf(reason, sizeof(reason), "%s", rs_reason_of(row));
 	while (!bind_reason(row, with, operation, reason) || !rs_run(with, operation, NULL))
 	{
 		if (!rs_simplify_reason(with->session, reason))
@@ -277,35 +259,6 @@ rs_write_settlement(rs_row *row)
 	if (!ends)
 		return true;
 	return check_not_undone(row, &with);
-}
-
-/* Record the row's error, or its reason unless it acks or snoozes, in the open transaction. */
-bool
-rs_record_failure(const rs_row *row)
-{
-	const char *state = "00000";
-	const char *hint = NULL;
-	rs_binding with;
-
-	if (row->has_error)
-	{
-		state = row->error.state;
-		if (row->error.hint[0] != '\0')
-			hint = row->error.hint;
-	}
-	else if (row->answer.outcome == RS_OUTCOME_ACK ||
-			 row->settlement.outcome == RS_OUTCOME_SNOOZE || row->answer.reason[0] == '\0')
-		return true;
-	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
-	if (!rs_bind_now(&with))
-		return false;
-	return rs_execute(with.session, NULL,
-					  "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
-					  " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-					  RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
-								rs_text(row->delivery.queue), rs_text(row->delivery.id),
-								rs_integer(row->attempt), rs_text(state), rs_text(reason_of(row)),
-								rs_text(hint)));
 }
 
 /* -------------------------------------------------------------- reporting */

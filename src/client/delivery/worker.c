@@ -152,93 +152,12 @@ report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
 	return done;
 }
 
-/* Apply events to the score in the counter's row, which the transaction has locked. */
-static bool
-update_health(const ruststream_worker *worker, const rs_health_event *events, int count)
-{
-	static const char update[] =
-		"UPDATE ruststream_counter SET score = ?, reached_at = ?, failed_at = ?, progress_at = ?,"
-		" counted_at = ? WHERE subscription = ?";
-	rs_session *session = worker->handle->session;
-	bool is_schedule = worker->plan.subscription.schedule != NULL;
-	rs_health health;
-	int64_t now;
-
-	if (count == 0)
-		return true;
-	if (!session->driver->now(session, &now) || !rs_read_health(session, worker->name, &health))
-		return false;
-	for (int i = 0; i < count; i++)
-		health = rs_health_after(health, events[i], is_schedule, now);
-	return rs_execute(session, NULL, update,
-					  RS_VALUES(rs_integer(health.score), rs_integer(health.reached_at),
-								rs_integer(health.failed_at), rs_integer(health.progress_at),
-								rs_integer(now), rs_text(worker->name)));
-}
-
-/* Add to the subscription's counters, and delete all but the newest 1,000 failures. */
-static bool
-add_counts(const ruststream_worker *worker, const int64_t *counts)
-{
-	static const char update[] =
-		"UPDATE ruststream_counter SET acked = acked + ?, retried = retried + ?,"
-		" `delayed` = `delayed` + ?, discarded = discarded + ?, dead_lettered = dead_lettered + ?,"
-		" failed = failed + ?, lease_lost = lease_lost + ?, transient = transient + ?"
-		" WHERE subscription = ?";
-	static const char insert[] =
-		"INSERT INTO ruststream_counter (acked, retried, `delayed`, discarded, dead_lettered,"
-		" failed, lease_lost, transient, subscription) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
-	static const char prune[] =
-		"DELETE FROM ruststream_failure WHERE subscription = ? AND number <="
-		" (SELECT number FROM (SELECT number FROM ruststream_failure WHERE subscription = ?"
-		" ORDER BY number DESC LIMIT 1 OFFSET 1000) AS oldest)";
-	rs_session *session = worker->handle->session;
-	rs_value name = rs_text(worker->name);
-	rs_value values[] = {[RS_COUNTERS] = name};
-	bool has_only_acks = true;
-
-	for (int i = 0; i < RS_COUNTERS; i++)
-	{
-		values[i] = rs_integer(counts[i]);
-		has_only_acks &= i == RS_OUTCOME_ACK || counts[i] == 0;
-	}
-	if (!rs_put(session, update, insert, values, RS_COUNT_OF(values)))
-		return false;
-	if (has_only_acks)
-		return true;
-	return rs_query(session, NULL, prune, RS_VALUES(name, name));
-}
-
-/*
- * Count an expired lease, in the transaction of the claim that replaces it.  This cannot wait for
- * the next flush, because the task may crash this worker too.
- */
-bool
-rs_count_expiry(const ruststream_worker *worker, int64_t attempt)
-{
-	static const int64_t counts[RS_COUNTERS] = {[RS_COUNT_FAILED] = 1};
-	rs_health_event event =
-		rs_health_event_of_expiry(attempt, worker->plan.subscription.max_attempts);
-
-	return add_counts(worker, counts) && update_health(worker, &event, 1);
-}
-
-static bool
-write_counts(rs_session *session, void *arg)
-{
-	const ruststream_worker *worker = arg;
-
-	(void) session;
-	return add_counts(worker, worker->counts) &&
-		   update_health(worker, worker->recent, worker->recent_count);
-}
-
 static void
 flush_counts(ruststream_worker *worker)
 {
 	static const int64_t none[RS_COUNTERS];
 
-	if (memcmp(worker->counts, none, sizeof(none)) != 0 && report(worker, write_counts))
+	if (memcmp(worker->counts, none, sizeof(none)) != 0 && report(worker, rs_write_counts))
 	{
 		memset(worker->counts, 0, sizeof(worker->counts));
 		worker->recent_count = 0;

@@ -1,0 +1,151 @@
+/*-------------------------------------------------------------------------
+ *
+ * record.c
+ *	  Record failures, counters and the score in our tables.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* Mark a row as failed, and return the error for the caller to set. */
+rs_error *
+rs_error_of(rs_row *row)
+{
+	row->has_error = true;
+	row->is_reported = false;
+	return &row->error;
+}
+
+/* Return the row's error message, or else its handler's reason, which may be empty. */
+const char *
+rs_reason_of(const rs_row *row)
+{
+	if (row->has_error)
+		return row->error.message;
+	return row->answer.reason;
+}
+
+/* Record the row's error, or its reason unless it acks or snoozes, in the open transaction. */
+bool
+rs_record_failure(const rs_row *row)
+{
+	const char *state = "00000";
+	const char *hint = NULL;
+	rs_binding with;
+
+	if (row->has_error)
+	{
+		state = row->error.state;
+		if (row->error.hint[0] != '\0')
+			hint = row->error.hint;
+	}
+	else if (row->answer.outcome == RS_OUTCOME_ACK ||
+			 row->settlement.outcome == RS_OUTCOME_SNOOZE || row->answer.reason[0] == '\0')
+		return true;
+	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
+	if (!rs_bind_now(&with))
+		return false;
+	return rs_execute(with.session, NULL,
+					  "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
+					  " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+					  RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
+								rs_text(row->delivery.queue), rs_text(row->delivery.id),
+								rs_integer(row->attempt), rs_text(state),
+								rs_text(rs_reason_of(row)), rs_text(hint)));
+}
+
+/* Apply events to the score in the counter's row, which the transaction has locked. */
+static bool
+update_health(const ruststream_worker *worker, const rs_health_event *events, int count)
+{
+	static const char update[] =
+		"UPDATE ruststream_counter SET score = ?, reached_at = ?, failed_at = ?, progress_at = ?,"
+		" counted_at = ? WHERE subscription = ?";
+	rs_session *session = worker->handle->session;
+	bool is_schedule = worker->plan.subscription.schedule != NULL;
+	rs_health health;
+	int64_t now;
+
+	if (count == 0)
+		return true;
+	if (!session->driver->now(session, &now) || !rs_read_health(session, worker->name, &health))
+		return false;
+	for (int i = 0; i < count; i++)
+		health = rs_health_after(health, events[i], is_schedule, now);
+	return rs_execute(session, NULL, update,
+					  RS_VALUES(rs_integer(health.score), rs_integer(health.reached_at),
+								rs_integer(health.failed_at), rs_integer(health.progress_at),
+								rs_integer(now), rs_text(worker->name)));
+}
+
+/* Add to the subscription's counters, and delete all but the newest 1,000 failures. */
+static bool
+add_counts(const ruststream_worker *worker, const int64_t *counts)
+{
+	static const char update[] =
+		"UPDATE ruststream_counter SET acked = acked + ?, retried = retried + ?,"
+		" `delayed` = `delayed` + ?, discarded = discarded + ?, dead_lettered = dead_lettered + ?,"
+		" failed = failed + ?, lease_lost = lease_lost + ?, transient = transient + ?"
+		" WHERE subscription = ?";
+	static const char insert[] =
+		"INSERT INTO ruststream_counter (acked, retried, `delayed`, discarded, dead_lettered,"
+		" failed, lease_lost, transient, subscription) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+	static const char prune[] =
+		"DELETE FROM ruststream_failure WHERE subscription = ? AND number <="
+		" (SELECT number FROM (SELECT number FROM ruststream_failure WHERE subscription = ?"
+		" ORDER BY number DESC LIMIT 1 OFFSET 1000) AS oldest)";
+	rs_session *session = worker->handle->session;
+	rs_value name = rs_text(worker->name);
+	rs_value values[] = {[RS_COUNTERS] = name};
+	bool has_only_acks = true;
+
+	for (int i = 0; i < RS_COUNTERS; i++)
+	{
+		values[i] = rs_integer(counts[i]);
+		has_only_acks &= i == RS_OUTCOME_ACK || counts[i] == 0;
+	}
+	if (!rs_put(session, update, insert, values, RS_COUNT_OF(values)))
+		return false;
+	if (has_only_acks)
+		return true;
+	return rs_query(session, NULL, prune, RS_VALUES(name, name));
+}
+
+/*
+ * Count an expired lease, in the transaction of the claim that replaces it.  This cannot wait for
+ * the next flush, because the task may crash this worker too.
+ */
+static bool
+count_expiry(const ruststream_worker *worker, int64_t attempt)
+{
+	static const int64_t counts[RS_COUNTERS] = {[RS_COUNT_FAILED] = 1};
+	rs_health_event event =
+		rs_health_event_of_expiry(attempt, worker->plan.subscription.max_attempts);
+
+	return add_counts(worker, counts) && update_health(worker, &event, 1);
+}
+
+/* Write the counts and events of the worker "arg" since its last flush. */
+bool
+rs_write_counts(rs_session *session, void *arg)
+{
+	const ruststream_worker *worker = arg;
+
+	(void) session;
+	return add_counts(worker, worker->counts) &&
+		   update_health(worker, worker->recent, worker->recent_count);
+}
+
+/* Record the failure of a claimed row's previous attempt, whose lease has expired. */
+bool
+rs_record_expiry(ruststream_worker *worker, const rs_value *claimed)
+{
+	rs_row lost = {.worker = worker,
+				   .attempt = MAX(claimed[RS_CLAIMED_ATTEMPT].integer - 1, 1),
+				   .delivery.queue = worker->plan.subscription.queue,
+				   .delivery.id = rs_text_of_id(&worker->arena, &claimed[RS_CLAIMED_ID])};
+
+	rs_fail_row(&lost, "55R01", "Check whether its worker has crashed, or needs a longer lease.",
+				"the lease expired before the task was settled");
+	return rs_record_failure(&lost) && count_expiry(worker, lost.attempt);
+}
