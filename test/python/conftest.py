@@ -68,7 +68,7 @@ class Database:
         """Return the queue of each dead task."""
         return self.tasks("group_name", "outcome = 'dead'")
 
-    def until(self, condition):
+    def until(self, condition, pause=0.02):
         """Wait until a function or a SQL expression is true."""
         deadline = time.monotonic() + PATIENCE
         while not (
@@ -77,7 +77,7 @@ class Database:
             else self.column(f"SELECT {condition}")[0]
         ):
             assert time.monotonic() < deadline, (condition, self.failures())
-            time.sleep(0.02)
+            time.sleep(pause)
 
 
 @pytest.fixture

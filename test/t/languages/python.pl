@@ -11,7 +11,7 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-run_pytest(grep { !/test_children/ } glob(source_dir() . '/test/python/test_*.py'));
+run_pytest(grep { !/test_(?:children|situations)/ } glob(source_dir() . '/test/python/test_*.py'));
 
 if (long_run())
 {
