@@ -2,7 +2,7 @@
 groups:
   - name: ruststream
     rules:
-      # This includes the states failing and locked.
+      # This includes the states failing, stalled, unserved and locked.
       - alert: SubscriptionCannotDeliver
         expr: ruststream_healthy == 0
         for: 2m
@@ -16,12 +16,24 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Due tasks of {{ $labels.subscription }} wait for more than five minutes"
+          summary: "Due tasks of {{ $labels.subscription }} wait longer than max_wait"
           description: "Ask ruststream.why what the oldest task waits for."
+
+      - alert: SubscriptionIsDegraded
+        expr: ruststream_degraded == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A task of {{ $labels.subscription }} is dead or keeps failing"
+          description: "ruststream.status names it. Fix the cause, then redrive or cancel it."
 
       # Views, paused subscriptions and those without workers never have the state behind.
       - alert: TasksWaitTooLong
-        expr: ruststream_oldest_task_seconds > 300 unless ruststream_behind == 1
+        expr: >
+          ruststream_oldest_task_seconds > ruststream_max_wait_seconds
+          and ignoring (state) ruststream_tasks{state="ready"} > 0
+          unless ruststream_behind == 1
+          unless ruststream_healthy == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -33,28 +45,13 @@ groups:
         expr: >
           ruststream_tasks{state="ready"} > 0
           unless ignoring (state, outcome) increase(ruststream_deliveries_total[10m]) > 0
+          unless ignoring (state) ruststream_oldest_task_seconds
+          unless ignoring (state) ruststream_healthy == 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.subscription }} has due tasks, but delivers none"
           description: "Check that its workers are running, and that it is not paused."
-
-      - alert: ManyFailures
-        expr: >
-          rate(ruststream_failures_total[10m])
-          > 0.1 * sum without (outcome) (rate(ruststream_deliveries_total[10m]))
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "More than a tenth of the deliveries of {{ $labels.subscription }} fail"
-          description: "ruststream.failure has the errors."
-
-      - alert: NewDeadLetters
-        expr: increase(ruststream_deliveries_total{outcome="dead_letter"}[15m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.subscription }} has new dead letters"
-          description: "ruststream.dead_letters shows them. Fix the cause, then call ruststream.redrive."
 
       - alert: RuststreamServeIsDown
         expr: up{job="ruststream"} == 0

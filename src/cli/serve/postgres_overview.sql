@@ -10,6 +10,7 @@ SELECT jsonb_build_object(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
 			'address', v.address,
 			'oldest', extract(epoch FROM s.oldest),
+			'max_wait', extract(epoch FROM o.max_wait),
 			'last_periodic_refresh', extract(epoch FROM s.last_periodic_refresh_at),
 			'next_time', r.next_time,
 			'time_left', extract(epoch FROM s.time_left),
@@ -29,4 +30,5 @@ FROM ruststream_internal.full_status AS s
 			waiting_p50, waiting_p95, waiting_p99, running_p50, running_p95, running_p99
 		FROM ruststream.stat_subscription) AS c ON c.subscription = s.subscription
 	LEFT JOIN ruststream_internal.visible_subscription AS v ON v.name = s.subscription
+	LEFT JOIN ruststream.subscriptions AS o ON o.name = s.subscription
 	LEFT JOIN ruststream.schedules AS r ON r.name = s.subscription

@@ -54,6 +54,9 @@ answer_overview(tables *me)
 					 "SELECT subscription, acked, retried, `delayed`, discarded, "
 					 "dead_lettered, lease_lost, transient FROM ruststream_counter",
 					 NULL, NULL);
+	const json_t *limits =
+		tables_query(me, "subscription,max_wait",
+					 "SELECT name, max_wait_ms / 1e3 FROM ruststream_subscription", NULL, NULL);
 	json_t *row;
 	size_t i;
 
@@ -64,6 +67,7 @@ answer_overview(tables *me)
 		json_object_set_new(row, "oldest", seconds_since(me, text_of(row, "since")));
 		json_object_update(row,
 						   find_member(counters, "subscription", text_of(row, "subscription")));
+		json_object_update(row, find_member(limits, "subscription", text_of(row, "subscription")));
 	}
 	return json_pack("{s:s, s:s, s:o}", "database", me->db->url.database, "server",
 					 me->db->driver->dialect == RS_DIALECT_SQLITE ? "SQLite" : "MySQL or MariaDB",
