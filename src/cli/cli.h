@@ -165,12 +165,15 @@ typedef struct work_thread
 	ruststream_worker *worker; /* SQLite and MySQL: the running worker, or NULL */
 	_Atomic int64_t delivered; /* excludes the running worker's own count */
 	_Atomic int64_t failed;
-	_Atomic bool is_serving;    /* PostgreSQL: it claims tasks for a program or a URL */
-	const struct rs_call *call; /* the running call of that handler, or NULL */
-	char name[];                /* of the subscription; on PostgreSQL, "" means all */
+	_Atomic bool is_serving;     /* PostgreSQL: it claims tasks for a program or a URL */
+	ruststream_delivery **tasks; /* of the running call of that handler */
+	int task_count;
+	char name[]; /* of the subscription; on PostgreSQL, "" means all */
 } work_thread;
 
 extern _Atomic work_stage stage;
+extern pthread_mutex_t running_tasks_mutex; /* guards tasks and task_count of all threads */
+extern void set_running_tasks(work_thread *me, ruststream_delivery **tasks, int count);
 /* Remember a thread's problem, and return true if it differs from the previous one. */
 extern bool is_new_problem(work_thread *me, const char *message);
 
@@ -186,7 +189,6 @@ extern struct pg_conn *connect_postgres(const request *asked);
 /* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */
 extern void start_heartbeats(work_thread *threads);
 extern void end_heartbeats(void); /* after all threads have ended */
-extern void set_running_call(work_thread *thread, const struct rs_call *call);
 
 /* serve/ */
 extern int run_serve(const request *asked, ruststream *db);

@@ -4,13 +4,12 @@
  *	  Report the process of "ruststream work --exec" or "--url" to ruststream.external_workers.
  *
  * One thread reports all workers.  It connects for each heartbeat, because their sessions can stay
- * in a transaction as long as a program runs.  It never holds the mutex while it waits for the
+ * in a transaction as long as a program runs.  It never holds a mutex while it waits for the
  * server, so a heartbeat that fails or hangs delays no task.
  *
  *-------------------------------------------------------------------------
  */
 #include "cli/cli.h"
-#include "client/handler/handler.h"
 
 #include <jansson.h>
 #include <libpq-fe.h>
@@ -22,7 +21,7 @@
 #define INTERVAL 10
 #define SIGN_OFF_TIME 1
 
-/* Guards the two flags, and work_thread.call of all threads. */
+/* Guards the two flags. */
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t flag_changed;
 static bool must_end;
@@ -59,14 +58,6 @@ await_flag(const bool *flag, int seconds)
 	return is_set;
 }
 
-void
-set_running_call(work_thread *thread, const rs_call *call)
-{
-	pthread_mutex_lock(&mutex);
-	thread->call = call;
-	pthread_mutex_unlock(&mutex);
-}
-
 /* Describe the threads that serve a subscription.  Without any, return null, which signs off. */
 static json_t *
 describe(const work_thread *threads, const char *name)
@@ -75,17 +66,17 @@ describe(const work_thread *threads, const char *name)
 	int slots = 0;
 	int free_slots = 0;
 
-	pthread_mutex_lock(&mutex);
+	pthread_mutex_lock(&running_tasks_mutex);
 	for (const work_thread *one = threads; one != NULL; one = one->next)
 	{
 		if (!one->is_serving || strcmp(one->name, name) != 0)
 			continue;
 		slots++;
-		free_slots += one->call == NULL;
-		for (int i = 0; one->call != NULL && i < one->call->count; i++)
-			(void) json_array_append_new(tasks, json_string(one->call->tasks[i]->id));
+		free_slots += one->task_count == 0;
+		for (int i = 0; i < one->task_count; i++)
+			(void) json_array_append_new(tasks, json_string(one->tasks[i]->id));
 	}
-	pthread_mutex_unlock(&mutex);
+	pthread_mutex_unlock(&running_tasks_mutex);
 	if (slots > 0)
 		return json_pack("{sisiso}", "slots", slots, "free_slots", free_slots, "tasks", tasks);
 	json_decref(tasks);

@@ -709,7 +709,7 @@ call_handler(worker *me)
 	}
 	if (call.count == 0)
 		return true;
-	set_running_call(me->thread, &call);
+	set_running_tasks(me->thread, call.tasks, call.count);
 	if (rs_is_http(me->program))
 		rs_http_send(&call, &me->connections);
 	else if (!rs_program_run(&call, &error))
@@ -725,7 +725,7 @@ call_handler(worker *me)
 			memcpy(call.answers[i]->reason, error.message, sizeof(call.answers[i]->reason));
 		}
 	}
-	set_running_call(me->thread, NULL);
+	set_running_tasks(me->thread, NULL, 0);
 	return true;
 }
 
