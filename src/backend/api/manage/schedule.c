@@ -527,7 +527,7 @@ Datum
 rs_sql_report_run(PG_FUNCTION_ARGS)
 {
 	check_schedule(text_argument(fcinfo, 0, "name"));
-	return rs_call_as_extension("record_delegated_run", PG_NARGS(), fcinfo->args).value;
+	return rs_call_as_extension("record_delegated_run", 7, fcinfo->args).value;
 }
 
 /* ruststream.unschedule: the schedule's row is deleted with its subscription. */
