@@ -172,7 +172,7 @@ CALL begin_again(lock_key => 'job-{tenant}');
 :duplicates;
 CALL ruststream.drain('job', 1);
 TABLE open_job;
--- The duplicate of an older row of a run.
+-- An older row with a duplicate is not replaced.  Both stay, and the newest row is delivered.
 CALL begin_again(key => 'key');
 INSERT INTO job (id, tenant, key, due) VALUES (100, 1, 'a', DEFAULT), (101, 1, 'a', DEFAULT), (100, 4, 'b', 'infinity');
 CALL ruststream.drain('job', 1);

@@ -177,7 +177,7 @@ for (qw(extension plain))
 	sql(slurp_file(plain_script()) . <<'SQL') if $edition eq 'plain';
 GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO monitor;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO monitor;
-GRANT SELECT ON ruststream.status TO monitor;
+GRANT SELECT ON ruststream.status, ruststream_internal.visible_heartbeat TO monitor;
 SQL
 	sql(<<'SQL');
 CREATE TABLE released (is_released boolean);

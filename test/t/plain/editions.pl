@@ -77,6 +77,8 @@ sub regress_results
 		$level eq 'ERROR' ? "ERROR $sqlstate\n"
 		  : $routine eq 'exec_stmt_raise' && $level ne 'WARNING' && $rest !~ /^CONTEXT:  PL\/pgSQL function ruststream(_internal)?\./m ? "$level $message\n" : ''
 	}msge;
+	# In the extension, the context of an error goes on with the callers of drain.
+	$output =~ s/\\nSQL statement \\"CALL ruststream\.drain(?:[^"\\]|\\.)*//g;
 	return $output;
 }
 
