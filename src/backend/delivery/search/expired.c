@@ -15,10 +15,14 @@
 #include "backend/delivery/search/search.h"
 #include "backend/shmem/shmem.h"
 
+#include "access/htup_details.h"
 #include "access/xact.h"
+#include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
+#include "utils/typcache.h"
 
 /* A lost attempt that this transaction has recorded. */
 typedef struct Expired
@@ -121,18 +125,61 @@ rs_record_expired(RsEngine *engine, const RsClaimedRow *row)
 	count_at_commit(engine->subscription, lost.row.attempt);
 }
 
-int
+List *
 rs_revoke_expired(RsEngine *engine, const RsValues *values)
 {
 	int count = (int) rs_query(engine->plans, RS_OP_REVOKE, values);
-	RsClaimedRow *rows = palloc0(sizeof(RsClaimedRow) * count);
+	List *revoked = NIL;
+	ListCell *cell;
 
 	/* Read all rows first, because a record replaces SPI_tuptable. */
 	for (int i = 0; i < count; i++)
-		rs_read_row(engine, i, &rows[i]);
+	{
+		RsClaimedRow *row = palloc0(sizeof(RsClaimedRow));
+
+		rs_read_row(engine, i, row);
+		revoked = lappend(revoked, row);
+	}
 	SPI_freetuptable(SPI_tuptable);
-	for (int i = 0; i < count; i++)
-		rs_record_expired(engine, &rows[i]);
-	pfree(rows);
-	return count;
+	foreach (cell, revoked)
+		rs_record_expired(engine, lfirst(cell));
+	return revoked;
+}
+
+/* Return a copy of a whole row of the queue, with another locked_until. */
+static Datum
+with_lease(const RsQueue *queue, Datum row, TimestampTz lease)
+{
+	HeapTupleHeader header = DatumGetHeapTupleHeader(row);
+	HeapTupleData tuple = {.t_len = HeapTupleHeaderGetDatumLength(header), .t_data = header};
+	TupleDesc tupdesc = lookup_rowtype_tupdesc_copy(HeapTupleHeaderGetTypeId(header),
+													HeapTupleHeaderGetTypMod(header));
+	int column = queue->attnum[RS_ROLE_LOCKED_UNTIL];
+	Datum value = TimestampTzGetDatum(lease);
+	bool isnull = false;
+
+	/* An ALTER TABLE may have changed the type since the load. */
+	if (getBaseType(SPI_gettypeid(tupdesc, column)) != TIMESTAMPTZOID)
+		return row;
+	return heap_copy_tuple_as_datum(
+		heap_modify_tuple_by_cols(&tuple, tupdesc, 1, &column, &value, &isnull), tupdesc);
+}
+
+void
+rs_show_revoked_lease(RsEngine *engine, const List *revoked, RsClaimedRow *row)
+{
+	MemoryContext save;
+	ListCell *cell;
+
+	if (engine->subscription->handler.input == RS_INPUT_PAYLOAD)
+		return;
+	save = MemoryContextSwitchTo(engine->claim_context);
+	foreach (cell, revoked)
+	{
+		const RsClaimedRow *old = lfirst(cell);
+
+		if (strcmp(old->id_text, row->id_text) == 0)
+			row->input = with_lease(&engine->subscription->queue, row->input, old->old_lease);
+	}
+	MemoryContextSwitchTo(save);
 }

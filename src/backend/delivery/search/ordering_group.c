@@ -245,11 +245,11 @@ rs_ordering_group_is_lost(RsEngine *engine, const RsDelivery *delivery, const Rs
  * locked, because its extension or settlement may commit at any time.
  */
 static bool
-revoke_leases(RsEngine *engine, const RsValues *values)
+revoke_leases(RsEngine *engine, const RsValues *values, List **revoked)
 {
 	if (rs_execute(engine->plans, RS_OP_EXPIRED, values) <= 0)
 		return true;
-	(void) rs_revoke_expired(engine, values);
+	*revoked = rs_revoke_expired(engine, values);
 	return rs_execute(engine->plans, RS_OP_EXPIRED, values) == 0;
 }
 
@@ -367,6 +367,7 @@ try_head(Search *search, Datum name)
 	const RsSubscription *subscription = engine->subscription;
 	RsDelivery *head = &search->deliveries[search->found];
 	RsLockSet group_lock = {0};
+	List *revoked = NIL;
 	RsValues values;
 	bool is_found;
 
@@ -382,7 +383,7 @@ try_head(Search *search, Datum name)
 	/* With "fair", keys are not tried in claim order, which a lower bound relies on. */
 	if (subscription->fair)
 		values.isnull[RS_PARAM_LOWER_BOUND] = true;
-	if (!may_overlap(engine) && !revoke_leases(engine, &values))
+	if (!may_overlap(engine) && !revoke_leases(engine, &values, &revoked))
 	{
 		rs_lock_set_release(&group_lock, /* for_session */ false);
 		return note_busy(search);
@@ -390,8 +391,11 @@ try_head(Search *search, Datum name)
 
 	is_found = query_head(search, &values, head);
 	/* Expired leases may have all permits of the key. */
-	if (!is_found && may_overlap(engine) && rs_revoke_expired(engine, &values) > 0)
-		is_found = query_head(search, &values, head);
+	if (!is_found && may_overlap(engine))
+	{
+		revoked = rs_revoke_expired(engine, &values);
+		is_found = revoked != NIL && query_head(search, &values, head);
+	}
 	if (!is_found)
 	{
 		rs_lock_set_release(&group_lock, /* for_session */ false);
@@ -399,6 +403,8 @@ try_head(Search *search, Datum name)
 		return false;
 	}
 
+	if (search->claim->is_requested)
+		rs_show_revoked_lease(engine, revoked, &head->row);
 	if (search->take == NULL)
 		set_ordering_group(engine, head, name);
 	else

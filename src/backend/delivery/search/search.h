@@ -273,7 +273,13 @@ extern void rs_advance_round(const RsClaim *claim, int count);
 /* Record a failure if the claim of this row has replaced the expired lease of a worker. */
 extern void rs_record_expired(RsEngine *engine, const RsClaimedRow *row);
 
-/* Clear and record the expired leases of an ordering group, and return their number. */
-extern int rs_revoke_expired(RsEngine *engine, const RsValues *values);
+/* Clear and record the expired leases of an ordering group, and return their RsClaimedRows. */
+extern List *rs_revoke_expired(RsEngine *engine, const RsValues *values);
+
+/*
+ * If a claimed row is among the revoked ones, put its expired lease back into the copy that the
+ * worker gets.  That is how a worker outside the server recognizes a crash.
+ */
+extern void rs_show_revoked_lease(RsEngine *engine, const List *revoked, RsClaimedRow *row);
 
 #endif /* RUSTSTREAM_DELIVERY_SEARCH_H */
