@@ -68,6 +68,23 @@ def test_a_task_knows_its_last_attempt(db, url, on_error, expected):
     assert seen == expected
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("outcome", [pg_ruststream.DeadLetter, pg_ruststream.Retry])
+def test_a_dead_task_keeps_the_cause_of_its_outcome(db, url, outcome):
+    @pg_ruststream.task(max_attempts=1)
+    def parse():
+        try:
+            int("many")
+        except ValueError as error:
+            raise outcome("no number") from error
+
+    pg_ruststream.apply(url)
+    parse.enqueue(db.connection)
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert db.tasks("headers ->> 'ruststream-reason'") == ["no number"]
+    assert db.tasks("headers ->> 'ruststream-detail' ~ 'ValueError'") == [True]
+
+
 @pytest.mark.parametrize("delay", ["30 s", -1, float("nan")])
 def test_a_bad_retry_delay_is_refused(delay):
     with pytest.raises((TypeError, ValueError), match="retry_delay (takes|must)"):

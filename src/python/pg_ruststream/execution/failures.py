@@ -71,6 +71,7 @@ class Failure:
     sqlstate: str | None = None
     is_final: bool = False  # A retry would not help.
     is_unknown: bool = False  # The process lacks the task's function.
+    has_cause: bool = False  # Another exception has led to a Retry or DeadLetter.
 
     @classmethod
     def of(cls, error: BaseException) -> Self:
@@ -81,14 +82,18 @@ class Failure:
             text = f"{error}"
             detail = "".join(traceback.format_exception(*_exc_info(error)))
             detail = detail[-_MAX_DETAIL:]
+            has_cause = error.__cause__ is not None or error.__context__ is not None
             if isinstance(error, Snooze):
                 return cls("snooze", text, path, detail, _interval(error.delay))
             if isinstance(error, Retry):
-                return cls("retry_after", text, path, detail, _interval(error.delay))
+                delay = _interval(error.delay)
+                return cls(
+                    "retry_after", text, path, detail, delay, has_cause=has_cause
+                )
             if isinstance(error, Discard):
                 return cls("discard", text, path, detail)
             if isinstance(error, DeadLetter):
-                return cls("dead_letter", text, path, detail)
+                return cls("dead_letter", text, path, detail, has_cause=has_cause)
             if isinstance(error, UnknownTask):
                 return cls("failed", text, path, detail, is_unknown=True)
             code = sqlstate(error)
@@ -112,14 +117,15 @@ def _outcome(
     is_last |= failure.is_final and subscription.has_dead_letters
     if failure.outcome == "snooze":
         return "snooze", failure.delay
-    if failure.outcome in ("discard", "dead_letter"):
-        return failure.outcome, reason
-    if failure.outcome == "retry_after":
-        if is_last:
-            return "dead_letter", reason
+    if failure.outcome == "discard":
+        return "discard", reason
+    if failure.outcome == "retry_after" and not is_last:
         return "retry_after", delay, reason
+    # The server takes the further lines of a dead task's reason as its detail.
+    if failure.outcome in ("retry_after", "dead_letter"):
+        return "dead_letter", f"{reason}\n{detail}" if failure.has_cause else reason
     if is_last and delivery.attempt != subscription.max_attempts:
-        # The server would retry.  It takes the further lines of a reason as the detail.
+        # The server would retry.
         return "dead_letter", f"{reason}\n{detail}"
     return "failed", reason, failure.sqlstate, detail, delay
 
