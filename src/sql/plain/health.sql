@@ -97,17 +97,3 @@ BEGIN
 	END LOOP;
 	RETURN h;
 END $$;
-
--- Add a failure or a completion to a subscription's score, without counting a delivery.  Ask failure_is_scored() first.
-CREATE OR REPLACE FUNCTION ruststream_internal.score(subscription_id integer, has_failed boolean)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF has_failed THEN
-		PERFORM ruststream_internal.count(subscription_id, events => '{}', acked => 0, failed_after => '{0}');
-	ELSE
-		PERFORM ruststream_internal.count(subscription_id, events => '{completed}', acked => 0);
-	END IF;
-END $$;

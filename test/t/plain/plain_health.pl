@@ -76,9 +76,6 @@ $other->query_safe('COMMIT');
 $other->quit;
 is(sql($merge, $score), 5, '.. and so does the next merge');
 
-is(sql(map { "SELECT FROM ruststream_internal.score($id, $_); $score" } qw(true false)),
-	"6\n5", 'a failure and a completion can be scored without a delivery');
-
 is(sql(<<'SQL'), '1|t', 'a snooze without a delay uses no attempt, but does not spin');
 INSERT INTO jobs (payload) VALUES ('"spin"') RETURNING id, now() AS began \gset
 CALL ruststream.drain('jobs', 1);
@@ -128,7 +125,7 @@ BEGIN
 		state := ruststream_internal.conclude(state, s, d);
 		PERFORM ruststream_internal.count(s.id, state.events, state.acked, state.failed_after);
 	ELSIF ruststream_internal.failure_is_scored(attempt, s.max_attempts, lease_has_expired => true) THEN
-		PERFORM ruststream_internal.score(s.id, has_failed => true);
+		PERFORM ruststream_internal.count(s.id, '{failed}', acked => 0, failed_after => '{0}');
 	END IF;
 	UPDATE ruststream_internal.counter SET since = to_timestamp(at) RETURNING * INTO counter;
 	RETURN counter;
