@@ -498,7 +498,12 @@ BEGIN
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
-	RETURN ruststream_internal.apply(ruststream_internal.set_origin(s), path, path_is_set, handler, options, NULL);
+	s := ruststream_internal.apply(ruststream_internal.set_origin(s), path, path_is_set, handler, options, NULL);
+	-- A new subscription is not stalled by an old backlog, because it has had no time to complete a task.
+	IF existing.id IS NULL THEN
+		PERFORM ruststream_internal.remember(s.id, 'resumed', extract(epoch FROM clock_timestamp())::text);
+	END IF;
+	RETURN s;
 END $$;
 
 -- Mark a subscription as made in this database.  Store no owner, because a restore would fail without that role.

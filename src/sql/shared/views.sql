@@ -151,7 +151,9 @@ FROM ruststream_internal.visible_subscription AS s
 				CASE WHEN d.ready > w.running OR d.capped THEN d.longest_wait END),
 			-- A standby, and a server that has not preloaded the library, cannot see the completions.
 			idle => CASE WHEN n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
-				THEN clock_timestamp() - coalesce(c.progress_at, pg_postmaster_start_time()) END,
+				THEN clock_timestamp() - coalesce(c.progress_at, pg_postmaster_start_time())
+					-- No task can complete during the wait that a rate limit imposes after a batch.
+					- coalesce(l.rate_period * coalesce(l.batch_size, 1) / l.rate_limit, '0') END,
 			has_dead => d.dead > 0 OR last_run.result = 'failed',
 			stuck_age => coalesce(open_run.stuck_age, d.stuck_age)) AS state,
 			' (last error: ' || left(f.message, 100) || ')' AS error,

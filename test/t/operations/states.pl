@@ -125,6 +125,22 @@ sub test_stalled
 	return;
 }
 
+sub test_backfill
+{
+	sql("SELECT ruststream.create_queue('backfill', 'lease')");
+	add('backfill', 3);
+	pass_minutes(6);
+	sql("SELECT ruststream.subscribe('backfill', 'backfill', NULL, lease => '1 d'); SELECT ruststream.claim('backfill')"
+	);
+	shows('backfill', qr/^behind/, 'a new subscription has had no time to complete a task');
+	sql("SELECT ruststream.alter_subscription('backfill', rate_limit => 6, rate_period => '1 h')");
+	pass_minutes(9);
+	shows('backfill', qr/^behind/, 'the wait of a rate limit is no stall');
+	pass_minutes(7);
+	shows('backfill', qr/^stalled/, 'a further max_wait without a completion is one');
+	return;
+}
+
 # Serve a schedule until a query returns true.  In the extension, a worker of the server may come first.
 sub serve_until
 {
@@ -191,6 +207,7 @@ SQL
 	test_failing();
 	test_stuck($_) for qw(row_lock lease);
 	test_stalled();
+	test_backfill();
 	test_dead_run();
 	test_hung_schedule();
 }
