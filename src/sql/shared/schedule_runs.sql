@@ -102,6 +102,13 @@ AS $$
 DECLARE
 	run ruststream_internal.schedule_run := ruststream_internal.last_run(row_id);
 BEGIN
+	-- Other roles read these values, so they must not make a view or the metrics fail.
+	IF least(started_at, ended_at) < 'epoch' OR greatest(started_at, ended_at) > '9999-01-01' OR length(result) > 63
+	THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'invalid time or result of a run',
+			HINT = 'Pass times between 1970 and 9999, and a result of at most 63 characters.';
+	END IF;
 	IF EXISTS (SELECT FROM ruststream.schedule AS o
 		WHERE o.name = name AND o.processed_at IS NULL AND o.delegated_run = o.run_at AND o.id <> row_id)
 	THEN

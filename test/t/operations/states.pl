@@ -165,6 +165,10 @@ sub test_dead_run
 	sql(q{CREATE OR REPLACE FUNCTION nightly() RETURNS void LANGUAGE sql AS ''; SELECT ruststream.run_now('nightly')});
 	serve_until('nightly', sprintf $result, 'succeeded');
 	shows('nightly', qr/^(running|external)/, 'a later success ends it');
+
+	my (undef, undef, $error) = $node->psql($edition,
+		"SELECT ruststream_internal.report_run('nightly', 'nightly', 'infinity', NULL, 1, 'failed', NULL)");
+	like($error, qr/invalid time or result/, "$edition: a reported run cannot break the view of all schedules");
 	return;
 }
 
