@@ -68,6 +68,15 @@ def test_a_schedule_waits_only_for_its_own_task(db, report):
 
 
 @pytest.mark.long
+def test_a_schedule_has_the_max_wait_of_its_queue(db):
+    pg_ruststream.queue(max_wait="3 h")
+    cron("0 3 1 6 *", name="x")(lambda at: None)
+    apply(db.connection)
+    query = "SELECT max_wait = '3 h' FROM ruststream.subscriptions WHERE name = 'x'"
+    assert db.column(query) == [True]
+
+
+@pytest.mark.long
 def test_a_schedule_waits_for_a_retry_in_its_former_queue(db, report):
     moved = pg_ruststream.task(name="moved", queue="other")(print)
     apply(db.connection)

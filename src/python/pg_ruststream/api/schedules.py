@@ -170,7 +170,9 @@ BEGIN
     DO UPDATE SET (name, is_cron, queue, priority, payload) = ROW(excluded.*);
     PERFORM ruststream.schedule(
         new.name, times, 'ruststream_tasks.enqueue_scheduled', zone, catch_up,
-        transactional => false);
+        transactional => false, max_wait => coalesce(
+            (SELECT s.max_wait FROM ruststream.subscriptions AS s WHERE s.name = new.queue),
+            '5 min'));
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_tasks.delete_schedule(
