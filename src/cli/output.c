@@ -245,9 +245,19 @@ print_count(int64_t count)
 		printf("%9lld", (long long) count);
 }
 
+/* Return true if the explanation already has the whole last error. */
+static bool
+quotes_last_error(const ruststream_status *row)
+{
+	const char *quote = row->explanation == NULL ? NULL : strstr(row->explanation, "last error: ");
+
+	return quote != NULL && strstr(quote, row->last_error) != NULL;
+}
+
 static void
 print_row(const ruststream_status *row, bool is_first)
 {
+	const char *failed_at = row->last_error_at != NULL ? row->last_error_at : "";
 	char name[256];
 	char queue[256];
 	char shown[MOST_SHOWN];
@@ -267,8 +277,12 @@ print_row(const ruststream_status *row, bool is_first)
 	putchar('\n');
 	if (row->explanation != NULL)
 		printf("    %s\n", printable(row->explanation, shown, sizeof(shown)));
-	if (row->last_error != NULL)
-		printf("    last error, %s: %s\n", row->last_error_at != NULL ? row->last_error_at : "",
+	if (row->last_error == NULL)
+		return;
+	if (quotes_last_error(row))
+		printf("    last error at %s\n", failed_at);
+	else
+		printf("    last error, %s: %s\n", failed_at,
 			   printable(row->last_error, shown, sizeof(shown)));
 }
 

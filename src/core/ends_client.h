@@ -62,7 +62,8 @@
 	WHERE " {outcome} = 'dead' AND {processed_at} IS NOT NULL"                                     \
 		  "[group: AND (:group IS NULL OR {group} = :group)]"
 #define COUNT_DEAD                                                                                 \
-	"SELECT COUNT(*) FROM (SELECT 1 FROM {table}" DEAD " LIMIT :limit) AS ruststream_counted"
+	"SELECT COUNT(*), MIN(ruststream_counted.id) FROM (SELECT {id} AS id FROM {table}" DEAD        \
+	" LIMIT :limit) AS ruststream_counted"
 #define REOPEN                                                                                     \
 	"UPDATE {table} SET {processed_at} = NULL, {outcome} = NULL[attempt:, {attempt} = 1]"          \
 	"[retry_after:, {retry_after} = {retry_after:until}]"                                          \

@@ -602,14 +602,15 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * SELECT COUNT(CASE WHEN leased = 0 AND due <= :now THEN 1 END),
 	 *     COUNT(CASE WHEN leased = 0 AND due > :now THEN 1 END),
 	 *     MIN(CASE WHEN leased = 0 AND due <= :now THEN due END),
-	 *     COUNT(CASE WHEN leased = 1 THEN 1 END)
-	 * FROM (SELECT ruststream_row.`retry_after` AS due,
+	 *     COUNT(CASE WHEN leased = 1 THEN 1 END),
+	 *     MIN(CASE WHEN leased = 0 AND due <= :until THEN id END)
+	 * FROM (SELECT ruststream_row.`id` AS id, ruststream_row.`retry_after` AS due,
 	 *         COALESCE(ruststream_row.`locked_until` > :now, 0) AS leased
 	 *     FROM .. WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
 	 *     ORDER BY .. LIMIT :limit) AS ruststream_counted
 	 *
 	 * The columns are: ready rows, waiting rows, the time since which the oldest row has been
-	 * ready, and running rows.
+	 * ready, running rows, and the id of a ready row that was already due at :until.
 	 */
 	[RS_OP_DEPTH] =
 		{.statements =
@@ -621,19 +622,24 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 			  " MIN(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= "
 			  "{retry_after:now}"
 			  " THEN ruststream_counted.due END){to_utc},"
-			  " COUNT(CASE WHEN ruststream_counted.leased = 1 THEN 1 END)"
-			  " FROM (SELECT [retry_after:ruststream_row.{retry_after}][!retry_after:NULL] AS due,"
+			  " COUNT(CASE WHEN ruststream_counted.leased = 1 THEN 1 END),"
+			  " MIN(CASE WHEN ruststream_counted.leased = 0"
+			  " AND ruststream_counted.due <= {retry_after:until} THEN ruststream_counted.id END)"
+			  " FROM (SELECT ruststream_row.{id} AS id,"
+			  " [retry_after:ruststream_row.{retry_after}][!retry_after:NULL] AS due,"
 			  " [locked_until:COALESCE(ruststream_row.{locked_until} > {locked_until:now}, "
 			  "0)][!locked_until:0]"
 			  " AS leased" ROWS READ_GROUP UNPROCESSED CLAIM_ORDER
 			  " LIMIT :limit) AS ruststream_counted"}},
 
 	/*
-	 * SELECT COUNT(*) FROM (SELECT 1 FROM `db`.`table` AS ruststream_row
+	 * SELECT COUNT(*), MIN(ruststream_counted.id)
+	 * FROM (SELECT ruststream_row.`id` AS id FROM `db`.`table` AS ruststream_row
 	 *     WHERE ruststream_row.`group` = :dead_group AND ruststream_row.`processed_at` IS NULL
 	 *     LIMIT :limit) AS ruststream_counted
 	 */
-	[RS_OP_DEPTH_DEAD_GROUP] = {.statements = {"SELECT COUNT(*) FROM (SELECT 1" ROWS WHERE
+	[RS_OP_DEPTH_DEAD_GROUP] = {.statements = {"SELECT COUNT(*), MIN(ruststream_counted.id)"
+											   " FROM (SELECT ruststream_row.{id} AS id" ROWS WHERE
 											   " ruststream_row.{group} = :dead_group" UNPROCESSED
 											   " LIMIT :limit) AS ruststream_counted"},
 								.needs = RS_ROLE_GROUP},

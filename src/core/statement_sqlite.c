@@ -525,15 +525,17 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     count(*) FILTER (WHERE NOT ruststream_counted.leased AND ruststream_counted.due > :now),
 	 *     min(ruststream_counted.due) FILTER (WHERE NOT ruststream_counted.leased
 	 *         AND ruststream_counted.due <= :now),
-	 *     count(*) FILTER (WHERE ruststream_counted.leased)
-	 * FROM (SELECT ruststream_row."retry_after" AS due,
+	 *     count(*) FILTER (WHERE ruststream_counted.leased),
+	 *     min(ruststream_counted.id) FILTER (WHERE NOT ruststream_counted.leased
+	 *         AND ruststream_counted.due <= :until)
+	 * FROM (SELECT ruststream_row."id" AS id, ruststream_row."retry_after" AS due,
 	 *         ifnull(ruststream_row."locked_until" > :now, 0) AS leased
 	 *     FROM "main"."table" AS ruststream_row
 	 *     WHERE ruststream_row."group" = :group AND ruststream_row."processed_at" IS NULL
 	 *     ORDER BY .. LIMIT :limit) AS ruststream_counted
 	 *
 	 * The columns are: ready rows, waiting rows, the time since which the oldest row has been
-	 * ready, and running rows.
+	 * ready, running rows, and the id of a ready row that was already due at :until.
 	 */
 	/* clang-format off */
 	[RS_OP_DEPTH] = {
@@ -545,19 +547,24 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			AS_TEXT("min(nullif(ruststream_counted.due, 0))"
 					" FILTER (WHERE NOT ruststream_counted.leased"
 					" AND ruststream_counted.due <= {due:now})")
-			", count(*) FILTER (WHERE ruststream_counted.leased)"
-			" FROM (SELECT [retry_after:{due ruststream_row}][!retry_after:0] AS due, "
+			", count(*) FILTER (WHERE ruststream_counted.leased),"
+			" min(ruststream_counted.id) FILTER (WHERE NOT ruststream_counted.leased"
+			" AND nullif(ruststream_counted.due, 0) <= {due:until})"
+			" FROM (SELECT ruststream_row.{id} AS id,"
+			" [retry_after:{due ruststream_row}][!retry_after:0] AS due, "
 			"[locked_until:ifnull(ruststream_row.{locked_until} > :now, 0)][!locked_until:0]"
 			" AS leased FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED CLAIM_ORDER
 			" LIMIT :limit) AS ruststream_counted"}},
 	/* clang-format on */
 
 	/*
-	 * SELECT count(*) FROM (SELECT 1 FROM "main"."table" AS ruststream_row
+	 * SELECT count(*), min(ruststream_counted.id)
+	 * FROM (SELECT ruststream_row."id" AS id FROM "main"."table" AS ruststream_row
 	 *     WHERE ruststream_row."group" = :dead_group AND ruststream_row."processed_at" IS NULL
 	 *     LIMIT :limit) AS ruststream_counted
 	 */
-	[RS_OP_DEPTH_DEAD_GROUP] = {.statements = {"SELECT count(*) FROM (SELECT 1"
+	[RS_OP_DEPTH_DEAD_GROUP] = {.statements = {"SELECT count(*), min(ruststream_counted.id)"
+											   " FROM (SELECT ruststream_row.{id} AS id"
 											   " FROM {table} AS ruststream_row" WHERE
 											   " ruststream_row.{group} = :dead_group" UNPROCESSED
 											   " LIMIT :limit) AS ruststream_counted"},

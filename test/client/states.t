@@ -95,12 +95,14 @@ on_each_engine
 	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
 	like($status->('hook'), qr/^failing: .*resume.*503/, 'all answers are 503 or 429');
 	like($status->('nightly'), qr/^failing: .*no sales/, 'a rare run has died');
+	unlike(must('status', $url, 'nightly'), qr/no sales.*no sales/s, 'the text has the error only once');
 	is($sql->(q{SELECT subscription FROM ruststream_status WHERE state = 'failing' ORDER BY 1}),
 		"hook\nnightly", 'the view agrees');
 	is($status->('poison'), 'running', 'one task that always fails is no outage');
 	$sql->(q{UPDATE ruststream_failure SET at = '2001-01-01 00:00:00' WHERE subscription = 'poison'});
 	like($status->('poison'), qr/^degraded: task 4 is unfinished.*cancel/, '.. but a warning after max_wait');
-	ok(eventually { $status->('hung') =~ /^stalled: .*task hung .*--max-wait.*--timeout/ }, 'a hung run is stalled');
+	ok(eventually { $status->('hung') =~ /^stalled: .*task hung .*cancel.*whole subscribe.*--max-wait.*--timeout/ },
+		'a hung run is stalled');
 	is_deeply([ map { $_->{state} } grep { $_->{healthy} } @{ decode_json(overview($url))->{subscriptions} } ],
 		['degraded'], 'the console counts only degraded as healthy');
 
@@ -109,6 +111,19 @@ on_each_engine
 	$subscribe->(qw(nightly --schedule @yearly --exec true));
 	$start_run->('nightly');
 	ok(eventually { $status->('nightly') eq 'running' }, 'so does the success of a later run');
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+
+	# The only worker hangs in task 5.
+	$subscribe->(qw(late jobs --max-wait 1h --dead-letter grave --exec), 'while kill -0 $PPID; do sleep 0.2; done');
+	$add->('late', 5);
+	$worker = start({}, 'work', $url, 'late');
+	eventually { $sql->('SELECT COUNT(lease) FROM jobs WHERE id = 5') };
+	$add->('grave', 10);
+	ok(eventually { $status->('late') =~ /^degraded: task 10 is dead/ }, 'degraded names a dead task');
+	$add->('late', 6, 7);
+	$sql->(q{UPDATE jobs SET due = '2001-01-01 00:00:00' WHERE id IN (5, 7)});
+	like($status->('late'), qr/^behind: task 7 .*whole subscribe/, 'behind names an old task that is not running');
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 };

@@ -169,7 +169,7 @@ def test_all_slots_hang(python):
 
 
 def test_a_frequent_schedule_hangs(sql):
-    assert "timeout" in sql.until_state("hanging", "stalled")
+    assert "the previous run has not ended" in sql.until_state("hanging", "stalled")
 
 
 def test_all_answers_are_503_or_429(sql):

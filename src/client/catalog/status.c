@@ -19,6 +19,21 @@
 /* Like the view ruststream_status, ignore workers that have not reported for this long. */
 #define SILENCE (30 * RS_SECOND)
 
+/* The ids of the tasks that an explanation can name.  Each may be NULL. */
+typedef struct named_tasks
+{
+	const char *overdue; /* has been due for max_wait */
+	const char *longest_running;
+	const char *dead;
+} named_tasks;
+
+/* Return "task ID", or "a task" if the id is NULL. */
+static const char *
+task_label(rs_arena *arena, const char *id)
+{
+	return id == NULL ? "a task" : rs_print(arena, "task %s", id);
+}
+
 /* Return how long the oldest ready task has been due, or 0 if that is unknown. */
 static int64_t
 longest_wait(const rs_plan *plan, const ruststream_status *status, int64_t now)
@@ -121,7 +136,8 @@ read_workers(rs_binding *with, rs_health *health, const char **task)
  * have its age, so a task counts as old unless its first failure was recorded within max_wait.
  */
 static bool
-find_bad_task(rs_binding *with, const ruststream_status *status, int score, const char **problem)
+find_bad_task(rs_binding *with, const ruststream_status *status, const char *dead_id, int score,
+			  const char **problem)
 {
 	static const char is_young[] = "SELECT 1 FROM ruststream_failure"
 								   " WHERE subscription = ? AND id = ? AND attempt = 1 AND at > ?";
@@ -134,7 +150,9 @@ find_bad_task(rs_binding *with, const ruststream_status *status, int score, cons
 	*problem = NULL;
 	if (status->dead > 0)
 	{
-		*problem = "a task is dead (fix the cause and run ruststream redrive, or cancel it)";
+		*problem = rs_print(&plan->arena,
+							"%s is dead (fix the cause and run ruststream redrive, or cancel it)",
+							task_label(&plan->arena, dead_id));
 		return true;
 	}
 	if (!rs_run(with, RS_OP_LIST_ATTEMPTS, &found))
@@ -167,19 +185,27 @@ find_bad_task(rs_binding *with, const ruststream_status *status, int score, cons
 
 /* Explain a state of rs_health_state. */
 static const char *
-explain_state(rs_arena *arena, const ruststream_status *status, const char *longest_running,
+explain_state(rs_arena *arena, const ruststream_status *status, const named_tasks *tasks,
 			  const char *problem)
 {
 	if (strcmp(status->state, "behind") == 0)
-		return "a due task has waited longer than max_wait (raise --workers or --max-wait)";
-	if (strcmp(status->state, "stalled") == 0 && longest_running != NULL)
+		return rs_print(
+			arena,
+			"%s has been due for longer than max_wait"
+			" (repeat the whole subscribe command with a higher --workers or --max-wait)",
+			task_label(arena, tasks->overdue));
+	if (strcmp(status->state, "stalled") == 0 && tasks->longest_running != NULL)
 		return rs_print(
 			arena,
 			"no task has completed within max_wait, and task %s has been running longest"
-			" (allow that with --max-wait or --workers, or limit it with --timeout)",
-			longest_running);
+			" (cancel it, or repeat the whole subscribe command with a higher --max-wait"
+			" or --workers to allow that, or with --timeout to limit it)",
+			tasks->longest_running);
 	if (strcmp(status->state, "stalled") == 0)
-		problem = "no task has completed within max_wait (ruststream why has the cause)";
+		problem = rs_print(arena,
+						   "no task has completed within max_wait, although %s is due"
+						   " (ruststream why has the cause)",
+						   task_label(arena, tasks->overdue));
 	if (strcmp(status->state, "failing") == 0)
 		problem = "tasks keep failing (fix the cause, then resume)";
 	if (status->last_error == NULL)
@@ -189,9 +215,8 @@ explain_state(rs_arena *arena, const ruststream_status *status, const char *long
 
 /* Apply the core's rule if workers run.  The view knows only "failing", because it has no tasks. */
 static bool
-check_health(rs_binding *with, ruststream_status *status)
+check_health(rs_binding *with, ruststream_status *status, named_tasks *tasks)
 {
-	const char *longest_running;
 	const char *problem;
 	const char *state;
 	rs_health health;
@@ -200,24 +225,29 @@ check_health(rs_binding *with, ruststream_status *status)
 	if (!rs_is_among(status->state, "running failing"))
 		return true;
 	if (!rs_read_health(with->session, status->subscription, &health) ||
-		!read_workers(with, &health, &longest_running) || !find_wait(with, status, &waited) ||
-		!find_bad_task(with, status, health.score, &problem))
+		!read_workers(with, &health, &tasks->longest_running) ||
+		!find_wait(with, status, &waited) ||
+		!find_bad_task(with, status, tasks->dead, health.score, &problem))
 		return false;
 	state = rs_health_state(health, waited, problem != NULL,
 							rs_microseconds(with->plan->subscription.max_wait), with->now);
 	if (state == NULL)
 		return true;
 	status->state = state;
-	status->explanation = explain_state(&with->plan->arena, status, longest_running, problem);
+	status->explanation = explain_state(&with->plan->arena, status, tasks, problem);
 	return true;
 }
 
-/* Add the dead tasks of one destination. */
+/* Add the dead tasks of one destination.  If there are any, set *id to one of them. */
 static bool
-count_dead(rs_binding *with, rs_operation operation, ruststream_status *status)
+count_dead(rs_binding *with, rs_operation operation, ruststream_status *status, const char **id)
 {
-	if (!rs_run(with, operation, NULL))
+	rs_rows counted = {.arena = &with->plan->arena};
+
+	if (!rs_run(with, operation, &counted))
 		return false;
+	if (counted.count > 0 && counted.row[0][0].integer > 0)
+		*id = rs_text_of_id(counted.arena, &counted.row[0][1]);
 	status->dead = MIN(MAX(status->dead, 0) + with->session->number, COUNT_LIMIT);
 	status->capped |= status->dead == COUNT_LIMIT;
 	return true;
@@ -228,24 +258,28 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 {
 	rs_rows depth = {.arena = &plan->arena};
 	rs_binding with = rs_binding_of(session, plan);
+	named_tasks tasks = {0};
 
 	with.value[RS_PARAM_LIMIT] = rs_integer(COUNT_LIMIT);
-	if (!rs_run(&with, RS_OP_DEPTH, &depth))
+	if (!rs_bind_until(&with, -rs_microseconds(plan->subscription.max_wait)) ||
+		!rs_run(&with, RS_OP_DEPTH, &depth))
 		return false;
 	status->ready = depth.row[0][0].integer;
 	status->waiting = depth.row[0][1].integer;
 	status->oldest = depth.row[0][2].text;
+	tasks.overdue = rs_text_of_id(&plan->arena, &depth.row[0][4]);
 	if (plan->form == RS_FORM_LEASE)
 		status->running = depth.row[0][3].integer;
 	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
 	if (!check_served(session, plan, status, with.now))
 		return false;
-	if (plan->queue.outcome_column != NULL && !count_dead(&with, RS_OP_COUNT_DEAD, status))
+	if (plan->queue.outcome_column != NULL &&
+		!count_dead(&with, RS_OP_COUNT_DEAD, status, &tasks.dead))
 		return false;
 	if (plan->subscription.dead_letter != NULL &&
-		!count_dead(&with, RS_OP_DEPTH_DEAD_GROUP, status))
+		!count_dead(&with, RS_OP_DEPTH_DEAD_GROUP, status, &tasks.dead))
 		return false;
-	return check_health(&with, status);
+	return check_health(&with, status, &tasks);
 }
 
 /* Report a row that never becomes due because its time is unreadable.  Only SQLite can have one. */

@@ -75,7 +75,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT longest_wait interval, -- like oldest, but without the running tasks
 	OUT longest_wait_id text, -- only members of the owner get ids
 	OUT stuck_age interval, -- the age of the oldest task that is unfinished after three attempts
-	OUT stuck_id text)
+	OUT stuck_id text,
+	OUT dead_id text) -- one of the dead tasks
 RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';

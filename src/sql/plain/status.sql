@@ -181,7 +181,7 @@ BEGIN
 		queue.locked_until_column IS NOT NULL OR queue.lock_key IS NOT NULL);
 END $$;
 
--- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group.
+-- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group, and names one.
 CREATE OR REPLACE FUNCTION ruststream_internal.counting_dead(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
@@ -189,15 +189,16 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	rows pg_catalog.text := format('SELECT FROM %s AS q WHERE %s',
-		ruststream_internal.only(s.queue), ruststream_internal.is_named(s.queue));
+	rows pg_catalog.text := format('SELECT pg_catalog.concat(q.%I) AS id FROM %s AS q WHERE %s',
+		queue.id_column, ruststream_internal.only(s.queue), ruststream_internal.is_named(s.queue));
 	and_group pg_catalog.text := ' AND q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ';
+	total pg_catalog.text := 'SELECT pg_catalog.count(*), (pg_catalog.array_agg(d.id))[1]';
 	and_end pg_catalog.text := ' AND q.' || quote_ident(queue.processed_at_column);
 BEGIN
 	IF s.dead_letter_group IS NULL AND queue.outcome_column IS NULL THEN
-		RETURN 'SELECT NULL::bigint';
+		RETURN 'SELECT NULL, NULL';
 	END IF;
-	RETURN format('SELECT pg_catalog.count(*) FROM (%s LIMIT 10001) AS d', concat_ws(' UNION ALL ',
+	RETURN format('%s FROM (%s LIMIT 10001) AS d', total, concat_ws(' UNION ALL ',
 		rows || and_group || quote_literal(s.dead_letter_group) || concat(and_end || ' IS NULL'),
 		rows || concat(and_group || quote_literal(nullif(coalesce(s.group_name, s.name), '*')))
 			|| and_end || ' IS NOT NULL AND q.' || quote_ident(queue.outcome_column)
@@ -259,7 +260,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT longest_wait interval, -- like oldest, but without the running tasks
 	OUT longest_wait_id text, -- only members of the owner get ids
 	OUT stuck_age interval, -- the age of the oldest task that is unfinished after three attempts
-	OUT stuck_id text)
+	OUT stuck_id text,
+	OUT dead_id text) -- one of the dead tasks
 RETURNS record
 LANGUAGE plpgsql STRICT SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -284,6 +286,7 @@ DECLARE
 	beyond_id pg_catalog.text;
 	stuck_since pg_catalog.timestamptz;
 	stuck_task pg_catalog.text;
+	dead_task pg_catalog.text;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
@@ -303,11 +306,12 @@ BEGIN
 		THEN
 			uncounted := 'dead tasks need the index that attach_queue suggests';
 		END IF;
-		query := format('SELECT c.*, (%s) FROM (%s) AS c',
-			CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue) ELSE 'NULL' END,
+		query := format('SELECT c.*, d.* FROM (%s) AS d, (%s) AS c',
+			CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue) ELSE 'SELECT NULL, NULL' END,
 			ruststream_internal.counting(s, queue));
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
-		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task, dead USING now;
+		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task, dead, dead_task
+			USING now;
 		IF (ready OPERATOR(pg_catalog.+) waiting) OPERATOR(pg_catalog.>) 10000 THEN
 			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond, beyond_id USING now;
 		END IF;
@@ -317,6 +321,7 @@ BEGIN
 		IF ruststream_internal.caller_is_member() THEN
 			longest_wait_id := CASE WHEN unstarted = least(unstarted, beyond) THEN unstarted_id ELSE beyond_id END;
 			stuck_id := stuck_task;
+			dead_id := dead_task;
 		END IF;
 		since := least(since, beyond);
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);

@@ -230,14 +230,20 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['stalled', health.wait || ', and none has completed meanwhile' || CASE
 					WHEN w.running = 0 AND open_run.longest_wait IS NULL THEN
 						concat(health.error, ': ask ruststream.why, or raise max_wait')
-					WHEN s.kind = 'schedule' THEN
-						'; the previous run has not ended: raise max_wait to allow that, or set timeout to limit it'
-					ELSE format('; %s: raise max_wait to allow that, or set %s to limit it',
-						coalesce('task ' || w.ids[1] || ' has run longest', 'a task is still running'),
-						CASE WHEN s.is_claimed THEN 'the worker''s timeout' ELSE 'timeout' END) END]
+					ELSE format('; %s: raise max_wait to allow that, %s',
+						CASE WHEN s.kind = 'schedule' THEN 'the previous run has not ended'
+							ELSE coalesce('task ' || w.ids[1] || ' has run longest', 'a task is still running') END,
+						CASE
+							WHEN s.is_claimed THEN 'set the worker''s timeout to limit it, or cancel it'
+							WHEN n.no_workers IS DISTINCT FROM 'plain' THEN 'set timeout to limit it, or cancel it'
+							-- The plain edition has no timeout.  Its cancel interrupts nothing, and refuses schedules.
+							WHEN s.kind = 'schedule' THEN 'or interrupt its worker'
+							ELSE 'or interrupt its worker and cancel the task'
+						END) END]
 			WHEN health.state = 'behind' THEN ARRAY['behind', health.wait || ': ask ruststream.why, or raise max_wait']
 			WHEN health.state = 'degraded' AND d.dead > 0 THEN
-				ARRAY['degraded', concat('tasks are dead', health.error, ': redrive or cancel them')]
+				ARRAY['degraded', concat(coalesce('task ' || d.dead_id, 'a task'), ' is dead', health.error,
+					': fix the cause and redrive, or cancel it')]
 			WHEN health.state = 'degraded' AND s.kind = 'schedule' THEN
 				ARRAY['degraded', concat('the last run has not succeeded', health.error,
 					': fix the cause, then call run_now')]

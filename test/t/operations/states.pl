@@ -78,7 +78,11 @@ sub test_failing
 
 	add('mixed', 1);
 	sql("SELECT ruststream.ack_many('mixed', array_agg(id), array_agg(lease)) FROM ruststream.claim('mixed')");
-	shows('mixed', qr/^degraded\|.*hopeless.*redrive/, 'after the ack of a set, only the dead task remains');
+	shows(
+		'mixed',
+		qr/^degraded\|task 8 is dead.*hopeless.*redrive/,
+		'after the ack of a set, only the dead task remains');
+	like(status('mixed', 'monitor'), qr/^degraded\|a task is dead:/, "$edition: a monitor does not see its id");
 	is(sql("CALL ruststream.wait_for('mixed')"), '', "$edition: wait_for ignores it");
 	sql("SELECT ruststream.redrive('mixed')");
 	shows('mixed', qr/^external/, 'redrive ends that state');
@@ -113,7 +117,7 @@ sub test_stalled
 	add('slow', 3);
 	sql("SELECT ruststream.alter_subscription('slow', lease => '1 h'); SELECT ruststream.claim('slow')");
 	pass_minutes(6);
-	shows('slow', qr/^stalled\|task 2 has waited.*task 1 has run longest.*max_wait.*timeout/, 'a task hangs');
+	shows('slow', qr/^stalled\|task 2 has waited.*task 1 has run longest.*max_wait.*timeout.*cancel/, 'a task hangs');
 	like(status('slow', 'monitor'), qr/^stalled\|a task has waited.*a task is still/,
 		"$edition: a monitor sees no ids");
 	settle('slow', 'ack()', 1);
@@ -174,6 +178,7 @@ sub test_dead_run
 
 sub test_hung_schedule
 {
+	my $remedy = $edition eq 'plain' ? 'allow that, or interrupt its worker' : 'set timeout.*cancel';
 	my $session = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
 
 	sql("SELECT ruststream.schedule('hung', '1 s', 'hang')");
@@ -182,7 +187,7 @@ sub test_hung_schedule
 	wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = '$edition'", 1);
 	shows('hung', qr/^(running|external)/, 'a run may take some time');
 	pass_minutes(6);
-	shows('hung', qr/^stalled\|the next run has waited.*timeout/, 'the next time waits for it');
+	shows('hung', qr/^stalled\|the next run has waited.*$remedy/, 'the next time waits for it');
 	sql("SELECT ruststream.unschedule('hung'); INSERT INTO released VALUES (true)");
 	$session->quit;
 	return;

@@ -83,6 +83,7 @@ typedef struct Depth
 	TimestampTz oldest; /* the time since which the oldest ready row has been waiting; 0: unknown */
 	Oldest unstarted;   /* the same, without the running tasks */
 	Oldest stuck;       /* by published_at, among the tasks that have had STUCK_ATTEMPTS */
+	char *dead_id;      /* the first dead task that was counted, or NULL */
 	List *running_ids;  /* the result of rs_running_ids, unless the queue has leases */
 	char *problem;      /* the reason why the rows could not be counted, or NULL */
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
@@ -310,7 +311,8 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 		list_task(rows, slot, depth->tasks);
 	if (rows->kind != ROWS_LIVE)
 	{
-		depth->dead++;
+		if (depth->dead++ == 0)
+			depth->dead_id = read_text(rows, slot, RS_ROLE_ID);
 		return true;
 	}
 	note_if_stuck(rows, slot, depth);
@@ -669,8 +671,8 @@ show_oldest(Oldest task, TimestampTz now, RsVisibility seen, Datum *values, bool
 
 /*
  * depth(subscription_id) returns (ready, waiting, dead, capped, oldest, problem, blocker, progress,
- * time_left, uncounted, longest_wait, longest_wait_id, stuck_age, stuck_id).  An unknown number is
- * NULL.  capped is true if there may be more rows.
+ * time_left, uncounted, longest_wait, longest_wait_id, stuck_age, stuck_id, dead_id).  An unknown
+ * number is NULL.  capped is true if there may be more rows.
  */
 Datum
 rs_sql_depth(PG_FUNCTION_ARGS)
@@ -691,6 +693,7 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		LONGEST_WAIT_ID,
 		STUCK_AGE,
 		STUCK_ID,
+		DEAD_ID,
 		COLUMNS
 	};
 	Depth depth = {.now = GetCurrentTimestamp()};
@@ -754,6 +757,11 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		}
 		show_oldest(depth.unstarted, depth.now, seen, &values[LONGEST_WAIT], &nulls[LONGEST_WAIT]);
 		show_oldest(depth.stuck, depth.now, seen, &values[STUCK_AGE], &nulls[STUCK_AGE]);
+		if (depth.dead_id != NULL && seen == RS_SEES_ALL)
+		{
+			values[DEAD_ID] = CStringGetTextDatum(depth.dead_id);
+			nulls[DEAD_ID] = false;
+		}
 	}
 	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), values, nulls)));
 }
