@@ -261,6 +261,13 @@ release_all(RsClaim *claim)
 		rs_release_row(&claim->deliveries[i]);
 }
 
+static void
+unlock_all(RsClaim *claim)
+{
+	for (int i = 0; i < claim->count; i++)
+		rs_unlock_key(claim->engine, &claim->deliveries[i]);
+}
+
 /* Hand back the rows of a claim.  Release their keys even if a second cancel interrupts that. */
 static void
 hand_back_all(RsClaim *claim)
@@ -270,12 +277,13 @@ hand_back_all(RsClaim *claim)
 		for (int i = 0; i < claim->count; i++)
 			hand_back(&claim->deliveries[i]);
 	}
-	PG_FINALLY();
+	PG_CATCH();
 	{
-		for (int i = 0; i < claim->count; i++)
-			rs_unlock_key(claim->engine, &claim->deliveries[i]);
+		unlock_all(claim);
+		PG_RE_THROW();
 	}
 	PG_END_TRY();
+	unlock_all(claim);
 }
 
 /* Count a transient failure of the call.  Return true if one of its rows has had too many. */
