@@ -11,7 +11,8 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-run_pytest(grep { !/test_(?:children|situations)/ } glob(source_dir() . '/test/python/test_*.py'));
+my $elsewhere = qr/test_(?:children|debounce|process|schedules|situations)/;
+run_pytest(grep { !/$elsewhere/ } glob(source_dir() . '/test/python/test_*.py'));
 
 if (long_run())
 {
