@@ -303,7 +303,8 @@ sub policies
 	);
 	if ($name eq 'postgres')
 	{
-		ask("CREATE INDEX ON ordered ($_) WHERE processed_at IS NULL") for 'retry_after, id', 'partition_key, retry_after, id';
+		ask("CREATE INDEX ON ordered ($_) WHERE processed_at IS NULL")
+		  for 'retry_after, id', 'partition_key, retry_after, id';
 		ask('CREATE INDEX ON ordered (partition_key, locked_until) WHERE locked_until IS NOT NULL');
 		ask("SELECT ruststream.attach_queue('ordered', " . join(', ', map { "${_}_column => '$_'" } @roles) . ')');
 	}

@@ -110,9 +110,7 @@ sub has_started
 	my ($name, $id) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	return wait_for(
-		$node,
-		"SELECT count(*) = 1 FROM started WHERE queue = '$name' AND id = '$id'",
+	return wait_for($node, "SELECT count(*) = 1 FROM started WHERE queue = '$name' AND id = '$id'",
 		"$name: task $id starts");
 }
 
