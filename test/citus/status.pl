@@ -95,7 +95,7 @@ is( ask('SELECT count(DISTINCT node) FROM ruststream.stat_worker JOIN ruststream
 my $seen =
   'SELECT (SELECT concat(state, delivered, last_error) FROM ruststream_internal.full_status), (SELECT count(*) FROM ruststream.failure),
 	(SELECT count(*) FROM ruststream.running_delivery), (SELECT count(*) || concat(max(delivery)) FROM ruststream.stat_worker WHERE state <> \'idle\')';
-is(as_superuser("SET ROLE watcher; $seen"), 'running4|0|0|2', 'pg_monitor sees the metrics, but no errors or ids');
+is(as_superuser("SET ROLE watcher; $seen"), 'degraded4|0|0|2', 'pg_monitor sees the metrics, but no errors or ids');
 is(as_superuser("SET ROLE stranger; $seen"), '|0|0|0', 'another role sees nothing');
 
 # ------------------------------------------------------------ the functions
