@@ -193,13 +193,16 @@ def test_the_lease_is_committed_and_extended(db, work):
 
 @pytest.mark.long
 def test_timeouts(db, work, caplog):
-    gate = threading.Event()
+    gate, has_locked = threading.Event(), threading.Event()
     limited = pg_ruststream.task(timeout=0.2, max_attempts=1)
 
     @limited
     def in_python(connection):
-        connection.execute("LOCK done; INSERT INTO done VALUES (1)")
-        gate.wait()
+        try:
+            connection.execute("LOCK done; INSERT INTO done VALUES (1)")
+        finally:  # On a busy machine, the timeout can cancel the statement.
+            has_locked.set()
+            gate.wait()
 
     @limited
     def in_sql(connection):
@@ -214,7 +217,9 @@ def test_timeouts(db, work, caplog):
 
     after = pg_ruststream.task(lambda connection: connection.execute(INSERT, [2]))
     work(concurrency=2)
-    for task in in_python, in_sql, in_loop, after:
+    in_python.enqueue(db.connection)
+    db.until(has_locked.is_set)
+    for task in in_sql, in_loop, after:
         task.enqueue(db.connection)
     # A thread that hangs loses its transaction, but keeps its slot and its task.
     db.until(lambda: db.tasks("outcome") == [None, "dead", "dead", "completed"])
