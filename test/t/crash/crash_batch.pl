@@ -90,10 +90,7 @@ SQL
 		qr/^(running|degraded|failing)$/,
 		"$queue: the subscription is served");
 	ask("SELECT ruststream.pause('$queue')");
-	is( ask("SELECT count(*) FROM ${queue}_published AS p FULL JOIN (SELECT DISTINCT id FROM ${queue}_effect) AS e USING (id)"
-			  . ' WHERE p IS NULL OR e IS NULL'),
-		'0',
-		"$queue: exactly the published tasks have effects");
+	$crash->check_tasks($queue, "${queue}_");
 	is( ask(    "SELECT count(*) FROM ${queue}_effect AS e JOIN ruststream.failure AS f"
 			  . " ON f.subscription = '$queue' AND f.id = e.id::text AND f.attempt = e.attempt AND f.sqlstate <> '55R01'"
 		),

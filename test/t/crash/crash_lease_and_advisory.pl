@@ -144,7 +144,7 @@ sub check_effects
 {
 	my ($queue) = @_;
 
-	$crash->check_effects("${queue}_");
+	$crash->check_effects($queue, "${queue}_");
 	note "$queue: "
 	  . ask("SELECT string_agg(what || ' ' || n, ', ' ORDER BY what) FROM (SELECT what, count(*) AS n FROM event"
 		  . " WHERE queue = '$queue' GROUP BY what) AS counted");

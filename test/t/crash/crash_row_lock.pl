@@ -57,7 +57,7 @@ $crash->kill_at($_, 3, long_run()) foreach @points;
 $crash->end_kills;
 wait_for_empty($node, 'tasks', 'every task ends');
 
-$crash->check_effects('');
+$crash->check_effects('tasks', '');
 is( $node->safe_psql('postgres', 'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END'),
 	'0',
 	'crashes have counted no attempts, and other failures have');

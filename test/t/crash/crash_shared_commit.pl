@@ -60,7 +60,7 @@ $crash->kill_at($_, $last, long_run()) foreach @points;
 $crash->end_kills;
 wait_for_empty($node, 'tasks', 'every task ends');
 
-$crash->check_effects('');
+$crash->check_effects('tasks', '');
 is( $node->safe_psql(
 		'postgres', 'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 4 IN (1, 2) THEN 2 ELSE 1 END'),
 	'0',

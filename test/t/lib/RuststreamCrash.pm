@@ -188,25 +188,37 @@ sub end_kills
 	return;
 }
 
-# Check that each task in the table "published" has one row in the table "effect".  Both table names
-# get the given prefix.
+# Check that the tables "published" and "effect" have the same tasks.  Both table names get the given
+# prefix.  A task that is in only one of them is shown with its row in the queue and its failures.
+sub check_tasks
+{
+	my ($self, $queue, $prefix) = @_;
+
+	is($self->{node}->safe_psql('postgres', <<"SQL"), '', "$queue: exactly the published tasks have effects");
+SELECT format(E'task %s %s\\n  row: %s\\n  failures: %s', id,
+	CASE WHEN e IS NULL THEN 'has no effect' ELSE 'was not published' END, to_json(q),
+	(SELECT json_agg(f) FROM ruststream.failure AS f
+	JOIN ruststream_internal.subscription AS s ON s.name = f.subscription
+	WHERE s.queue = '$queue'::regclass AND f.id = coalesce(p.id, e.id)::text))
+FROM ${prefix}published AS p FULL JOIN ${prefix}effect AS e USING (id) LEFT JOIN $queue AS q USING (id)
+WHERE p IS NULL OR e IS NULL
+ORDER BY id LIMIT 10
+SQL
+	return;
+}
+
+# Like check_tasks, and also check that no task has several effects.
 sub check_effects
 {
-	my ($self, $prefix) = @_;
+	my ($self, $queue, $prefix) = @_;
 	my $node = $self->{node};
-	my $label = $prefix =~ /^(.+)_$/ ? "$1: " : '';
 	my $published = $node->safe_psql('postgres', "SELECT count(*) FROM ${prefix}published");
 
 	$published > 0 or die 'no task was published';
-	note "$label$published tasks";
+	note "$queue: $published tasks";
 	is($node->safe_psql('postgres', "SELECT count(*), count(DISTINCT id) FROM ${prefix}effect"),
-		"$published|$published", "${label}every task has exactly one effect");
-	is( $node->safe_psql(
-			'postgres',
-			"SELECT count(*) FROM ${prefix}published AS p FULL JOIN ${prefix}effect AS e USING (id)"
-			  . ' WHERE p IS NULL OR e IS NULL'),
-		'0',
-		"${label}exactly the published tasks have effects");
+		"$published|$published", "$queue: every task has exactly one effect");
+	$self->check_tasks($queue, $prefix);
 	return;
 }
 
