@@ -289,7 +289,7 @@ typedef enum RsProgress
  * it reaches that point; 'name:n:stop' stops it there (SIGSTOP).
  *
  * RS_DEFECT is true if ruststream.defect has this name.  A model test plants a defect to show that
- * it would find one.
+ * it would find one.  The crash tests use one to kill the same row any number of times.
  */
 #ifdef RUSTSTREAM_FAILPOINTS
 extern void rs_failpoint_init(void);

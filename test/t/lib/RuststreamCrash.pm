@@ -18,6 +18,10 @@ my $timeout = $PostgreSQL::Test::Utils::timeout_default;
 
 # Start a server that restarts after crashes.  Skip the whole test if the build has no failure
 # points.
+#
+# A failure point kills until the test replaces it, so it can hit the same row any number of times.
+# Three times would make that row dead, as give_up.pl checks, so turn this rule off.  A high
+# max_attempts would do that too, but it flushes every claim, and crashes must also undo claims.
 sub new
 {
 	my ($class, $name) = @_;
@@ -26,6 +30,7 @@ sub new
 	$self->{node} = new_node($name, conf => <<'CONF');
 restart_after_crash = on
 ruststream.crash_restart_delay = 10ms
+ruststream.defect = never_give_up
 log_statement = none
 autovacuum = off
 shared_buffers = 2MB
@@ -155,13 +160,12 @@ sub kill_postmaster
 	return;
 }
 
-# Resume the rows that repeated kills have quarantined, and reset the counts of their process deaths.
+# Reset the counts of crashes.  After the crash of a batch, they make workers deliver single rows.
 sub resume
 {
 	my ($self) = @_;
 
 	$self->sql('SELECT ruststream.resume(name) FROM ruststream_internal.subscription');
-	$self->sql("DELETE FROM ruststream_internal.failure_history WHERE sqlstate = '57P02'");
 	return;
 }
 

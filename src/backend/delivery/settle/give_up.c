@@ -42,7 +42,7 @@ rs_give_up(RsDelivery *delivery)
 	/* With leases and advisory locks, "attempt" counts crashes as well as failures. */
 	bool is_over_cap = has_cap && delivery->row.attempt > policy->max_attempts;
 
-	if (crashes == 0 || (crashes < limit && !is_over_cap))
+	if (crashes == 0 || (crashes < limit && !is_over_cap) || RS_DEFECT("never_give_up"))
 		return false;
 	/* A crash beyond the limit means that the move to the dead letters has crashed, too. */
 	delivery->is_quarantined = !policy->has_dead_letter || crashes > limit;
