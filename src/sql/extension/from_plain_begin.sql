@@ -45,8 +45,9 @@ BEGIN
 				WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
 					AND v.relnamespace IN (internal, 'ruststream'::regnamespace)));
 
-	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter;
+	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter,
+		ruststream_internal.backdated;
 	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
 		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error,
-		ruststream_internal.health;
+		ruststream_internal.health, ruststream_internal.floor, ruststream_internal.search_range;
 END $$;

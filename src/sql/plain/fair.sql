@@ -81,7 +81,7 @@ WITH step (template) AS (SELECT $template$
 					[[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
 					row_number() OVER (ORDER BY q.{ordering_group}, {order} ROWS UNBOUNDED PRECEDING)
 						AS ruststream_number]]
-				FROM {table} AS q WHERE {own_rows} AND q.{ordering_group} %s
+				FROM {table} AS q WHERE {open_rows} AND q.{ordering_group} %s
 				ORDER BY q.{ordering_group}, {order} OFFSET 0) AS q
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),
 keyless (template) AS (SELECT $template$
@@ -105,8 +105,10 @@ DECLARE
 	has_wrapped boolean := false;
 	is_behind boolean;
 	round_horizon pg_catalog.timestamptz := horizon;
+	{declare_ranges}
 BEGIN
 	{use_path}
+	{read_ranges}
 	-- A key's row that has returned waits for no round, because a round includes the backlogs of all keys.
 	horizon := now;
 	{check_cutoffs}

@@ -86,6 +86,11 @@ BEGIN
 			MESSAGE = format('the payload column of queue %s is of type %s', queue, payload_type),
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
+	run_at := coalesce(run_at, clock_timestamp() + ruststream_internal.duration('delay', delay));
+	IF q.locked_until_column IS NOT NULL THEN
+		-- With a transaction id, even a slow INSERT cannot fall behind the floor.
+		PERFORM pg_current_xact_id(), ruststream_internal.note_due(queue, run_at);
+	END IF;
 	-- A task without headers gets the column's default, or else an empty object.
 	IF headers IS NULL AND ruststream_internal.lacks_default(queue, q.headers_column) THEN
 		headers := '{}';
@@ -100,9 +105,7 @@ BEGIN
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
-				(q.retry_after_column,
-					ruststream_internal.utc_json(
-						coalesce(run_at, clock_timestamp() + ruststream_internal.duration('delay', delay))) #>> '{}'),
+				(q.retry_after_column, ruststream_internal.utc_json(run_at) #>> '{}'),
 				(q.unique_key_column, unique_key),
 				(q.headers_column, headers::text),
 				(q.partition_key_column, partition_key),

@@ -38,20 +38,28 @@ DECLARE
 	until pg_catalog.timestamptz := now + make_interval(secs => {lease_seconds});
 	token pg_catalog.text := ruststream_internal.lease_text(until);
 	quarantined {id_type}[] := quarantined_ids;
+	{declare_ranges}
 BEGIN
 	[[allows_sets:
 	{use_path}
-	RETURN QUERY WITH [[priority: RECURSIVE levels (priority, due, id, number) AS (
+	{read_ranges}
+	RETURN QUERY WITH [[floor: RECURSIVE levels (priority, due, id, last_due, number) AS (
+			SELECT r.priority, r.due, r.id::{id_type}, r.last_due, 1
+			FROM {first}(ranges, NULL, NULL) AS r WHERE r.id IS NOT NULL
+			UNION ALL SELECT r.priority, r.due, r.id::{id_type}, r.last_due, l.number + 1
+			FROM levels AS l, {first}(ranges, l.priority, l.last_due) AS r WHERE r.id IS NOT NULL AND l.number < 100),]]
+		[[!floor: [[priority: RECURSIVE levels (priority, due, id, number) AS (
 			(SELECT {order_values}, 1 FROM {table} AS q WHERE {own_rows} ORDER BY {order} LIMIT 1)
 			UNION ALL SELECT r.*, l.number + 1 FROM levels AS l, LATERAL (SELECT {order_values} FROM {table} AS q
 				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r
-			WHERE l.number < 100),]]
+			WHERE l.number < 100),]] ]]
 		taken AS MATERIALIZED (
 			SELECT r.* FROM [[priority: levels AS l, LATERAL]] (
 				(SELECT CASE WHEN q.{locked_until} IS NULL {keyless} THEN q.ctid END FROM {table} AS q
 					WHERE {own_rows} {due} {free} AND q.{id} <> ALL (quarantined)
 						[[priority: AND q.{priority} = l.priority
 							AND ([[retry_after: q.{retry_after},]] q.{id}) >= ([[retry_after: l.due,]] l.id)]]
+						[[floor: AND q.{retry_after} <= l.last_due]]
 					ORDER BY {order})
 				[[priority: UNION ALL SELECT NULL WHERE l.number = 100]] OFFSET 0
 			) AS c (version) LEFT JOIN LATERAL (

@@ -21,26 +21,33 @@ DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	level bigint;
 	first_due pg_catalog.timestamptz;
+	[[floor: first pg_catalog.record;]]
+	{declare_ranges}
 BEGIN
 	{use_path}
-	SELECT [[priority: q.{priority}]] [[!priority: 0]] INTO level FROM {table} AS q
-		WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1;
+	{read_ranges_to_poll}
+	[[floor: first := {first}(ranges, NULL, NULL);
+	level := first.priority;]]
+	[[!floor: SELECT [[priority: q.{priority}]] [[!priority: 0]] INTO level FROM {table} AS q
+		WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1;]]
 	[[!fifo: [[!advisory_lock:
 	FOR i IN 1 .. 100 LOOP
 		EXIT WHEN level IS NULL;
 		SELECT [[retry_after: q.{retry_after}]] [[!retry_after: '-infinity'::timestamptz]],
 				q.xmax = 0 [[ordering_group: AND q.{ordering_group} IS NULL]]
 			INTO first_due, is_certain FROM {table} AS q
-			WHERE {own_rows} [[priority: AND q.{priority} = level]] {free} ORDER BY {order} LIMIT 1;
+			WHERE {own_rows} {of_level} {free} ORDER BY {order} LIMIT 1;
 		due_at := LEAST(due_at, first_due);
 		IF due_at <= now THEN
 			is_certain := is_certain AND NOT row_security_active('{queue}'::regclass);
 			RETURN;
 		END IF;
 		[[lease: due_at := LEAST(due_at, (SELECT min(l.until) FROM (SELECT q.{locked_until} FROM {table} AS q
-			WHERE {own_rows} [[priority: AND q.{priority} = level]] {due} ORDER BY {order}) AS l (until)));]]
-		level := [[!priority: NULL]] [[priority: (SELECT q.{priority} FROM {table} AS q
-			WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1)]];
+			WHERE {own_rows} {of_level} {due} ORDER BY {order}) AS l (until)));]]
+		[[floor: first := {first}(ranges, level, first.last_due);
+		level := first.priority;]]
+		[[!floor: level := [[!priority: NULL]] [[priority: (SELECT q.{priority} FROM {table} AS q
+			WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1)]];]]
 	END LOOP;]] ]]
 	is_certain := false;
 	IF level IS NOT NULL OR NOT {is_named} THEN
