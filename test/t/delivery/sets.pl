@@ -140,10 +140,14 @@ is( errors_of(
 sql(refill(3000) . q{UPDATE jobs SET processed_at = now(); VACUUM ANALYZE jobs;
 	INSERT INTO jobs (id, group_name, priority, retry_after)
 		SELECT -i, 'jobs', i % 2, now() + (1 - i % 2) * interval '1 h' FROM generate_series(1, 6000) AS i});
+# With the lock of the floor, no survey adds its thousand rows.
+my $surveyor = $node->background_psql($database);
+$surveyor->query_safe("SELECT pg_advisory_lock(hashtext('ruststream.floor'), id) FROM ruststream_internal.subscription");
 my ($read) = sql(
 	"BEGIN; $claim $ack SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
 	WHERE relname LIKE 'jobs%'") =~ /(\d+)\z/;
 ok($read >= 50 && $read < 500, "a set of 50 reads few of the other rows ($read)");
+$surveyor->quit;
 
 my $other = $node->background_psql($database);
 sql(refill(3, 1));
