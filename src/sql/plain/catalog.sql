@@ -158,10 +158,27 @@ BEGIN
 END $$;
 
 /*
+ * Return true if the caller should now clean up one of our tables, for which it must read all row versions.
+ *
+ * An old snapshot keeps the deleted rows, so the table can grow without limit.  Above 100 pages, the chance falls as
+ * the table grows.  So the average cost of a call stays the same.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.sweep_is_due(relation regclass, chance double precision DEFAULT 0.02)
+RETURNS boolean
+LANGUAGE sql
+AS $$
+SELECT CASE WHEN pg_catalog.random() OPERATOR(pg_catalog.<) chance
+	THEN (pg_catalog.random() OPERATOR(pg_catalog.*) pg_catalog.pg_relation_size(relation))
+		OPERATOR(pg_catalog.<) (100 OPERATOR(pg_catalog.*) 8192)
+	ELSE false END;
+$$;
+
+/*
  * Replace a subscription's memo of this kind.  NULL deletes it.
  *
  * Some memos change with each claim, and an old snapshot keeps all their deleted rows.  So most calls read only the
- * newest rows.  The others also delete the rows of transactions that have committed late.
+ * newest rows.  The others also delete the rows of transactions that have committed late.  A deleted memo keeps a
+ * row without a value, at which the search for the newest row ends.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.remember(subscription_id integer, kind text, value text)
 RETURNS void
@@ -172,19 +189,24 @@ SET enable_sort = off
 AS $$
 DECLARE
 	newest_rows CONSTANT integer := 20;
-	-- All memos share one sequence.  With a prime, memos that alternate still meet its multiples.
-	calls_per_sweep CONSTANT integer := 101;
-	newest bigint := (SELECT m.number FROM ruststream_internal.memo AS m
-		WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
-	lowest bigint := CASE WHEN $3 IS NULL OR newest % calls_per_sweep = 0 THEN 0 ELSE newest - newest_rows END;
+	lowest bigint;
+	has_value boolean;
 	replaced bigint;
 BEGIN
+	SELECT m.number - newest_rows, m.value IS NOT NULL INTO lowest, has_value FROM ruststream_internal.memo AS m
+	WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1;
+	IF $3 IS NULL AND has_value IS NOT TRUE THEN
+		RETURN;
+	END IF;
+	IF ruststream_internal.sweep_is_due('ruststream_internal.memo', chance => 0.01) THEN
+		lowest := 0;
+	END IF;
 	FOR replaced IN SELECT m.number FROM ruststream_internal.memo AS m
 		WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number >= lowest FOR UPDATE SKIP LOCKED
 	LOOP
 		DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = replaced;
 	END LOOP;
-	INSERT INTO ruststream_internal.memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
+	INSERT INTO ruststream_internal.memo (subscription_id, kind, value) VALUES ($1, $2, $3);
 END $$;
 
 -- Insert or replace the description of a queue.

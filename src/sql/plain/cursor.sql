@@ -199,14 +199,18 @@ CREATE OR REPLACE FUNCTION ruststream_internal.note_worker(s ruststream_internal
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET enable_sort = off
 AS $$
+DECLARE
+	recently CONSTANT pg_catalog.timestamptz := clock_timestamp() - interval '20 s';
 BEGIN
 	IF current_setting('transaction_isolation') = 'serializable' THEN
 		RETURN;
 	END IF;
-	IF NOT EXISTS (SELECT FROM ruststream_internal.counter AS c
-		WHERE c.subscription_id = s.id AND c.since > clock_timestamp() - interval '20 s')
-	THEN
+	-- Begin with the newest row, because merges have deleted most others.
+	PERFORM FROM ruststream_internal.counter AS c
+	WHERE c.subscription_id = s.id AND c.since > recently ORDER BY c.since DESC LIMIT 1;
+	IF NOT FOUND THEN
 		PERFORM ruststream_internal.count(s.id, NULL, 0);
 	END IF;
 END $$;

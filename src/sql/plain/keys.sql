@@ -16,10 +16,13 @@ CREATE OR REPLACE FUNCTION ruststream_internal.reserved_keys()
 RETURNS bigint[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
 AS $$
+DECLARE
+	now CONSTANT pg_catalog.timestamptz := clock_timestamp();
 BEGIN
 	RETURN ARRAY(SELECT unnest(r.keys) FROM ruststream_internal.reservation AS r
-		WHERE r.until > clock_timestamp() AND r.pid <> pg_backend_pid()
+		WHERE r.until > now AND r.pid <> pg_backend_pid()
 			AND EXISTS (SELECT FROM pg_stat_get_activity(r.pid)));
 END $$;
 
@@ -46,6 +49,7 @@ RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '1 s'
+SET enable_seqscan = off
 AS $$
 BEGIN
 	IF s.queue = 'ruststream.schedule'::regclass AND waits THEN
@@ -122,14 +126,21 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Delete this session's reservations, and those that ended sessions have left.
+-- Delete this session's live reservations, and occasionally the expired ones of all sessions.
 CREATE OR REPLACE FUNCTION ruststream_internal.unreserve()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
 AS $$
+DECLARE
+	now CONSTANT pg_catalog.timestamptz := clock_timestamp();
+	lowest pg_catalog.timestamptz := now;
 BEGIN
+	IF ruststream_internal.sweep_is_due('ruststream_internal.reservation') THEN
+		lowest := '-infinity';
+	END IF;
 	DELETE FROM ruststream_internal.reservation AS r WHERE r.ctid = ANY (ARRAY(
-		SELECT o.ctid FROM ruststream_internal.reservation AS o WHERE o.pid = pg_backend_pid() OR o.until < now()
-		FOR UPDATE SKIP LOCKED));
+		SELECT o.ctid FROM ruststream_internal.reservation AS o
+		WHERE o.until >= lowest AND (o.pid = pg_backend_pid() OR o.until < now()) FOR UPDATE SKIP LOCKED));
 END $$;

@@ -120,7 +120,7 @@ DECLARE
 	setting pg_catalog.text := 'ruststream_session.noted_' || s.id;
 	this_second pg_catalog.text := floor(date_part('epoch', clock_timestamp()));
 BEGIN
-	-- note_worker() scans the counters, which grow with each ack until the next VACUUM.
+	-- Save most claims the query of note_worker().
 	IF current_setting(setting, true) IS DISTINCT FROM this_second THEN
 		PERFORM ruststream_internal.note_worker(s), set_config(setting, this_second, false);
 	END IF;

@@ -335,14 +335,12 @@ BEGIN
 				  FROM ruststream_internal.subscription AS u OFFSET 0) AS o
 			WHERE ruststream_internal.is_here(o.database, o.catalog, o.system_identifier))
 		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path,
-			m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
+			ruststream_internal.recall(u.id, 'checked') IS NOT NULL
+				AND ruststream_internal.recall(u.id, 'problem') IS NULL AS is_current
 		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
-			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
-				WHERE o.subscription_id = u.id AND o.kind IN ('checked', 'cursor', 'problem')
-				ORDER BY o.kind) AS kinds OFFSET 0) AS m
 		WHERE coalesce(u.id = named, u.workers > 0) AND u.handler_oid <> 0 AND NOT u.paused
 			AND (schedules IS NULL OR schedules = (u.queue = 'ruststream.schedule'::regclass))
-		ORDER BY 'cursor' = ANY (m.kinds), u.name
+		ORDER BY ruststream_internal.recall(u.id, 'cursor') IS NOT NULL, u.name
 	LOOP
 		poll_interval := least(poll_interval, s.poll_interval);
 		is_due := true;
