@@ -1,0 +1,249 @@
+"""Measure one row of test/bench/snapshot in an empty database, and print its cells."""
+
+import multiprocessing
+import sys
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import psycopg
+from psycopg.sql import quote
+
+import pg_ruststream
+
+RATE = 100
+ROUND = 3  # the tasks of a typical claim at that rate
+TASK_TABLE = "ruststream_tasks.task"
+PAYLOAD = '{"task": "empty", "args": [], "kwargs": {}}'
+
+ROW_LOCKS = """
+SELECT ruststream.create_queue('job', groups => true);
+SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
+
+FIFO = """
+SELECT ruststream.create_queue('job', 'lease', groups => true, fifo => true);
+SELECT ruststream.subscribe('job', 'job', NULL, group_name => '*')"""
+
+TRIGGER = """
+SELECT ruststream.create_queue('job', 'lease', groups => true);
+CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+CREATE TRIGGER keep BEFORE INSERT OR UPDATE ON job FOR EACH ROW EXECUTE FUNCTION keep();
+SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
+
+PARTITIONED = """
+CREATE TABLE job (
+    id bigint GENERATED ALWAYS AS IDENTITY,
+    tenant int DEFAULT floor(random() * 4),
+    group_name text NOT NULL,
+    retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
+    published_at timestamptz DEFAULT clock_timestamp(),
+    attempt int NOT NULL DEFAULT 1,
+    locked_until timestamptz, processed_at timestamptz, outcome text, payload jsonb,
+    PRIMARY KEY (id, tenant)
+) PARTITION BY LIST (tenant);
+CREATE TABLE job_0 PARTITION OF job FOR VALUES IN (0);
+CREATE TABLE job_1 PARTITION OF job FOR VALUES IN (1);
+CREATE TABLE job_2 PARTITION OF job FOR VALUES IN (2);
+CREATE TABLE job_3 PARTITION OF job FOR VALUES IN (3);
+CREATE INDEX ON job (group_name, retry_after, id) WHERE processed_at IS NULL;
+SELECT ruststream.attach_queue('job', 'id', group_column => 'group_name',
+    retry_after_column => 'retry_after', published_at_column => 'published_at',
+    attempt_column => 'attempt', locked_until_column => 'locked_until',
+    processed_at_column => 'processed_at', outcome_column => 'outcome',
+    payload_column => 'payload');
+SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
+
+
+@dataclass
+class Case:
+    create_job: str = ""  # SQL for a queue "job", which replaces TASK_TABLE
+    has_snapshot: bool = True
+    has_leases: bool = True
+    keys: int = 0
+    fifo_groups: int = 0
+    workers: int = 1
+    url: str = ""
+    idle_queues: int = 0
+
+
+CASES = {
+    "none": Case(has_snapshot=False),
+    "old": Case(),
+    "pooled": Case(workers=3, url="port=6432"),
+    "keys": Case(keys=100),
+    "idle": Case(idle_queues=1),
+    "idle-20": Case(idle_queues=20),
+    "hot-keys": Case(keys=3),
+    "row-locks": Case(ROW_LOCKS, has_leases=False),
+    "fifo": Case(FIFO, fifo_groups=100),
+    "trigger": Case(TRIGGER),
+    "partitioned": Case(PARTITIONED),
+}
+
+processes = multiprocessing.get_context("fork")
+# Workers count in shared memory, so that watching them reads no blocks.
+done = processes.Value("q")
+
+
+async def handle(row=None):
+    with done.get_lock():
+        done.value += 1
+
+
+def install(connection, case):
+    """Create the case's queue.  Return a function that publishes the task of a number."""
+    if case.create_job:
+        pg_ruststream.apply(connection)
+        connection.execute(case.create_job)
+        pg_ruststream.handler("job")(handle)
+
+        def publish(number):
+            group = str(number % case.fifo_groups) if case.fifo_groups else "default"
+            query = "SELECT ruststream.publish('job', %s::jsonb, %s)"
+            connection.execute(query, [PAYLOAD, group])
+
+    else:
+        task = pg_ruststream.task(name="empty")(handle)
+        pg_ruststream.apply(connection)
+
+        def publish(number):
+            key = number % case.keys if case.keys else None
+            task.using(partition_key=key).enqueue(connection)
+
+    return publish
+
+
+def add_ended_tasks(connection, case, tasks):
+    """Write the row versions that these tasks would have left, had they run until now.
+
+    Write them in small rounds like a worker, so that a task's versions mostly share a
+    page.  After three large statements, a search would change the page for each version.
+    """
+    table = "job" if case.create_job else TASK_TABLE
+    due = f"now() - ({tasks} - n) * interval '1 s' / {RATE}"
+    values = {
+        "group_name": f"n % {case.fifo_groups}" if case.fifo_groups else "'default'",
+        "retry_after": due,
+        "published_at": due,
+        "payload": quote(PAYLOAD),
+    }
+    if case.keys:
+        values["partition_key"] = f"n % {case.keys}"
+    ack = "processed_at = retry_after, outcome = 'completed'"
+    if case.has_leases:
+        claim = "locked_until = retry_after + '30 s', attempt = 2"
+        changes = [claim, f"{ack}, locked_until = NULL"]
+    else:
+        changes = [ack]
+    updates = "".join(
+        f"UPDATE {table} SET {each} WHERE id >= first_id;" for each in changes
+    )
+    connection.execute(
+        f"""DO $$ BEGIN
+            SET LOCAL enable_seqscan = off;
+            SET LOCAL plan_cache_mode = force_generic_plan;
+            FOR first_id IN 1 .. {tasks} BY {ROUND} LOOP
+                INSERT INTO {table} ({", ".join(values)})
+                SELECT {", ".join(values.values())}
+                FROM generate_series(first_id, least(first_id + {ROUND} - 1, {tasks})) AS n;
+                {updates}
+            END LOOP;
+            -- The plain edition leaves about one deleted row of counters per two tasks.
+            IF NOT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') THEN
+                INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
+                SELECT s.id, jsonb_build_object('ack', 2), {due}
+                FROM ruststream_internal.subscription AS s,
+                    generate_series(1, {tasks}, 2) AS n;
+                DELETE FROM ruststream_internal.counter WHERE counts ? 'ack';
+            END IF;
+        END $$"""
+    )
+    connection.execute("VACUUM (ANALYZE)")
+    connection.execute("SELECT pg_stat_force_next_flush()")
+
+
+@contextmanager
+def workers(case):
+    """Run the case's workers in other processes."""
+
+    def run():
+        pg_ruststream.Worker(case.url).run()
+
+    started = [processes.Process(target=run) for _ in range(case.workers)]
+    for process in started:
+        process.start()
+    try:
+        yield
+        assert all(process.is_alive() for process in started), "a worker has stopped"
+    finally:
+        for process in started:
+            process.kill()
+            process.join()
+
+
+def read_totals(connection):
+    blocks, transactions = connection.execute(
+        """SELECT (SELECT sum(blocks)::bigint FROM pg_statio_user_tables, unnest(ARRAY[
+                heap_blks_hit, heap_blks_read, idx_blks_hit, idx_blks_read,
+                toast_blks_hit, toast_blks_read, tidx_blks_hit, tidx_blks_read]) AS blocks),
+            xact_commit + xact_rollback
+        FROM pg_stat_database WHERE datname = current_database()"""
+    ).fetchone()
+    return blocks, transactions, done.value
+
+
+def measure_rates(connection, case, spend, warm_up, seconds):
+    """Return the blocks, transactions and tasks per second during spend(seconds)."""
+    with workers(case):
+        spend(warm_up)
+        before, began = read_totals(connection), time.monotonic()
+        spend(seconds)
+        after, elapsed = read_totals(connection), time.monotonic() - began
+    return [(last - first) / elapsed for first, last in zip(before, after)]
+
+
+def measure_idle(connection, case, warm_up, seconds):
+    for number in range(case.idle_queues):
+        pg_ruststream.task(name=f"task{number}", queue=f"queue{number}")(handle)
+    pg_ruststream.apply(connection)
+    _, transactions, _ = measure_rates(connection, case, time.sleep, warm_up, seconds)
+    return "", "", "", f"{transactions:.1f}"
+
+
+def measure_load(connection, case, ended, warm_up, seconds):
+    publish = install(connection, case)
+
+    def load(duration):
+        began = time.monotonic()
+        for number in range(duration * RATE):
+            time.sleep(max(0, began + number / RATE - time.monotonic()))
+            publish(number)
+
+    with psycopg.connect() as reader:
+        if case.has_snapshot:
+            reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
+        add_ended_tasks(connection, case, ended)
+        rates = measure_rates(connection, case, load, warm_up, seconds)
+    blocks, transactions, tasks = rates
+    # Take no lock, because a killed worker may hold it.
+    waiting = (warm_up + seconds) * RATE - done.get_obj().value
+    return (
+        f"{blocks / tasks:.1f}" if tasks else "no task ran",
+        f"{tasks:.0f}",
+        "yes" if waiting <= 2 * RATE else f"no, {waiting} waiting",
+        f"{transactions:.0f}",
+    )
+
+
+def main():
+    case = CASES[sys.argv[1]]
+    ended, warm_up, seconds = map(int, sys.argv[2:])
+    with psycopg.connect(autocommit=True) as connection:
+        if case.idle_queues:
+            cells = measure_idle(connection, case, warm_up, seconds)
+        else:
+            cells = measure_load(connection, case, ended, warm_up, seconds)
+    print(*cells, sep="|")
+
+
+main()
