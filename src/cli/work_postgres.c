@@ -331,6 +331,29 @@ drain(worker *me, const char *name)
 }
 
 /*
+ * Wait until a schedule exists, because work would poll ten times as often in the plain SQL
+ * edition.  Also return on a demoted server, so that the error of work ends the session.
+ */
+static bool
+await_schedule(worker *me)
+{
+	while (stage == STAGE_RUNNING)
+	{
+		if (!run(me,
+				 "SELECT WHERE pg_catalog.current_setting('transaction_read_only')::boolean"
+				 " OR EXISTS (SELECT FROM ruststream_internal.visible_subscription"
+				 " WHERE kind OPERATOR(pg_catalog.=) 'schedule')",
+				 NULL))
+			return false;
+		if (PQntuples(me->result) > 0)
+			break;
+		me->thread->problem[0] = '\0';
+		(void) sleep(1);
+	}
+	return true;
+}
+
+/*
  * Deliver for one subscription, or if name is NULL for all queues or all schedules.  Repeated calls
  * of drain would not do, because each one tries the failing rows again, whatever their backoff.
  */
@@ -345,6 +368,8 @@ serve_functions(worker *me, const char *name)
 		call = "CALL ruststream.work('1 s', schedules => true)";
 	else
 		call = "CALL ruststream.work('1 s', schedules => false)";
+	if (me->thread->serves_schedules && !await_schedule(me))
+		return false;
 	while (stage == STAGE_RUNNING)
 	{
 		json_decref(me->problems[1]);

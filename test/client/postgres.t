@@ -195,12 +195,16 @@ exits(0, qr/\A(.*row \d failed.*\n){5}.*further failures.*\n.*: 2 failures were 
 	'work', $url, 's', '--drain', '--exec', 'false');
 
 $worker = start({}, 'work', $url);
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, 'without names, the worker calls work');
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, 'without names, the worker calls work');
+shows("SELECT count(*) $OURS AND query LIKE '%''schedule'')'", 1, '.. but only looks for the first schedule');
+app(q{SELECT ruststream.schedule('first', '@yearly', 'slow')});
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, '.. until one exists');
+app(q{SELECT ruststream.unschedule('first')});
 server()->stop('immediate');
 server()->start;
 fresh('row_lock', "'handle'", 'workers => 1');
 publish(1);
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, '.. also after a crash of the server');
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, '.. also after a crash of the server');
 shows('SELECT count(*) FROM effect', 1, '.. and a new subscription is served');
 is(stop($worker), 0, '.. until SIGTERM');
 

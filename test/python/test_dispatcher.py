@@ -398,6 +398,23 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
     work()
     db.until(lambda: count("wait") >= 3)
     assert count("claim") <= 10 + count("wait")
+    assert count("work") == 0
+
+    # The first SQL handler and the first schedule are served nevertheless.
+    db.execute(
+        """
+        CREATE FUNCTION one(jsonb) RETURNS void LANGUAGE sql
+            AS 'INSERT INTO done VALUES (1)';
+        CREATE FUNCTION two() RETURNS void LANGUAGE sql AS 'INSERT INTO done VALUES (2)';
+        SELECT ruststream.subscribe('q', ruststream.create_queue('q'), 'one');
+        SELECT ruststream.publish('q', '{}')
+        """
+    )
+    db.until(lambda: db.done() == [1])
+    assert not any(each.endswith("NULL, True)") for each in statements)
+    db.execute("SELECT ruststream.schedule('two', '@yearly', 'two')")
+    db.execute("SELECT ruststream.run_now('two')")
+    db.until(lambda: 2 in db.done())
 
 
 def test_a_subtask_cannot_write_in_the_transaction_of_the_next_task(db, work):

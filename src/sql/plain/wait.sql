@@ -179,7 +179,7 @@ BEGIN
 	CALL ruststream_internal.refuse_block('wait');
 	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
 	LOOP
-		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+		CALL ruststream_internal.begin_poll();
 		began := pg_catalog.clock_timestamp();
 		SELECT * INTO due, next_due
 		FROM ruststream_internal.find_due(pg_catalog.current_setting('search_path'), names, raises, must_check);

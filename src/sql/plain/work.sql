@@ -25,6 +25,21 @@ BEGIN
 	END IF;
 END $$;
 
+/*
+ * Prepare a transaction for a poll.  Keep the current one if it is read committed and has written nothing, so that a
+ * sleep and the next poll cost one transaction.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.begin_poll()
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF pg_catalog.current_setting('transaction_isolation') OPERATOR(pg_catalog.<>) 'read committed'
+		OR pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL
+	THEN
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+	END IF;
+END $$;
+
 -- Raise the extension's error if our procedure "name" cannot commit.  Otherwise this COMMIT fails with another message.
 CREATE OR REPLACE PROCEDURE ruststream_internal.refuse_block(name text)
 LANGUAGE plpgsql
@@ -407,7 +422,7 @@ BEGIN
 		named := (ruststream_internal.begin_drain(subscription, NULL, path)).subscription_id;
 	END IF;
 	LOOP
-		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+		CALL ruststream_internal.begin_poll();
 		-- Wait for an upgrade here, because a poll waits for no lock.  The next CALL then runs the new code.
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();

@@ -121,7 +121,16 @@ SQL
 	due('empty,expired');
 	is(sql('SELECT count(*) FROM expired'), 0, 'a waiter prunes');
 
-	if ($database ne 'plain')
+	if ($database eq 'plain')
+	{
+		for my $call (call('empty,a,c', '0'), q{CALL ruststream.work('0')})
+		{
+			$before = transactions();
+			$waiter->do($call);
+			is(transactions() - $before, 3, "$call: the poll, the return and this count take one transaction each");
+		}
+	}
+	else
 	{
 		$before = transactions();
 		due_after('empty', sub { publish($_) for ('other') x 200, 'empty' });

@@ -21,11 +21,19 @@ from ..execution.deliveries import READ_ONLY
 from ..logs import ErrorLog
 
 RETRY_DELAY = 0.5  # seconds after an error
+_UNUSED_DELAY = 1  # seconds between looks for the first SQL handler or schedule
 
 UNREACHABLE = "waiting for the database"
 
 # A locked row must not keep the dispatcher from extending the other leases.
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
+
+# On a demoted server, the error of ruststream.work makes the session connect again.
+_NEEDS_WORK = """
+    SELECT pg_catalog.current_setting('transaction_read_only')::boolean OR EXISTS (
+        SELECT FROM ruststream_internal.subscription
+        WHERE handler_oid OPERATOR(pg_catalog.<>) 0
+            AND (kind OPERATOR(pg_catalog.=) 'schedule') IS {schedules})"""
 
 
 class Session(Adapter):
@@ -164,11 +172,16 @@ def work_in_server(session: Session, schedules: bool, stop: threading.Event) -> 
     """Serve either the SQL handlers or the schedules of the plain edition.
 
     Each has a thread, so that a slow schedule stops no queue.  The schedules wait in
-    the client, which leaves the server's connection to other clients of a pooler.
+    the client, which leaves the server's connection to other clients of a pooler.  So
+    does a thread that has nothing to serve.
     """
     duration, pause = (0, 0.5) if schedules else (0.5, 0)
     while not stop.is_set():
         try:
+            [(is_needed,)] = session.run(_NEEDS_WORK.format(schedules=schedules))
+            if not is_needed:
+                stop.wait(_UNUSED_DELAY)
+                continue
             session.run(f"CALL ruststream.work('{duration} s', NULL, {schedules})")
             stop.wait(pause)
         except Exception as error:
