@@ -80,6 +80,64 @@ BEGIN
 END $$;
 
 /*
+ * Name the oldest session, prepared transaction or replication slot that keeps vacuum from removing this database's
+ * dead rows, and the remedy.  Return NULL if none is older than min_age.
+ *
+ * A slot has no time, and the server hides the times of other roles' sessions.  These count as old after 10,000
+ * transactions.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.vacuum_blocker(min_age interval)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF pg_is_in_recovery() THEN
+		RETURN NULL; -- a standby cannot see the sessions of the primary
+	END IF;
+	RETURN (
+		WITH session AS (
+			SELECT a.*, concat('process ', a.pid, ', application "' || nullif(a.application_name, '') || '"') AS name,
+				format('let it finish, or call pg_terminate_backend(%s)', a.pid) AS remedy
+			FROM pg_stat_activity AS a
+			-- Vacuum ignores other vacuums.  A parallel worker has the snapshot of its leader.
+			WHERE a.pid NOT IN (SELECT v.pid FROM pg_stat_progress_vacuum AS v) AND a.leader_pid IS NULL),
+		-- A writer of any database counts, because each new snapshot reaches back to it.
+		writer (xid, since, name, remedy) AS (
+			SELECT s.backend_xid, s.xact_start, 'the transaction of ' || s.name, s.remedy FROM session AS s
+			UNION ALL
+			SELECT p.transaction, p.prepared, format('prepared transaction %L of database %I', p.gid, p.database),
+				'end it with COMMIT PREPARED or ROLLBACK PREPARED'
+			FROM pg_prepared_xacts AS p),
+		reader (xid, since, name, remedy) AS (
+			SELECT s.backend_xmin, s.xact_start, 'the snapshot of ' || s.name, s.remedy
+			FROM session AS s WHERE s.datname = current_database() AND s.pid <> pg_backend_pid()
+			UNION ALL
+			SELECT s.backend_xmin, NULL, 'the standby of ' || s.name,
+				'end its long queries, or turn off hot_standby_feedback'
+			FROM session AS s WHERE s.datid IS NULL
+			UNION ALL
+			-- The catalog_xmin of a logical slot keeps no row of a queue.
+			SELECT r.xmin, NULL, format('replication slot %L', r.slot_name),
+				CASE WHEN r.active THEN 'end the long queries of its standby'
+					ELSE 'start its standby, or call pg_drop_replication_slot' END
+			FROM pg_replication_slots AS r)
+		SELECT format('vacuum is held back by %s (%s old): %s', h.name,
+			coalesce(date_trunc('second', clock_timestamp() - h.since)::text, age(h.xid) || ' transactions'), h.remedy)
+		FROM (
+			SELECT * FROM writer
+			UNION ALL
+			-- A snapshot that only reaches back to a running writer may be new.
+			SELECT * FROM reader AS r WHERE NOT EXISTS (SELECT FROM writer AS w WHERE w.xid = r.xid)) AS h
+		WHERE age(h.xid) > 0 AND coalesce(clock_timestamp() - h.since >= min_age, age(h.xid) >= 10000)
+		ORDER BY age(h.xid) DESC, h.since, h.name
+		LIMIT 1);
+EXCEPTION
+	WHEN insufficient_privilege THEN
+		RETURN NULL; -- an administrator has revoked one of these views
+END $$;
+
+/*
  * Return the cause, the explanation and the remedy for a task that a stalled worker holds up, or NULL.  If is_claimed,
  * only the task's own worker counts, which may be known as "holder".  Otherwise any worker of the subscription counts.
  */

@@ -240,7 +240,9 @@ FROM ruststream_internal.visible_subscription AS s
 							WHEN s.kind = 'schedule' THEN 'or interrupt its worker'
 							ELSE 'or interrupt its worker and cancel the task'
 						END) END]
-			WHEN health.state = 'behind' THEN ARRAY['behind', health.wait || ': ask ruststream.why, or raise max_wait']
+			WHEN health.state = 'behind' THEN
+				ARRAY['behind', concat(health.wait, ': ask ruststream.why, or raise max_wait',
+					'; ' || ruststream_internal.vacuum_blocker(least(l.max_wait, '1 min')))]
 			WHEN health.state = 'degraded' AND d.dead > 0 THEN
 				ARRAY['degraded', concat(coalesce('task ' || d.dead_id, 'a task'), ' is dead', health.error,
 					': fix the cause and redrive, or cancel it')]
