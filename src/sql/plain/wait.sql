@@ -57,14 +57,15 @@ END$template$::pg_catalog.text;
 $$;
 
 -- Raise the errors that a claim would raise, and take a step of pruning if one is due.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_and_prune(path text, s ruststream_internal.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_and_prune(
+	path text, s ruststream_internal.subscription, seconds_to_next integer)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
-	check_after numeric := extract(epoch FROM clock_timestamp()) + 5;
+	check_after numeric := extract(epoch FROM clock_timestamp()) + seconds_to_next;
 BEGIN
 	PERFORM ruststream_internal.refuse_read_only('wait'),
 		ruststream_internal.claim_for_caller(path, s.name, 0, only_peeks => true);
@@ -128,12 +129,16 @@ AS $$
 DECLARE
 	is_superuser boolean := ruststream_internal.may_be_superuser(
 		coalesce(pg_get_userbyid(ruststream_internal.login()), current_user));
+	-- With many subscriptions, the checks would otherwise cost more than all polls.
+	seconds_between_checks integer := least(greatest(cardinality(names) / 2, 5), 30);
 	name pg_catalog.text;
 	s ruststream_internal.subscription;
 	check_after numeric;
 	due_at pg_catalog.timestamptz;
 BEGIN
 	due := '{}';
+	-- A worker must leave a demoted server immediately.
+	must_check := must_check OR current_setting('transaction_read_only')::boolean;
 	FOREACH name IN ARRAY names LOOP
 		IF name IS NULL THEN
 			RAISE null_value_not_allowed USING MESSAGE = 'argument "subscriptions" must not contain nulls',
@@ -143,7 +148,7 @@ BEGIN
 			s := ruststream_internal.subscription_found(name);
 			check_after := nullif(current_setting('ruststream_session.check_after_' || s.id, true), '');
 			IF must_check OR coalesce(check_after, 0) <= extract(epoch FROM clock_timestamp()) THEN
-				PERFORM ruststream_internal.check_and_prune(path, s);
+				PERFORM ruststream_internal.check_and_prune(path, s, seconds_between_checks);
 			ELSIF is_superuser THEN
 				PERFORM ruststream_internal.check_caller(s.queue);
 			END IF;

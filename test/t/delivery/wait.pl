@@ -129,6 +129,15 @@ SQL
 			$waiter->do($call);
 			is(transactions() - $before, 3, "$call: the poll, the return and this count take one transaction each");
 		}
+
+		queue('rare');
+		my ($id, $began) = $session->selectrow_array(
+			q{SELECT id, extract(epoch FROM now()) FROM ruststream_internal.subscription WHERE name = 'rare'});
+		due('rare' . ',empty' x 49);
+		cmp_ok($waiter->selectrow_array("SHOW ruststream_session.check_after_$id") - $began,
+			'>=', 25, 'each of many subscriptions is checked less often');
+		$waiter->do('SET default_transaction_read_only = on');
+		is(due('rare'), '{rare}', 'but a demoted server is noticed immediately');
 	}
 	else
 	{
