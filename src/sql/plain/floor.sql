@@ -106,6 +106,7 @@ SET enable_seqscan = off
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
+	margin CONSTANT interval := ruststream_internal.floor_margin();
 	snapshot pg_catalog.pg_snapshot := pg_current_snapshot();
 	first_writer pg_catalog.xid8 := memo.next_writer;
 	times pg_catalog.tstzmultirange := '{}';
@@ -116,8 +117,10 @@ BEGIN
 			first_writer := least(first_writer, memo.writers[i]);
 		END IF;
 	END LOOP;
+	-- A column such as timestamptz(3) has rounded the times.
 	RETURN times + coalesce((
-		SELECT multirange(tstzrange(min(b.due), max(b.due), '[]')) FROM ruststream_internal.backdated AS b
+		SELECT multirange(tstzrange(min(b.due) - margin, max(b.due) + margin, '[]'))
+		FROM ruststream_internal.backdated AS b
 		WHERE b.subscription_id = $1 AND b.writer >= first_writer HAVING count(*) > 0), '{}');
 END $$;
 

@@ -74,6 +74,8 @@ my @floored = (qw(keyless backlog handled grouped morgue), @keyed);
 sql(q{CREATE FUNCTION handler(payload jsonb) RETURNS void LANGUAGE sql AS ''});
 make_queue($_) for qw(keyless backlog stamped secured);
 make_queue($_, queue => 'partition_key => true', subscription => $keyed{$_}) for @keyed;
+sql('ALTER TABLE backlog ALTER retry_after TYPE timestamptz(3)');
+add_ended('backlog', 'backlog');    # The rewrite has removed the index entries.
 make_queue('handled', handler => 'handler');
 make_queue('grouped', queue => 'groups => true', subscription => q{dead_letter => 'morgue', max_attempts => 5});
 sql(q{SELECT ruststream.subscribe('morgue', 'grouped', NULL)});
@@ -147,6 +149,9 @@ deliver('grouped', 'dead_letter()');
 is(deliver('morgue', q{retry_after('1 h')}), $doomed, 'the consumer of a dead-letter group finds an old task');
 sql(q{SELECT ruststream.redrive('grouped')});
 is(deliver('grouped'), $doomed, 'a claim finds it after redrive');
+
+my $rounded = publish('backlog', q{run_at => '2020-01-01 00:00:00.0004'});
+is(deliver('backlog'), $rounded, 'a claim finds a past run_at that the column has rounded');
 
 # These are the grants that the documentation lists.
 $node->safe_psql('postgres', <<'SQL');
