@@ -195,4 +195,9 @@ SELECT memo IS NULL AND NOT EXISTS (SELECT FROM ruststream_internal.backdated WH
 FROM floors WHERE name = 'keyless'
 SQL
 
+sql(q{INSERT INTO keyless (payload) SELECT '1' FROM generate_series(1, 2000)});
+sql('VACUUM (ANALYZE, INDEX_CLEANUP ON) keyless');
+sql(q{SELECT ruststream_internal.renew_floor(id, queue, scope) FROM floors WHERE name = 'keyless'});
+is(sql(q{SELECT memo IS NULL FROM floors WHERE name = 'keyless'}), 't', 'a vacuumed backlog gets no floor');
+
 done_testing();
