@@ -55,7 +55,7 @@ BEGIN
 END $$;
 
 -- This runs as the owner, because a publisher has no privileges on our tables.  A false row can only widen a search.
-CREATE OR REPLACE FUNCTION ruststream_internal.record_backdated(queue regclass, due timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.record_backdated(queue regclass, due timestamptz, group_name text)
 RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -64,19 +64,23 @@ BEGIN
 	-- Only a subscription that surveys deletes these rows.
 	INSERT INTO ruststream_internal.backdated (subscription_id, writer, due)
 	SELECT s.id, pg_current_xact_id(), $2 FROM ruststream_internal.subscription AS s
-	WHERE s.queue = $1 AND ruststream_internal.floor_scope(s, ruststream_internal.queue_of($1)) IS NOT NULL;
+	WHERE s.queue = $1 AND ($3 IS NULL OR coalesce(s.group_name, s.name) IN ($3, '*'))
+		AND ruststream_internal.floor_scope(s, ruststream_internal.queue_of($1)) IS NOT NULL;
 END $$;
 
--- Rule 3.  Call this in each transaction that gives a leased queue's row this due time, or moves it in the index.
-CREATE OR REPLACE FUNCTION ruststream_internal.note_due(queue regclass, due timestamptz)
+/*
+ * Rule 3.  Call this in each transaction that gives a leased queue's row this due time, or moves it in the index.
+ * Without the row's group, all subscriptions of the queue search there.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.note_due(queue regclass, due timestamptz, group_name text DEFAULT NULL)
 RETURNS void
-LANGUAGE plpgsql STRICT
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM pg_current_xact_id(); -- before reading the clock, for rules 1 and 2
 	IF due < clock_timestamp() - ruststream_internal.floor_margin() THEN
-		PERFORM ruststream_internal.record_backdated(queue, due);
+		PERFORM ruststream_internal.record_backdated(queue, due, group_name);
 	END IF;
 END $$;
 

@@ -145,7 +145,15 @@ is_cheap('keyless', \&deliver, $late, 'a claim finds a late commit');
 is_cheap('backlog', \&deliver, publish('backlog'), 'an urgent task comes first');
 is_cheap('backlog', \&deliver, sql('SELECT max(id) FROM backlog WHERE priority = 5'), 'the oldest task follows');
 
+my $told = 'SELECT name FROM floors JOIN ruststream_internal.backdated ON subscription_id = id
+	WHERE writer = pg_current_xact_id()';
+sql('BEGIN');
+publish('grouped', q{'grouped'}, $long_ago);
+is(sql($told), 'grouped', 'a past run_at is noted only for the subscription of its group');
+sql('ROLLBACK; BEGIN');
 deliver('grouped', 'dead_letter()');
+is(sql($told), 'morgue', 'so is the time of a dead letter');
+sql('COMMIT');
 is(deliver('morgue', q{retry_after('1 h')}), $doomed, 'the consumer of a dead-letter group finds an old task');
 sql(q{SELECT ruststream.redrive('grouped')});
 is(deliver('grouped'), $doomed, 'a claim finds it after redrive');
