@@ -322,9 +322,9 @@ BEGIN
 		USING CASE WHEN is_full THEN ARRAY[ruststream_internal.whole_range()]
 			ELSE ruststream_internal.search_ranges(subscription_id, scope) END;
 	new.floor := least(new.horizon, (SELECT min(lower(t)) FROM unnest(times) AS t));
-	-- List the ten priorities that have had a task last.  search_ranges() needs room on both sides of each.
+	-- List priority 0, and the nine others that have had a task last.  search_ranges() needs room around each.
 	new.priorities := ARRAY(
-		SELECT p.priority FROM unnest(priorities || old.priorities || 0::bigint) WITH ORDINALITY AS p (priority, place)
+		SELECT p.priority FROM unnest(0::bigint || priorities || old.priorities) WITH ORDINALITY AS p (priority, place)
 		WHERE p.priority BETWEEN -9223372036854775807 AND 9223372036854775806
 		GROUP BY p.priority ORDER BY min(p.place) LIMIT 10);
 	new.times := ARRAY(

@@ -118,6 +118,7 @@ for my $queue (@keyed)
 }
 sql(q{SELECT ruststream.publish('backlog', '1', priority => 5, run_at => now() - i * interval '2 min')
 	FROM generate_series(1, 40) AS i});
+sql(q{SELECT ruststream.publish('backlog', '1', priority => i) FROM generate_series(6, 20) AS i});
 my $doomed = publish('grouped', q{'grouped'}, $long_ago);
 my $writer = $node->open_session('postgres', 'app');
 my $late = sql('BEGIN; INSERT INTO keyless DEFAULT VALUES RETURNING id', $writer);
@@ -142,6 +143,8 @@ sql("UPDATE keyless SET locked_until = now() WHERE id = $running{keyless}");
 is_cheap('keyless', \&deliver, $running{keyless}, 'a claim finds an expired lease');
 sql('COMMIT', $writer);
 is_cheap('keyless', \&deliver, $late, 'a claim finds a late commit');
+is(sql(q{SELECT 0 = ANY ((memo).priorities) FROM floors WHERE name = 'backlog'}),
+	't', 'many other priorities do not displace the default one');
 is_cheap('backlog', \&deliver, publish('backlog'), 'an urgent task comes first');
 is_cheap('backlog', \&deliver, sql('SELECT max(id) FROM backlog WHERE priority = 5'), 'the oldest task follows');
 
