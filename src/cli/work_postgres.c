@@ -781,6 +781,20 @@ deliver(worker *me)
 	return run(me, "COMMIT", NULL);
 }
 
+/* Wait until the worker stops, or until a claim may return a task or an error. */
+static bool
+await_task(worker *me, const char *name)
+{
+	do
+	{
+		rs_log_omitted(me->log_limit, &notices);
+		if (!run(me, "CALL ruststream.wait(ARRAY[$1], '1 s')", PARAMETERS(name)))
+			return false;
+		me->thread->problem[0] = '\0';
+	} while (stage == STAGE_RUNNING && strcmp(PQgetvalue(me->result, 0, 0), "{}") == 0);
+	return true;
+}
+
 static bool
 serve_program(worker *me, const char *name)
 {
@@ -802,7 +816,7 @@ serve_program(worker *me, const char *name)
 		else if (me->drains)
 			break;
 		else
-			is_done = run(me, "CALL ruststream.wait($1, '1 s')", PARAMETERS(name));
+			is_done = await_task(me, name);
 		if (!is_done)
 			return false;
 		me->thread->problem[0] = '\0';

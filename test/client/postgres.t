@@ -296,6 +296,13 @@ for my $form (qw(row_lock lease))
 }
 
 fresh('lease', 'NULL');
+$worker = start({}, 'work', $url, qw(s --trace --exec true));
+ok((eventually { `cat $worker->{files}.out` =~ /^(CALL ruststream\.wait.*\n){2}/m }), 'an idle worker only waits');
+publish(1);
+shows('SELECT count(*) FROM jobs', 0, '.. until a task is due');
+stop($worker);
+
+fresh('lease', 'NULL');
 publish(1);
 $worker = start({}, 'work', $url, 's', '--drain', '--trace', '--exec', $WAITS);
 appears("$place/1");
