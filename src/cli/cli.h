@@ -83,6 +83,8 @@ extern int64_t option_number(const request *asked, const char *name, int64_t lea
 /* Return a point in time in milliseconds since 1970, or 0 if it is not given. */
 extern int64_t option_time(const request *asked, const char *name);
 extern const char *option_program(const request *asked); /* --exec or --url */
+/* Store the value of the command's option number n. */
+extern void set_option(request *asked, int n, const char *value);
 /* Return the payload of publish, or NULL.  For "-", read standard input, or exit. */
 extern const char *read_payload(const request *asked, size_t *length);
 extern bool is_postgres(const request *asked);

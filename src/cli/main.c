@@ -101,6 +101,7 @@ run_subscribe(const request *asked, ruststream *db)
 		.handler = option_value(asked, "handler"),
 		.group_name = option_value(asked, "group"),
 		.program = option_program(asked),
+		.http_headers = option_value(asked, "http-headers"),
 		/* Zero is refused, because it would mean that the option is not given. */
 		.workers = (int) option_number(asked, "workers", 1, 64, 0),
 		.max_attempts = (int) option_number(asked, "max-attempts", 1, 1000000, 0),
@@ -130,6 +131,7 @@ static const option_text subscribe_options[] = {
 	{"handler", "SQL", "SQL for each row; MySQL: or a procedure; PostgreSQL: only a function"},
 	{"exec", "COMMAND", "a program that gets the payload as input and returns an exit status"},
 	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},
+	{"http-headers", "LIST", "headers and their variables: Authorization=RUSTSTREAM_HEADER_X,.."},
 	{"group", "NAME", "the group to read; by default the subscription's name"},
 	{"transactional", "on|off",
 	 "off: keep the writes for every outcome; default on; programs and URLs are always off"},
@@ -246,6 +248,7 @@ static const option_text work_options[] = {
 	{"progress", NULL, "with --drain: report the progress each second; default on a terminal"},
 	{"exec", "COMMAND", "PostgreSQL: run a program for each task of the named subscriptions"},
 	{"url", "URL", "PostgreSQL: send each task in a POST request instead"},
+	{"http-headers", "LIST", "PostgreSQL: as in Authorization=RUSTSTREAM_HEADER_X,.."},
 	{"workers", "N", "PostgreSQL: number of sessions per named subscription; default 1"},
 	{"batch-size", "N", "PostgreSQL: tasks per program, or parallel requests per session"},
 	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},
@@ -485,7 +488,7 @@ parse(request *asked, int argc, char **argv)
 	while ((found = getopt_long(argc, argv, ":h", known, NULL)) != -1)
 	{
 		if (found >= FIRST_OPTION)
-			asked->values[found - FIRST_OPTION] = optarg != NULL ? optarg : "";
+			set_option(asked, found - FIRST_OPTION, optarg != NULL ? optarg : "");
 		else if (found == JSON)
 			asked->json = true;
 		else if (found == 'h')

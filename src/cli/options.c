@@ -17,6 +17,15 @@ optional_word(const request *asked, int n)
 	return asked->words[n];
 }
 
+void
+set_option(request *asked, int n, const char *value)
+{
+	/* The last value of an option counts, but a request must not lose a header that way. */
+	if (asked->values[n] != NULL && strcmp(asked->command->options[n].name, "http-headers") == 0)
+		complain(asked, "give --http-headers only once, with commas between the headers");
+	asked->values[n] = value;
+}
+
 const char *
 option_value(const request *asked, const char *name)
 {
@@ -103,6 +112,8 @@ option_program(const request *asked)
 {
 	const char *url = option_value(asked, "url");
 
+	if (url == NULL && option_flag(asked, "http-headers"))
+		complain(asked, "--http-headers needs --url");
 	if (url == NULL)
 		return option_value(asked, "exec");
 	if (option_flag(asked, "exec"))

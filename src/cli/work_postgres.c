@@ -57,6 +57,7 @@ typedef struct worker
 	bool has_left_rows;  /* a CALL of drain has reported that only rows in their backoff remain */
 	const char *program; /* a command or a URL; NULL: the subscription's function */
 	int64_t batch_size;  /* 0: one task at a time */
+	const char *http_headers;
 	int64_t timeout;     /* 0: none */
 	void *connections;   /* the HTTP connections, if the handler is a URL */
 	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
@@ -285,6 +286,8 @@ load(worker *me, const char *name)
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_ERROR), &me->on_error);
 	me->lease = time_setting(me, LEASE);
 	me->max_retry_delay = time_setting(me, MAX_RETRY_DELAY);
+	if (!rs_http_check_headers(me->http_headers, true, &me->error))
+		return false;
 	return me->program == NULL || rs_program_check(me->program, &me->error);
 }
 
@@ -705,6 +708,7 @@ call_handler(worker *me)
 {
 	rs_call call = {
 		.program = me->program,
+		.http_headers = me->http_headers,
 		.tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
 		.answers = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
 		.is_batch = me->batch_size > 0,
@@ -851,6 +855,7 @@ read_options(worker *me, const request *asked)
 {
 	check_postgres_url(asked);
 	me->program = option_program(asked);
+	me->http_headers = option_value(asked, "http-headers");
 	me->batch_size = option_number(asked, "batch-size", 1, 10000, 0);
 	me->timeout = option_duration(asked, "timeout", 1, 0) * RS_MILLISECOND;
 	if (me->program != NULL && asked->word_count == 0)

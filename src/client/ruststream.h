@@ -248,6 +248,8 @@ typedef struct ruststream_subscription
 	/* A cron expression in UTC, or an interval such as "5 min".  The payload is a run's time. */
 	const char *schedule;
 	bool catch_up; /* make up for all missed runs, not only the latest one */
+	/* For a URL: "Authorization=RUSTSTREAM_HEADER_SHOP,..", which names the worker's variables. */
+	const char *http_headers;
 } ruststream_subscription;
 
 /*

@@ -331,6 +331,55 @@ sub policies
 	return;
 }
 
+sub custom_headers
+{
+	local @ENV{qw(RUSTSTREAM_HEADER_A RUSTSTREAM_HEADER_B)} = ('Bearer hush', 'b=1, c');
+	my @headers = ('--http-headers', 'Authorization=RUSTSTREAM_HEADER_A, X-Key=RUSTSTREAM_HEADER_B');
+	my $worker = work([qw(echo1 echo2)], 60, @headers);
+	my $request = receive();
+	is("@$request{qw(Authorization X-Key)}", 'Bearer hush b=1, c', "$name: headers come from the environment");
+	answer($request, 401, undef, 'hush is wrong');
+	answer(receive(), 200, 'Ruststream-Snooze: hush');
+	unlike(join(' ', finish($worker), map { ask("SELECT * FROM $_") } 'jobs', $engine->{failures}),
+		qr/hush/, '.. and an echo reaches no log or table');
+	like(failure($request->{'Idempotency-Key'}), qr/HTTP status 401/, '.. but the status does');
+
+	for my $value (undef, ' ', "hush\r\nEvil: 1")
+	{
+		local $ENV{RUSTSTREAM_HEADER_B} = $value // '';
+		delete $ENV{RUSTSTREAM_HEADER_B} if !defined $value;
+		like(
+			(finish(work(['a'], 60, @headers)))[2],
+			qr/\A(?!.*hush).*HEADER_B (is missing|contains a line break)/s,
+			'a bad value is reported');
+		is(ask('SELECT COUNT(attempt) FROM jobs'), 0, '.. before any claim');
+	}
+
+	my @command =
+	  $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));
+	my $refusal = sub { (run(@command, '--url', $target, '--http-headers', @_))[2] };
+	like($refusal->($_), qr/\A(?!.*hush).*headers is invalid/s, 'an invalid list is refused, but not quoted')
+	  for '', 'Authorization: hush', 'A=hush', 'A=RUSTSTREAM_HTTP_SECRET', "A\nB=RUSTSTREAM_HEADER_A";
+	like($refusal->("$_=RUSTSTREAM_HEADER_A"), qr/is reserved/, "$_ is reserved") for qw(webhook-id Ruststream-Attempt);
+	like((run(@command, qw(--exec true), @headers))[2], qr/needs --url/, 'a program takes no headers');
+	like($refusal->('A=RUSTSTREAM_HEADER_A', @headers), qr/only once/, 'a second list does not replace the first');
+	return if $name eq 'postgres';
+
+	run('subscribe', $engine->{url}, qw(other --schedule @yearly --url), $target);
+	my $time = $name eq 'mysql' ? '2001-01-01' : '2001-01-01T00:00:00+00:00';
+	ask("UPDATE ruststream_schedule SET run_at = '$time', due = '$time'");
+	$worker = start({}, 'work', $engine->{url});
+	my %requests = receive_all(2);
+	is(join(' ', grep { $requests{$_}{Authorization} } keys %requests),
+		'a', 'another subscription of the process sends none');
+	kill 'TERM', $worker->{pid};
+	said($worker, qr/stopping/);
+	answer($_, 200) for values %requests;
+	finish($worker);
+	run('unsubscribe', $engine->{url}, 'other');
+	return;
+}
+
 sub refusals
 {
 	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
@@ -386,6 +435,7 @@ for (sort keys %ENGINE)
 		run('install', $engine->{url}, $name eq 'sqlite' ? '--wal' : ());
 		run('attach', $engine->{url}, qw(jobs --delete-finished --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
 	}
+	custom_headers();
 	requests();
 	responses();
 	snooze();

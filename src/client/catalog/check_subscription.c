@@ -40,6 +40,10 @@ bind_handler(rs_session *session, rs_plan *plan)
 	if (from->handler != NULL && from->program != NULL)
 		return rs_refuse(session, "Give one of them.",
 						 "a subscription has a handler or a program, not both");
+	if (from->http_headers != NULL && !rs_is_http(from->program))
+		return rs_refuse(session, "Omit http_headers.", "HTTP headers need a URL as the handler");
+	if (!rs_http_check_headers(from->http_headers, false, session->error))
+		return false;
 	if (from->program != NULL && plan->policy.transactional)
 		return rs_refuse(session,
 						 "Omit transactional. Only an SQL handler or a callback can write in the "

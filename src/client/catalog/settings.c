@@ -68,6 +68,7 @@ static const setting of_subscription[MAX_SETTINGS] = {
 	{OF(queue)},
 	{OF(handler)},
 	{OF(program)},
+	{OF(http_headers)},
 	{OF(group_name)},
 	{OF(transactional), .words = "on off", .hint = "Use on or off."},
 	{OF(workers), NUMBER, .most = 64, .hint = "Use 1 to 64.", .otherwise.integer = 1},

@@ -195,6 +195,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	ruststream_worker *worker = claim->worker;
 	rs_call call = {
 		.program = worker->program,
+		.http_headers = worker->plan.subscription.http_headers,
 		.tasks = claim->given,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,

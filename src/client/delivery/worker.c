@@ -135,7 +135,10 @@ load(ruststream_worker *worker)
 	if (!worker->is_loaded || rs_monotonic() < worker->next_reload)
 		return worker->is_loaded;
 	worker->next_reload = rs_monotonic() + RELOAD_INTERVAL;
-	return worker->program == NULL || rs_program_check(worker->program, &handle->error);
+	if (worker->program == NULL)
+		return true;
+	return rs_program_check(worker->program, &handle->error) &&
+		   rs_http_check_headers(worker->plan.subscription.http_headers, true, &handle->error);
 }
 
 /* -------------------------------------------------------------- reporting */

@@ -17,7 +17,8 @@
 /* One call of a handler. */
 typedef struct rs_call
 {
-	const char *program; /* a command, or a URL */
+	const char *program;      /* a command, or a URL */
+	const char *http_headers; /* NAME=VARIABLE,..; NULL: none */
 	ruststream_delivery **tasks;
 	rs_answer **answers; /* receive the result of each task; the reason describes a failure */
 	int count;
@@ -41,6 +42,19 @@ extern char *rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 extern char *rs_program_delay(char *text, rs_answer *answer);
 extern char *rs_next_line(char **text);
 extern bool rs_read_outcomes(const rs_call *call, char *output, rs_error *error);
+
+/* http_headers.c */
+typedef struct rs_http_header
+{
+	const char *name;
+	const char *variable;
+	const char *value;
+	struct rs_http_header *next;
+} rs_http_header;
+
+extern bool rs_http_read_headers(const char *list, bool sends, rs_arena *arena,
+								 rs_http_header **first, rs_error *error);
+extern bool rs_http_check_headers(const char *list, bool sends, rs_error *error);
 
 /* http.c */
 #define RS_HTTP_NEEDS_NO_TRANSACTION "requests to a URL cannot be sent in an open transaction"

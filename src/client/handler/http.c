@@ -96,6 +96,19 @@ add_header(transfer *one, rs_arena *arena, const char *name, const char *value)
 		one->is_exhausted = true;
 }
 
+/* Add the subscription's headers.  The worker has checked them, so only memory can be missing. */
+static void
+add_custom_headers(transfer *one, rs_arena *arena, const char *list)
+{
+	rs_http_header *header;
+	rs_error ignored;
+
+	if (!rs_http_read_headers(list, true, arena, &header, &ignored))
+		one->is_exhausted = true;
+	for (; header != NULL; header = header->next)
+		add_header(one, arena, header->name, header->value);
+}
+
 /* Write special characters as %XX, because an id or a name may contain line ends. */
 static const char *
 escape(const transfer *one, rs_arena *arena, const char *text)
@@ -204,6 +217,7 @@ add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task,
 	add_header(one, &arena, "Webhook-Signature", sign(&arena, id, now, body, task->payload_length));
 	/* Otherwise libcurl waits for the receiver's permission to send a large body. */
 	add_header(one, &arena, "Expect", "");
+	add_custom_headers(one, &arena, call->http_headers);
 	rs_arena_free(&arena);
 }
 
@@ -305,6 +319,9 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 		answer->outcome = RS_OUTCOME_DEAD_LETTER;
 	else
 		answer->failed = true;
+	/* The receiver may echo a secret header, in any encoding. */
+	if (call->http_headers != NULL)
+		one->body[0] = '\0';
 	one->body[strcspn(one->body, "\r\n")] = '\0';
 	(void) snprintf(answer->reason, sizeof(answer->reason), "HTTP status %ld%s%s%s", status,
 					status / 100 == 3 ? " (redirects are not followed)" : "",

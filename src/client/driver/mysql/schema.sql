@@ -41,6 +41,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	queue VARCHAR(64) NOT NULL,
 	handler TEXT COMMENT 'a stored procedure, or SQL',
 	program TEXT COMMENT 'a shell command; if both handler and program are NULL, a C callback handles the rows',
+	http_headers TEXT COMMENT 'for a URL: NAME=VARIABLE,..; the environment of the worker has the values',
 	group_name VARCHAR(700) COMMENT 'the group to read; by default the name of the subscription',
 	transactional VARCHAR(3) CHECK (transactional IN ('on', 'off')),
 	workers INT NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),

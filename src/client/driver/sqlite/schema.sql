@@ -44,6 +44,7 @@ CREATE TABLE ruststream_subscription (
 	queue TEXT NOT NULL REFERENCES ruststream_queue (name),
 	handler TEXT,          -- SQL
 	program TEXT,          -- a command for /bin/sh; if both handler and program are NULL, a C callback handles the rows
+	http_headers TEXT,     -- for a URL: NAME=VARIABLE,..; the environment of the worker has the values
 	group_name TEXT,       -- if NULL, the group has the name of the subscription
 	transactional TEXT CHECK (transactional IN ('on', 'off')),
 	workers INTEGER NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
