@@ -354,7 +354,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	few_entries CONSTANT integer := 1000;
+	few_entries CONSTANT integer := 300;
 	entries_per_second CONSTANT integer := 5000; -- the most that full surveys read, unless the minute demands more
 	read_before bigint := ruststream_internal.dead_entries_read(queue);
 	new ruststream_internal.floor;
@@ -371,6 +371,18 @@ BEGIN
 	new.full_survey_at := clock_timestamp() + make_interval(
 		secs => least(1 + (ruststream_internal.dead_entries_read(queue) - read_before) / entries_per_second, 45));
 	RETURN new;
+END $$;
+
+-- Let the next searches begin at the start.  This is safe at any time.
+CREATE OR REPLACE FUNCTION ruststream_internal.delete_floor(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream_internal.recall(subscription_id, 'floor') IS NOT NULL THEN
+		PERFORM ruststream_internal.remember(subscription_id, 'floor', NULL);
+	END IF;
 END $$;
 
 /*
@@ -399,9 +411,7 @@ BEGIN
 		PERFORM ruststream_internal.remember(subscription_id, 'floor', memo::text);
 		RETURN survey_interval;
 	END IF;
-	IF ruststream_internal.recall(subscription_id, 'floor') IS NOT NULL THEN
-		PERFORM ruststream_internal.remember(subscription_id, 'floor', NULL);
-	END IF;
+	PERFORM ruststream_internal.delete_floor(subscription_id);
 	RETURN '2 s';
 END $$;
 

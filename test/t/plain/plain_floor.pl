@@ -176,6 +176,10 @@ my $backdated = sql(q{SELECT ruststream.publish('keyless', '1', run_at => now() 
 	$node->open_session('postgres', 'publisher'));
 is(deliver('keyless'), $backdated, 'a claim finds the past run_at of a role that may only publish');
 
+sql(q{INSERT INTO handled (retry_after) VALUES ('epoch')});
+sql(q{CALL ruststream.drain('handled')});
+is(sql(q{SELECT outcome FROM handled WHERE retry_after = 'epoch'}), 'completed', 'drain leaves no due task behind');
+
 my $hidden = sql(q{INSERT INTO keyless (retry_after) VALUES ('epoch') RETURNING id});
 is(claim('keyless'), '', 'the floor hides a past time that was written directly');
 if (long_run())
