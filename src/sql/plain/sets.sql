@@ -78,8 +78,10 @@ END$template$::pg_catalog.text;
 $$;
 
 /*
- * Ack the rows that have these leases and no partition key, unless they are locked.  Return their positions in "ids".
- * Then check deferred constraints, while the worker can still undo the handler's writes.
+ * Ack the rows that have these leases, unless they are locked.  Return their positions in "ids", and their partition
+ * keys.  Then check deferred constraints, while the worker can still undo the handler's writes.
+ *
+ * Skip a row with a partition key if its lease has expired, because it needs the check of ordering_group_is_lost().
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.ack_template()
 RETURNS text
@@ -89,23 +91,27 @@ SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	d ruststream_internal.delivery; -- without an outcome, it stands for an ack
-	positions integer[] := ARRAY[ ]::integer[];
 BEGIN
+	positions := ARRAY[ ]::integer[];
+	keys := ARRAY[ ]::text[];
 	[[allows_sets:
 	{use_path}
 	WITH taken (place, version) AS MATERIALIZED (
 			SELECT t.place, (SELECT q.ctid FROM {table} AS q WHERE q.{id} = t.id::{id_type}
-				AND ({is_own} {keyless} AND q.{locked_until} = (
-					'epoch'::timestamptz + (t.lease::int8 OPERATOR(pg_catalog.*) interval '1 us'))) IS TRUE
+				AND ({is_own} AND q.{locked_until} = (
+						'epoch'::timestamptz + (t.lease::int8 OPERATOR(pg_catalog.*) interval '1 us'))
+					[[partition_key: AND (q.{partition_key} IS NULL OR q.{locked_until} > clock_timestamp())]]) IS TRUE
 				{lock_rows})
 			FROM (SELECT unnest(ids), unnest(leases), generate_series(1, cardinality(ids))) AS t (id, lease, place)),
 		ended AS (
-			{end} [[keeps_ended: FROM]] [[!keeps_ended: USING]] taken AS t WHERE q.ctid = t.version RETURNING t.place)
-		SELECT ARRAY(SELECT e.place FROM ended AS e) INTO positions;
+			{end} [[keeps_ended: FROM]] [[!keeps_ended: USING]] taken AS t WHERE q.ctid = t.version
+			RETURNING t.place [[partition_key: , q.{partition_key} AS key]])
+		SELECT ARRAY(SELECT e.place FROM ended AS e)
+			[[partition_key: , ARRAY(SELECT concat(e.key) FROM ended AS e WHERE e.key IS NOT NULL)]]
+		INTO positions [[partition_key: , keys]];
 	IF cardinality(positions) > 0 THEN
 		SET CONSTRAINTS ALL IMMEDIATE;
 	END IF;]]
-	RETURN positions;
 END$template$::pg_catalog.text;
 $$;
 
@@ -141,11 +147,13 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	positions integer[];
+	keys pg_catalog.text[];
 	acked pg_catalog.text[];
+	d ruststream_internal.delivery;
 	state ruststream_internal.state;
 BEGIN
-	EXECUTE format('SELECT ruststream_internal.ack_%s($1, $2, $3)', s.id)
-		INTO positions USING ids, leases, coalesce(s.search_path, path);
+	EXECUTE format('SELECT * FROM ruststream_internal.ack_%s($1, $2, $3)', s.id)
+		INTO positions, keys USING ids, leases, coalesce(s.search_path, path);
 	-- A deferred trigger's SET would outlast the SET clauses of our functions.
 	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	IF cardinality(positions) = 0 THEN
@@ -156,7 +164,13 @@ BEGIN
 	IF current_setting('ruststream_session.cursor_' || s.id, true) <> '' THEN
 		acked := ARRAY(SELECT t.id FROM unnest(ids) WITH ORDINALITY AS t (id, place) WHERE t.place = ANY (positions));
 		state := ruststream_internal.session_state(s, path);
-		state.cursor.round := (state.cursor).round - cardinality(acked);
+		-- Later claims try the recent keys while their search passes many waiting ones.
+		FOREACH d.ordering_group IN ARRAY keys LOOP
+			d.outcome := 'ack';
+			d.is_out_of_order := true; -- as in leased()
+			state.cursor := ruststream_internal.advance(state.cursor, s, d, is_drain => false);
+		END LOOP;
+		state.cursor.round := (state.cursor).round - (cardinality(acked) - cardinality(keys));
 		state.cursor.has_changed := (state.cursor).returns ?| acked;
 		state.cursor.returns := nullif((state.cursor).returns - acked, '{}');
 		PERFORM ruststream_internal.store_session(s, state, ruststream_internal.session_value('claimed', s.id) - acked);

@@ -129,6 +129,12 @@ SQL
 sql(refill(60, 'CASE WHEN i > 50 THEN i END') . "SELECT pg_stat_statements_reset(); $claim");
 is(sql($statements), '1', 'a claim needs one statement on the queue for 50 rows');
 
+sql(refill(50, 'i') . "$claim SELECT pg_stat_statements_reset(); $ack");
+is(sql($statements), '1', 'so does the ack of 50 live leases with keys');
+my $recent = q{SELECT ruststream_internal.session_value('cursor', id) -> 'recent'
+	FROM ruststream_internal.subscription WHERE name = 'jobs'};
+is(sql(refill(1, 7) . "$claim $ack $recent"), qq({1}\n["7"]), 'the session remembers the key for its next claims');
+
 is( errors_of(
 		refill(1)
 		  . "$claim $claim BEGIN; ALTER SCHEMA ruststream OWNER TO stranger; $ack ROLLBACK;
@@ -142,7 +148,8 @@ sql(refill(3000) . q{UPDATE jobs SET processed_at = now(); VACUUM ANALYZE jobs;
 		SELECT -i, 'jobs', i % 2, now() + (1 - i % 2) * interval '1 h' FROM generate_series(1, 6000) AS i});
 # With the lock of the floor, no survey adds its thousand rows.
 my $surveyor = $node->background_psql($database);
-$surveyor->query_safe("SELECT pg_advisory_lock(hashtext('ruststream.floor'), id) FROM ruststream_internal.subscription");
+$surveyor->query_safe(
+	"SELECT pg_advisory_lock(hashtext('ruststream.floor'), id) FROM ruststream_internal.subscription");
 my ($read) = sql(
 	"BEGIN; $claim $ack SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
 	WHERE relname LIKE 'jobs%'") =~ /(\d+)\z/;
