@@ -96,8 +96,6 @@ on_each_engine
 	like($status->('hook'), qr/^failing: .*resume.*503/, 'all answers are 503 or 429');
 	like($status->('nightly'), qr/^failing: .*no sales/, 'a rare run has died');
 	unlike(must('status', $url, 'nightly'), qr/no sales.*no sales/s, 'the text has the error only once');
-	is($sql->(q{SELECT subscription FROM ruststream_status WHERE state = 'failing' ORDER BY 1}),
-		"hook\nnightly", 'the view agrees');
 	is($status->('poison'), 'running', 'one task that always fails is no outage');
 	$sql->(q{UPDATE ruststream_failure SET at = '2001-01-01 00:00:00' WHERE subscription = 'poison'});
 	like($status->('poison'), qr/^degraded: task 4 is unfinished.*cancel/, '.. but a warning after max_wait');

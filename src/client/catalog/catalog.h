@@ -62,6 +62,11 @@ extern bool rs_bind_headers(rs_binding *with, rs_arena *arena, struct json_t *he
 
 /* status.c: read the score of a subscription, which is all zeros before its first delivery. */
 extern bool rs_read_health(rs_session *session, const char *name, rs_health *health);
+/*
+ * Store the state for the view ruststream_status, unless a worker has just done so.  Call this
+ * outside of a transaction.  It ignores errors, because the next heartbeat tries again.
+ */
+extern void rs_refresh_state(rs_session *session, const char *name);
 
 /* check_subscription.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);

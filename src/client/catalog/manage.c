@@ -336,6 +336,8 @@ delete_subscription(rs_session *session, void *plan)
 		return false;
 	if (!rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", &name, 1))
 		return false;
+	if (!rs_query(session, NULL, "DELETE FROM ruststream_state WHERE subscription = ?", &name, 1))
+		return false;
 	return rs_query(session, NULL, "DELETE FROM ruststream_counter WHERE subscription = ?", &name,
 					1);
 }

@@ -3,6 +3,10 @@
  * status.c
  *	  Report the state of each subscription, and count its rows.
  *
+ * The view ruststream_status must not read the queues, because one dropped table or column would
+ * break it, and SQLite would refuse migrations.  So workers inspect their subscription with the
+ * same code as ruststream_each_status, and store the result for the view.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
@@ -18,6 +22,9 @@
 
 /* Like the view ruststream_status, ignore workers that have not reported for this long. */
 #define SILENCE (30 * RS_SECOND)
+
+/* A stored state is replaced at this age, which is just below the interval of the heartbeats. */
+#define STATE_LIFETIME (4 * RS_SECOND)
 
 /* The ids of the tasks that an explanation can name.  Each may be NULL. */
 typedef struct named_tasks
@@ -213,7 +220,7 @@ explain_state(rs_arena *arena, const ruststream_status *status, const named_task
 	return rs_print(arena, "%s; last error: %s", problem, status->last_error);
 }
 
-/* Apply the core's rule if workers run.  The view knows only "failing", because it has no tasks. */
+/* Apply the core's rule if workers run. */
 static bool
 check_health(rs_binding *with, ruststream_status *status, named_tasks *tasks)
 {
@@ -222,7 +229,7 @@ check_health(rs_binding *with, ruststream_status *status, named_tasks *tasks)
 	rs_health health;
 	int64_t waited;
 
-	if (!rs_is_among(status->state, "running failing"))
+	if (strcmp(status->state, "running") != 0)
 		return true;
 	if (!rs_read_health(with->session, status->subscription, &health) ||
 		!read_workers(with, &health, &tasks->longest_running) ||
@@ -311,6 +318,73 @@ explain_history(rs_session *session, rs_plan *plan, ruststream_status *status)
 	return rs_explain_cascade(session, plan, &plan->arena, &status->explanation);
 }
 
+/* Count the tasks of a loaded subscription, and refine its state.  The plan owns the texts. */
+static bool
+inspect(rs_session *session, rs_plan *plan, ruststream_status *status)
+{
+	/* Start from the present facts, not from a state that a worker has stored. */
+	if (!rs_is_among(status->state, "paused broken no_workers"))
+	{
+		status->state = "running";
+		status->explanation = NULL;
+	}
+	return rs_bind_subscription(session, plan) && count_rows(session, plan, status) &&
+		   find_unreadable_time(session, plan, status) && explain_history(session, plan, status);
+}
+
+/* Inspect a subscription whose workers run, and store its state. */
+static bool
+store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
+{
+	static const char query[] =
+		"SELECT workers, last_error FROM ruststream_status"
+		" WHERE subscription = ? AND state <> 'paused' AND subscription NOT IN"
+		" (SELECT subscription FROM ruststream_state WHERE checked_at BETWEEN ? AND ?)";
+	static const char replace[] =
+		"REPLACE INTO ruststream_state (subscription, state, explanation, checked_at)"
+		" VALUES (?, ?, ?, ?)";
+	ruststream_status status = {.subscription = name, .state = "running", .running = -1};
+	rs_rows due = {.arena = &plan->arena};
+
+	/* The upper bound ignores a state that was stored before the clock jumped back. */
+	if (!rs_query(session, &due, query,
+				  RS_VALUES(rs_text(name), rs_integer(now - STATE_LIFETIME),
+							rs_integer(now + STATE_LIFETIME))))
+		return false;
+	if (due.count == 0)
+		return true;
+	status.workers = due.row[0][0].integer;
+	status.last_error = due.row[0][1].text;
+	if (!rs_load_subscription(session, plan, name))
+		return false;
+	if (!inspect(session, plan, &status))
+	{
+		/* Other errors, such as a lock timeout, say nothing about the subscription. */
+		if (session->error->code != RUSTSTREAM_REFUSED &&
+			session->error->code != RUSTSTREAM_NOT_FOUND)
+			return false;
+		status.state = "broken";
+		status.explanation = rs_copy(&plan->arena, session->error->message);
+	}
+	return rs_check_memory(session, &plan->arena) &&
+		   rs_query(session, NULL, replace,
+					RS_VALUES(rs_text(name), rs_text(status.state), rs_text(status.explanation),
+							  rs_integer(now)));
+}
+
+void
+rs_refresh_state(rs_session *session, const char *name)
+{
+	rs_error kept = *session->error;
+	rs_plan plan = {0};
+	int64_t now;
+
+	if (!session->driver->now(session, &now) || !store_state(session, &plan, name, now))
+		(void) rs_roll_back(session);
+	rs_arena_free(&plan.arena);
+	*session->error = kept;
+}
+
 /* Report one subscription.  If it is broken, this becomes its state, not an error of the call. */
 static bool
 report_status(rs_session *session, const rs_value *row, ruststream_status_callback callback,
@@ -334,8 +408,7 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 	bool done;
 
 	if (!rs_load_subscription(session, &plan, status.subscription) ||
-		!rs_bind_subscription(session, &plan) || !count_rows(session, &plan, &status) ||
-		!find_unreadable_time(session, &plan, &status) || !explain_history(session, &plan, &status))
+		!inspect(session, &plan, &status))
 	{
 		status.state = "broken";
 		status.explanation = rs_print(&plan.arena, "%s", session->error->message);

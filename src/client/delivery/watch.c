@@ -193,6 +193,9 @@ list_task(rs_watch *watch, int64_t now)
 	pthread_mutex_unlock(&watch->mutex);
 	is_revoked = write_task_or_find_cancel(watch->own, worker, task, now);
 	atomic_store(&watch->has_reported, true);
+	/* If all handlers hang, only this thread can report that the subscription is stalled. */
+	if (!is_revoked)
+		rs_refresh_state(watch->own, watch->handle->worker->name);
 	rs_arena_free(&arena);
 	pthread_mutex_lock(&watch->mutex);
 	return is_revoked;

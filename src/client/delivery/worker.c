@@ -226,7 +226,13 @@ report_if_due(ruststream_worker *worker, ruststream_run how)
 		worker->next_heartbeat = 0;
 	if (how == RUSTSTREAM_FOREVER && now >= worker->next_heartbeat)
 	{
-		worker->is_registered |= report(worker, write_state);
+		if (report(worker, write_state))
+		{
+			worker->is_registered = true;
+			/* The row of a broken worker already decides the state. */
+			if (worker->problem[0] == '\0')
+				rs_refresh_state(worker->handle->session, worker->name);
+		}
 		worker->next_heartbeat = now + HEARTBEAT_INTERVAL;
 	}
 }

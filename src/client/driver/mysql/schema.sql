@@ -132,20 +132,27 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	task_since DATETIME(6) COMMENT 'when the worker first reported that task'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
+-- The state that a worker has last found (catalog/status.c).  It is valid only while workers run.
+CREATE TABLE IF NOT EXISTS ruststream_state (
+	subscription VARCHAR(190) NOT NULL PRIMARY KEY,
+	state VARCHAR(20) NOT NULL,
+	explanation TEXT,
+	checked_at BIGINT NOT NULL COMMENT 'microseconds since 1970'
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
 -- One row per subscription: its state, its counters and its last error.
 CREATE OR REPLACE SQL SECURITY INVOKER VIEW ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused <> 0 THEN 'paused'
 		WHEN w.broken IS NOT NULL THEN 'broken'
-		WHEN w.workers > 0 AND c.failing <> 0 THEN 'failing'
-		WHEN w.workers > 0 THEN 'running'
+		WHEN w.workers > 0 THEN COALESCE(t.state, 'running')
 		ELSE 'no_workers'
 	END AS state,
 	CASE
 		WHEN s.paused <> 0 THEN NULL
 		WHEN w.broken IS NOT NULL THEN w.broken
-		WHEN c.failing <> 0 THEN 'tasks keep failing (fix the cause of last_error, then resume)'
+		WHEN w.workers > 0 THEN t.explanation
 	END AS explanation,
 	COALESCE(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
@@ -156,10 +163,8 @@ SELECT s.name AS subscription, s.queue,
 	(SELECT f.at FROM ruststream_failure AS f WHERE f.subscription = s.name
 		ORDER BY f.number DESC LIMIT 1) AS last_error_at
 FROM ruststream_subscription AS s
-	LEFT JOIN (
-		SELECT subscription, acked, failed,
-			score >= 3 AND reached_at <= (UNIX_TIMESTAMP() - 60) * 1000000 AS failing
-		FROM ruststream_counter) AS c ON c.subscription = s.name
+	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
+	LEFT JOIN ruststream_state AS t ON t.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, COUNT(*) AS workers, MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker

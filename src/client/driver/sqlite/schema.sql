@@ -140,20 +140,27 @@ CREATE TABLE ruststream_worker (
 	task_since TEXT               -- when the worker first reported that task
 );
 
+-- The state that a worker has last found (catalog/status.c).  It is valid only while workers run.
+CREATE TABLE ruststream_state (
+	subscription TEXT NOT NULL PRIMARY KEY,
+	state TEXT NOT NULL,
+	explanation TEXT,
+	checked_at INTEGER NOT NULL -- microseconds since 1970
+);
+
 -- One row per subscription: its state, its counters and its last error.
 CREATE VIEW ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused THEN 'paused'
 		WHEN w.broken IS NOT NULL THEN 'broken'
-		WHEN w.workers > 0 AND c.failing <> 0 THEN 'failing'
-		WHEN w.workers > 0 THEN 'running'
+		WHEN w.workers > 0 THEN ifnull(t.state, 'running')
 		ELSE 'no_workers'
 	END AS state,
 	CASE
 		WHEN s.paused <> 0 THEN NULL
 		WHEN w.broken IS NOT NULL THEN w.broken
-		WHEN c.failing <> 0 THEN 'tasks keep failing (fix the cause of last_error, then resume)'
+		WHEN w.workers > 0 THEN t.explanation
 	END AS explanation,
 	ifnull(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
@@ -164,10 +171,8 @@ SELECT s.name AS subscription, s.queue,
 	(SELECT f.at FROM ruststream_failure AS f WHERE f.subscription = s.name
 		ORDER BY f.number DESC LIMIT 1) AS last_error_at
 FROM ruststream_subscription AS s
-	LEFT JOIN (
-		SELECT subscription, acked, failed,
-			score >= 3 AND reached_at <= (strftime('%s', 'now') - 60) * 1000000 AS failing
-		FROM ruststream_counter) AS c ON c.subscription = s.name
+	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
+	LEFT JOIN ruststream_state AS t ON t.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, count(*) AS workers, max(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker

@@ -1,0 +1,76 @@
+# The command line and the view ruststream_status show the same states.  Each subscription is named after its state.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use JSON::PP;
+use Test::More;
+
+my $HANG = 'while kill -0 $PPID; do sleep 0.2; done';
+my $PAST = q{'2001-01-01 00:00:00'};
+
+on_each_engine
+{
+	my ($url, $sql, $server) = @_;
+	my $now = $server ? 'UTC_TIMESTAMP(6)' : q{strftime('%Y-%m-%d %H:%M:%f', 'now')};
+	my $command = sub { decode_json(must('status', $url, $_[0], '--json'))->[0] };
+	my $view = sub { $sql->("SELECT COALESCE($_[1], '') FROM ruststream_status WHERE subscription = '$_[0]'") };
+	my $both_show = sub {
+		my ($name, $state) = @_;
+
+		eventually { $view->($name, 'state') eq $state };
+		is($command->($name)->{state}, $state, "both show \"$name\" as $state");
+		ok(eventually { $view->($name, 'explanation') eq ($command->($name)->{explanation} // '') },
+			'.. with the same explanation');
+	};
+	my @served = qw(running degraded behind stalled failing paused broken);
+
+	$sql->( 'CREATE TABLE jobs (id INTEGER PRIMARY KEY, kind VARCHAR(20), attempt INT DEFAULT 1,'
+		  . " due DATETIME(6) NOT NULL DEFAULT ($now), lease DATETIME)");
+	must(
+		'attach', $url,
+		qw(jobs --id id --group kind --attempt attempt --retry-after due),
+		qw(--locked-until lease --delete-finished --create-index));
+	must('subscribe', $url, $_, qw(jobs --exec true)) for qw(running paused no_workers);
+	must('subscribe', $url, qw(degraded jobs --dead-letter grave --exec true));
+	must('subscribe', $url, qw(failing jobs --retry-delay 1h --exec false));
+	must('subscribe', $url, $_, qw(jobs --max-wait 1h --exec), $HANG) for qw(behind stalled broken);
+	must('pause', $url, 'paused');
+	my $id = 0;
+	$sql->(
+		'INSERT INTO jobs (id, kind, due) VALUES ' . join ', ',
+		map { '(' . ++$id . ", '$_', $PAST)" } qw(grave behind behind stalled stalled failing failing failing broken));
+
+	my $worker = start({}, 'work', $url, @served);
+	eventually { $view->('failing', 'failed') == 3 };
+	eventually { $sql->(q{SELECT COUNT(task) FROM ruststream_worker WHERE subscription IN ('stalled', 'broken')}) == 2 };
+	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
+	# These two states begin while the only worker hangs in its handler.
+	$sql->("UPDATE ruststream_worker SET started_at = $PAST WHERE subscription = 'stalled'");
+	$sql->(q{UPDATE ruststream_subscription SET group_name = '*' WHERE name = 'broken'});
+	$both_show->($_, $_) for @served, 'no_workers';
+
+	must('resume', $url, 'failing');
+	$sql->(q{DELETE FROM jobs WHERE kind = 'grave'});
+	$sql->(q{UPDATE ruststream_subscription SET group_name = NULL WHERE name = 'broken'});
+	$both_show->($_, 'running') for qw(failing degraded broken);
+
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+	eventually
+	{
+		# The server may still execute a last heartbeat.
+		$sql->("UPDATE ruststream_worker SET seen_at = $PAST");
+		$view->('stalled', 'state') eq 'no_workers'
+	};
+	is($command->('stalled')->{state}, 'unserved', 'without a worker, only the command sees the waiting task');
+	$sql->('DELETE FROM jobs');
+	$both_show->('stalled', 'no_workers');
+
+	must('unsubscribe', $url, 'stalled');
+	is($sql->(q{SELECT COUNT(*) FROM ruststream_state WHERE subscription = 'stalled'}),
+		0, 'unsubscribe deletes the state');
+};
+
+done_testing();
