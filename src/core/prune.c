@@ -17,6 +17,9 @@
 #define OVERHEAD_FACTOR 20
 #define LONGEST_PAUSE (60 * MINUTE)
 
+/* A rest is this many times as long as the steps before it. */
+#define REST_FACTOR 3
+
 static int64_t
 clamp(int64_t value, int64_t lowest, int64_t highest)
 {
@@ -29,6 +32,28 @@ int64_t
 rs_prune_until(int64_t began, int64_t now)
 {
 	return now + clamp(now - began, 0, SECOND);
+}
+
+void
+rs_rest_extend(rs_prune_rest *rest, const rs_prune_step *step)
+{
+	if (step->found < RS_PRUNE_ROWS)
+	{
+		*rest = (rs_prune_rest){0};
+		return;
+	}
+	if (rest->until <= step->began)
+		*rest = (rs_prune_rest){.until = step->began};
+	rest->until += (1 + REST_FACTOR) * (step->ended - step->began);
+	rest->tasks += RS_PRUNE_ROWS / 2;
+}
+
+void
+rs_rest_count(rs_prune_rest *rest, int64_t tasks)
+{
+	rest->tasks -= tasks;
+	if (tasks == 0 || rest->tasks <= 0)
+		*rest = (rs_prune_rest){0};
 }
 
 /* Return the time between two passes.  While rows keep expiring, frequent passes are short ones. */

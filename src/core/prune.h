@@ -7,13 +7,19 @@
  * those that cannot be deleted.  It consists of "steps" of at most RS_PRUNE_ROWS rows.  After a
  * delivery or an empty claim, a session does this:
  *
+ *		call rs_rest_count, and stop if now < rest.until;
  *		until = rs_prune_until(the start of that delivery, now);
  *		while (pruning.due_at <= now)
- *			take a step, call rs_prune_advance, and stop if now >= until;
+ *			take a step, call rs_prune_advance and rs_rest_extend, and stop if now >= until;
  *
  * Deleting a row takes less time than delivering it, so this keeps up with any steady load,
- * however many rows one delivery ends.  Times are microseconds.  sql/plain/prune.sql has the same
- * rules.
+ * however many rows one delivery ends.
+ *
+ * A full step can take as long as hundreds of deliveries.  So the session then "rests" from pruning
+ * for three times as long as its steps took.  The rest ends early if no task is due, or after half
+ * as many tasks as those steps have found rows.  So it never lets expired rows accumulate.
+ *
+ * Times are microseconds.  sql/plain/prune.sql has the same rules.
  *
  *-------------------------------------------------------------------------
  */
@@ -50,6 +56,19 @@ typedef struct rs_prune_step
 	int64_t began;
 	int64_t ended;
 } rs_prune_step;
+
+/* The rest of one session.  With all members zero, it is over. */
+typedef struct rs_prune_rest
+{
+	int64_t until;
+	int64_t tasks; /* it ends early after this many further tasks */
+} rs_prune_rest;
+
+/* Begin or prolong the rest after a full step.  Any other step ends it. */
+extern void rs_rest_extend(rs_prune_rest *rest, const rs_prune_step *step);
+
+/* Count the tasks of a delivery or a claim.  Zero means that none was due. */
+extern void rs_rest_count(rs_prune_rest *rest, int64_t tasks);
 
 /* Return the time after which no further step begins, after a delivery that began at "began". */
 extern int64_t rs_prune_until(int64_t began, int64_t now);

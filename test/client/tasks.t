@@ -172,6 +172,20 @@ sub retention
 	return;
 }
 
+# Each task records the oldest row, which changes with each step of pruning.
+sub pruning_rests
+{
+	queue('lease', @KEEPS, qw(--retention 1d));
+	subscribe('--handler', 'INSERT INTO effect SELECT MIN(id) FROM jobs');
+	ask('INSERT INTO jobs (ended, outcome) VALUES ' . join ', ', ("('2001-01-01', 'completed')") x 2500) for 1 .. 8;
+	add(('new') x 20);
+	drain();
+	my @oldest = grep { $_ < 20000 } split /,/, ask('SELECT id FROM effect');
+	my %seen;
+	ok((grep { $seen{$_}++ } @oldest) > 0, 'several tasks run between two steps of pruning');
+	return;
+}
+
 # Start a worker, and wait until it has prepared its statements by delivering task 1.
 sub warm_worker
 {
@@ -623,6 +637,7 @@ on_each_engine
 	reused_ids();
 	redrives();
 	retention();
+	pruning_rests();
 	cascades();
 	replaced_outcome();
 	unusable_columns();

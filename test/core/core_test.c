@@ -1347,6 +1347,33 @@ test_health(void)
 
 /* ------------------------------------------------------------------ prune */
 
+/* Deliver and prune with endless backlogs of both kinds.  Each delivery has this many tasks. */
+static void
+simulate_rests(const char *name, int tasks, int delivery_time, int step_time)
+{
+	rs_prune_rest rest = {0};
+	int64_t now = 0;
+	int steps = 0;
+	int delivered = 0;
+
+	while (steps < 1000)
+	{
+		int64_t until = rs_prune_until(now, now + delivery_time);
+
+		now += delivery_time;
+		delivered += tasks;
+		rs_rest_count(&rest, tasks);
+		if (now < rest.until)
+			continue;
+		for (; now < until; now += step_time, steps++)
+			rs_rest_extend(
+				&rest,
+				&(rs_prune_step){.found = RS_PRUNE_ROWS, .began = now, .ended = now + step_time});
+	}
+	printf("%s: pruning takes %d%% of the time, with %d tasks per step\n", name,
+		   (int) (INT64_C(100) * steps * step_time / now), delivered / steps);
+}
+
 /* Take steps on two tables with a retention of an hour, each as soon as it is due. */
 static void
 test_prune(void)
@@ -1391,6 +1418,11 @@ test_prune(void)
 	for (int now_msec = 3; now_msec <= 3000; now_msec *= 1000)
 		printf("a delivery from 0 to %d ms: prune until %d ms\n", now_msec,
 			   (int) (rs_prune_until(0, now_msec * 1000) / 1000));
+	simulate_rests("fast tasks", 1, 1, 100);
+	simulate_rests("slow tasks", 1, 500, 100);
+	simulate_rests("slow deletions", 1, 1, 2000);
+	simulate_rests("large batches", 5000, 100, 10);
+	simulate_rests("no tasks", 0, 1, 100);
 }
 
 /* ----------------------------------------------------------------- pacing */

@@ -89,8 +89,9 @@ write_progress(RsEngine *engine, const rs_pruning *progress)
 	SpinLockRelease(&pruning->mutex);
 }
 
-TimestampTz
-rs_prune_due_at(RsEngine *engine)
+/* Return the time of the next step without regard to a rest.  It is 0 during a pass. */
+static TimestampTz
+next_step_at(RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
 
@@ -101,6 +102,14 @@ rs_prune_due_at(RsEngine *engine)
 	if (subscription->has_leaves && subscription->leaves == NIL)
 		return DT_NOEND;
 	return read_progress(engine).due_at;
+}
+
+TimestampTz
+rs_prune_due_at(RsEngine *engine)
+{
+	TimestampTz due_at = next_step_at(engine);
+
+	return Max(due_at, engine->prune_rest.until);
 }
 
 /* ------------------------------------------------------------------ one step */
@@ -297,6 +306,7 @@ take_step(RsEngine *engine)
 		return -1;
 
 	step.result.ended = rs_steady_now();
+	rs_rest_extend(&engine->prune_rest, &step.result);
 	/* Another session may have reported a failure during this step. */
 	progress.quiet_until = read_progress(engine).quiet_until;
 	must_report = rs_prune_advance(&progress, &step.result, list_length(leaves), retention);
@@ -339,7 +349,7 @@ commit_steps(RsEngine *engine, TimestampTz until)
 	rs_is_delivering = true;
 	PG_TRY();
 	{
-		while (commit_step(engine) && rs_prune_due_at(engine) == 0 && rs_steady_now() < until)
+		while (commit_step(engine) && next_step_at(engine) == 0 && rs_steady_now() < until)
 			CHECK_FOR_INTERRUPTS();
 	}
 	PG_CATCH();
@@ -366,7 +376,7 @@ rs_prune(RsEngine *engine, TimestampTz began)
 void
 rs_prune_all(RsEngine *engine)
 {
-	TimestampTz due_at = rs_prune_due_at(engine);
+	TimestampTz due_at = next_step_at(engine);
 
 	if (due_at == DT_NOEND || (due_at > rs_steady_now() && read_progress(engine).has_failed))
 		return;
@@ -390,6 +400,6 @@ rs_prune_within(RsEngine *engine)
 	{
 		deleted = take_step(engine);
 		has_deleted |= deleted > 0;
-	} while (deleted >= 0 && rs_prune_due_at(engine) == 0 && rs_steady_now() < until);
+	} while (deleted >= 0 && next_step_at(engine) == 0 && rs_steady_now() < until);
 	return has_deleted;
 }

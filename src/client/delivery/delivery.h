@@ -183,7 +183,9 @@ struct ruststream_worker
 	int recent_count;
 
 	rs_pruning pruning;
-	int64_t unprunable; /* the rows that the pass has failed to delete with the current outcome */
+	rs_prune_rest rest;
+	int64_t rest_counted; /* the value of "delivered" that the rest has counted */
+	int64_t unprunable;   /* the rows that the pass has failed to delete with the current outcome */
 
 	/* The monotonic times at which periodic work is due. */
 	int64_t next_flush;     /* write the counters */

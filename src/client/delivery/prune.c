@@ -143,6 +143,7 @@ take_step(ruststream_worker *worker)
 	}
 	handle->session->pauses = false;
 	result->ended = rs_monotonic();
+	rs_rest_extend(&worker->rest, result);
 	worker->unprunable += result->found - result->deleted;
 	if (result->found < RS_PRUNE_ROWS)
 		worker->unprunable = 0;
@@ -151,9 +152,9 @@ take_step(ruststream_worker *worker)
 		report_failure(&step);
 }
 
-/* Return the monotonic time of the next step, or INT64_MAX. */
-int64_t
-rs_prune_due(const ruststream_worker *worker)
+/* Return the monotonic time of the next step without regard to a rest, or INT64_MAX. */
+static int64_t
+next_step_at(const ruststream_worker *worker)
 {
 	if (!worker->is_loaded || !worker->plan.queue.has_retention || worker->plan.is_paused ||
 		atomic_load(&worker->stops))
@@ -161,16 +162,34 @@ rs_prune_due(const ruststream_worker *worker)
 	return worker->pruning.due_at;
 }
 
-/* Take the steps that are due, but only one after "until".  No transaction may be open. */
-void
-rs_prune(ruststream_worker *worker, int64_t until)
+/* Return the monotonic time of the next step, or INT64_MAX. */
+int64_t
+rs_prune_due(const ruststream_worker *worker)
 {
-	while (rs_prune_due(worker) <= rs_monotonic())
+	return MAX(next_step_at(worker), worker->rest.until);
+}
+
+/* Take the steps that are due, but only one after "until". */
+static void
+take_steps(ruststream_worker *worker, int64_t until)
+{
+	while (next_step_at(worker) <= rs_monotonic())
 	{
 		take_step(worker);
 		if (rs_monotonic() >= until)
 			break;
 	}
+}
+
+/* Prune after a delivery or an empty claim, unless the worker rests.  No transaction may be open.
+ */
+void
+rs_prune(ruststream_worker *worker, int64_t until)
+{
+	rs_rest_count(&worker->rest, worker->delivered - worker->rest_counted);
+	worker->rest_counted = worker->delivered;
+	if (rs_prune_due(worker) <= rs_monotonic())
+		take_steps(worker, until);
 }
 
 /* Make a whole pass.  A queue that only short drains serve would otherwise keep growing. */
@@ -179,5 +198,5 @@ rs_prune_all(ruststream_worker *worker)
 {
 	worker->pruning = (rs_pruning){.quiet_until = worker->pruning.quiet_until};
 	worker->unprunable = 0;
-	rs_prune(worker, INT64_MAX);
+	take_steps(worker, INT64_MAX);
 }

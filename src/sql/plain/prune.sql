@@ -1,9 +1,11 @@
 /*
- * Delete the ended rows whose retention is over.  src/core/prune.h explains passes and steps, and
+ * Delete the ended rows whose retention is over.  src/core/prune.h explains passes, steps and rests, and
  * src/backend/delivery/prune.c their errors.
  *
  * The memo "pruning" has the members of rs_pruning, so short sessions continue each other's passes.  Like the claims
  * of this edition, a step names the queue itself, and not its partitions.
+ *
+ * The parameter ruststream_session.rest_N has the members of rs_prune_rest as an array, with the time in seconds.
  */
 
 -- Return true if a step is due for a subscription whose queue has a retention.
@@ -17,6 +19,42 @@ DECLARE
 BEGIN
 	-- No pause is longer than an hour, unless the clock was set back.
 	RETURN (due_at - clock_timestamp() BETWEEN '0' AND '1 h') IS NOT TRUE;
+END $$;
+
+-- Count the tasks of a delivery or a claim, as rs_rest_count does.  Return true if the session's rest goes on.
+CREATE OR REPLACE FUNCTION ruststream_internal.rest_count(subscription_id integer, tasks bigint)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	setting pg_catalog.text := 'ruststream_session.rest_' || subscription_id;
+	rest numeric[] := nullif(current_setting(setting, true), '');
+BEGIN
+	IF tasks > 0 AND tasks < rest[2] AND extract(epoch FROM clock_timestamp()) < rest[1] THEN
+		PERFORM set_config(setting, ARRAY[rest[1], rest[2] - tasks]::text, false);
+		RETURN true;
+	ELSIF rest IS NOT NULL THEN
+		PERFORM set_config(setting, '', false);
+	END IF;
+	RETURN false;
+END $$;
+
+-- Begin or prolong the rest after a full step, as rs_rest_extend does.  Any other step ends it.
+CREATE OR REPLACE FUNCTION ruststream_internal.rest_extend(subscription_id integer, began timestamptz, is_full boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	setting pg_catalog.text := 'ruststream_session.rest_' || subscription_id;
+	rest numeric[] := nullif(current_setting(setting, true), '');
+BEGIN
+	IF rest IS NULL OR rest[1] <= extract(epoch FROM began) THEN
+		rest := ARRAY[extract(epoch FROM began), 0];
+	END IF;
+	rest := ARRAY[rest[1] + 4 * extract(epoch FROM clock_timestamp() - began), rest[2] + 500];
+	PERFORM set_config(setting, CASE WHEN is_full THEN rest::text ELSE '' END, false);
 END $$;
 
 /*
@@ -163,6 +201,7 @@ BEGIN
 	IF NOT records_empty_pass AND p.since = '-infinity' AND step.deleted = 0 AND step.problem IS NULL THEN
 		RETURN false;
 	END IF;
+	PERFORM ruststream_internal.rest_extend(s.id, began, is_full => step.last IS NOT NULL);
 	p.has_deleted := p.has_deleted OR step.deleted > 0;
 	p.has_failed := p.has_failed OR step.problem IS NOT NULL;
 	IF step.deleted < 1000 THEN
@@ -194,9 +233,10 @@ END $$;
 /*
  * Take the steps that are due, in the transaction of a worker outside the server.  The caller has checked the
  * subscription and its user.  No handler may follow in this transaction, because the rows stay locked.
+ * "tasks" is the number of tasks that it has claimed or settled.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.prune_within(
-	path text, s ruststream_internal.subscription, queue ruststream_internal.queue)
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue, tasks bigint)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -206,7 +246,7 @@ DECLARE
 BEGIN
 	-- At serializable, our reads would conflict with the ack of each other worker.
 	IF queue.retention IS NULL OR s.paused OR current_setting('transaction_isolation') = 'serializable'
-		OR NOT ruststream_internal.prune_is_due(s.id)
+		OR NOT ruststream_internal.prune_is_due(s.id) OR ruststream_internal.rest_count(s.id, tasks)
 	THEN
 		RETURN;
 	END IF;

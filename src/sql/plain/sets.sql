@@ -117,7 +117,7 @@ $$;
 
 -- Complete a claim after lease_N has returned rows.
 CREATE OR REPLACE FUNCTION ruststream_internal.conclude_lease(
-	path text, s ruststream_internal.subscription, queue ruststream_internal.queue, may_prune boolean)
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue, may_prune boolean, tasks bigint)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -134,7 +134,7 @@ BEGIN
 	PERFORM ruststream_internal.flush_commit(),
 		pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0));
 	IF may_prune THEN
-		PERFORM ruststream_internal.prune_within(path, s, queue);
+		PERFORM ruststream_internal.prune_within(path, s, queue, tasks);
 	END IF;
 END $$;
 

@@ -170,6 +170,7 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	began pg_catalog.timestamptz := pg_catalog.clock_timestamp();
+	is_resting boolean;
 BEGIN
 	CALL ruststream_internal.end_transaction(undo => false, level => state.level);
 	LOOP
@@ -186,9 +187,11 @@ BEGIN
 		END IF;
 	END LOOP;
 	CALL ruststream_internal.end_transaction(state.is_undone, 'read committed');
+	is_resting := ruststream_internal.rest_count(state.subscription_id, COALESCE(state.acked, 0) OPERATOR(pg_catalog.+)
+		COALESCE(pg_catalog.cardinality(pg_catalog.array_positions(state.events, 'deliveries')), 0));
 	state := ruststream_internal.end_slice(state);
 	COMMIT;
-	IF (state.error).code IS NULL THEN
+	IF (state.error).code IS NULL AND NOT is_resting THEN
 		CALL ruststream_internal.prune(
 			state.session_path, state.subscription_id, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) began);
 	END IF;

@@ -73,8 +73,31 @@ SQL
 	is(sql(q{SELECT count(*) FROM jobs WHERE outcome = 'completed'}), '7', "$name: all tasks have completed");
 
 	sql(q{GRANT DELETE ON receipt TO app; SELECT ruststream.resume('jobs')});
-	sql("SET default_transaction_isolation = 'repeatable read'; $task $task");
+	sql("SET default_transaction_isolation = 'repeatable read'; $task") for 1 .. 2;
 	is(sql($left), '0', "$name: pruning goes on after the fix, also at repeatable read");
+
+	# The first step is slow, so the rest after it outlasts a few tasks.
+	sql(<<'SQL');
+CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END';
+CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
+SQL
+	my %takes = (
+		claimed => q{SELECT FROM ruststream.claim('claimed', %d);},
+		drained => q{CALL ruststream.drain('drained', %d);});
+	for my $queue (sort keys %takes)
+	{
+		sql("SELECT ruststream.subscribe('$queue', ruststream.create_queue('$queue', 'lease'), 'nothing', workers => 0);"
+			  . expired($queue, 2000)
+			  . "INSERT INTO $queue (payload) SELECT '1' FROM generate_series(1, 600);"
+			  . "CREATE TRIGGER dawdle AFTER DELETE ON $queue FOR EACH ROW WHEN (OLD.id = 1) EXECUTE FUNCTION dawdle()"
+		);
+		my $count = "SELECT count(*) FROM $queue WHERE id <= 2000;";
+
+		# In the extension, a rest ends with its drain.
+		my @sizes = "$name $queue" eq 'postgres drained' ? (3, 1) : (1, 1, 500);
+		like(sql(join '', map { sprintf($takes{$queue}, $_) . $count } @sizes),
+			qr/\A\s*(1000\s+)+0\z/, "$name: after a full step, pruning waits until further tasks are $queue");
+	}
 
 	# Each batch ends more rows than a step deletes.  A drain with a limit takes no extra steps at its end.
 	sql(<<'SQL' . expired('batched', 5000));

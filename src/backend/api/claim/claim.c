@@ -425,6 +425,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, delivery);
 	}
 	end(&call);
+	rs_rest_count(&engine->prune_rest, claim.count);
 	/* Prune only if no handler follows in this transaction, and it has no other work. */
 	if (!has_written && (claim.count == 0 || rs_has_leases(engine)) &&
 		rs_prune_due_at(engine) <= rs_steady_now())

@@ -259,6 +259,7 @@ typedef struct RsEngine
 
 	RsClaimState claims;
 	RsPruning pruning; /* used only if the subscription has no counters in shared memory */
+	rs_prune_rest prune_rest;
 
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
 
