@@ -22,5 +22,6 @@ func writeReport(ctx context.Context, task *Task) error {
 }
 
 func main() {
-	Worker{Subscription: "reports", Handle: writeReport, Concurrency: 20, PoolSize: 4, Timeout: 10 * time.Minute}.Run()
+	handlers := Handlers{"reports": writeReport} // add your other subscriptions here
+	Worker{Handlers: handlers, Concurrency: 20, PoolSize: 4, Timeout: 10 * time.Minute}.Run()
 }

@@ -10,6 +10,8 @@ import (
 	"os"
 	"os/signal"
 	"strconv"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -27,6 +29,7 @@ type Task struct {
 	// Begin returns the transaction that commits with the ack. Only the handler's goroutine may call it.
 	Begin func() (pgx.Tx, error)
 
+	subscription       string
 	lease              atomic.Pointer[string]
 	seconds            int    // the length of the lease
 	exhausted, suspect bool   // it has had max_attempts; this is its last attempt, and follows a crash
@@ -39,27 +42,34 @@ type Outcome struct{ Action, Delay, Reason string }
 
 func (outcome Outcome) Error() string { return outcome.Action }
 
+// Handlers has one handler per subscription. If it returns an error, its writes are undone, and on_error decides what
+// follows. It must return when ctx ends: after Timeout, ruststream.cancel, a lost lease or a second signal.
+type Handlers map[string]func(ctx context.Context, task *Task) error
+
 // Worker runs up to Concurrency tasks on PoolSize connections, and has three connections of its own.
+// All subscriptions share these, so a process needs only one Worker.
 type Worker struct {
-	Subscription string
-	// If Handle returns an error, its writes are undone, and the subscription's on_error decides what follows.
-	// It must return when ctx ends: after Timeout, ruststream.cancel, a lost lease or a second signal.
-	Handle                func(ctx context.Context, task *Task) error
+	Handlers              Handlers
 	Concurrency, PoolSize int
 	Timeout               time.Duration
 
-	pool, control *pgxpool.Pool // separate, so that handlers cannot delay the extension of a lease
-	acks          chan *Task
+	pool, control *pgxpool.Pool         // separate, so that handlers cannot delay the extension of a lease
+	acks          map[string]chan *Task // per subscription
+	running       *sync.Map             // its keys are the running tasks
 }
 
 const (
 	checkSQL = `SELECT FROM ruststream.subscriptions
 		WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`
 	// A claim takes at most one second of a rate limit, because the server would grant any burst.
+	// For a missing subscription, an inner join would skip the claim and hide its error.
 	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE,
 		(attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL) IS TRUE
 		FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
-			FROM ruststream.subscriptions WHERE name = $1))::int) AS c, ruststream.subscriptions AS s WHERE s.name = $1`
+			FROM ruststream.subscriptions WHERE name = $1))::int) AS c
+		LEFT JOIN ruststream.subscriptions AS s ON s.name = $1`
+	// While a claim waits for a lock, all subscriptions wait.
+	beginClaimSQL = "BEGIN; SET LOCAL lock_timeout = '1 s'"
 	// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 	beginSQL = "BEGIN; DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
 	// A locked row must not occupy a connection that all tasks share.
@@ -86,22 +96,33 @@ func (w Worker) Run() {
 		log.Fatal("a cancelled task has not ended")
 	}()
 	w.open()
-	found, err := w.control.Exec(own, checkSQL, w.Subscription)
-	for w.pauseAfter(err) && stopping.Err() == nil {
-		found, err = w.control.Exec(own, checkSQL, w.Subscription)
+	for name := range w.Handlers {
+		for stopping.Err() == nil {
+			found, err := w.control.Exec(own, checkSQL, name)
+			if err != nil {
+				w.pauseAfter(err)
+			} else if found.RowsAffected() == 0 {
+				log.Fatalf("subscription %s must exist, and needs max_attempts and a queue with leases", name)
+			} else {
+				break
+			}
+		}
 	}
-	if err == nil && found.RowsAffected() == 0 {
-		log.Fatalf("subscription %s must exist, and needs max_attempts and a queue with leases", w.Subscription)
-	}
-	w.dispatch(stopping, aborting)
+	ended := make(chan bool)
+	go func() { w.dispatch(stopping, aborting); close(ended) }()
+	w.report(stopping, ended)
 }
 
 func (w *Worker) open() {
 	if w.Concurrency < 1 || w.PoolSize < 1 || w.Timeout <= 0 {
 		log.Fatal("Concurrency, PoolSize and Timeout must be positive")
 	}
-	w.pool, w.control, w.acks = newPool(w.PoolSize, guard{}), newPool(3, nil), make(chan *Task, w.Concurrency)
-	go w.ackSets()
+	w.pool, w.control = newPool(w.PoolSize, guard{}), newPool(3, nil)
+	w.acks, w.running = map[string]chan *Task{}, &sync.Map{}
+	for name := range w.Handlers {
+		w.acks[name] = make(chan *Task, w.Concurrency)
+		go w.ackSets(name, w.acks[name])
+	}
 }
 
 func newPool(size int, tracer pgx.QueryTracer) (pool *pgxpool.Pool) {
@@ -116,53 +137,73 @@ func newPool(size int, tracer pgx.QueryTracer) (pool *pgxpool.Pool) {
 	return pool
 }
 
-// pauseAfter returns true after an error. It drops the connections, because they may lead to an old primary.
-func (w *Worker) pauseAfter(err error) bool {
-	if err != nil {
-		log.Printf("trying again: %v", err)
-		w.pool.Reset()
-		w.control.Reset()
-		time.Sleep(time.Second)
-	}
-	return err != nil
+// pauseAfter sleeps after an error. It drops the connections, because they may lead to an old primary.
+func (w *Worker) pauseAfter(err error) {
+	log.Printf("trying again: %v", err)
+	w.pool.Reset()
+	w.control.Reset()
+	time.Sleep(time.Second)
 }
 
 // dispatch fills the free slots until the worker stops, and then waits for the running tasks.
 func (w *Worker) dispatch(stopping, aborting context.Context) {
-	ended, due := make(chan bool, w.Concurrency), make(chan error, 1)
+	// A subscription is due, or idle, or pauses after a failed claim. The due ones take turns.
+	due, idle := []string{}, map[string]bool{}
+	for name := range w.Handlers {
+		due = append(due, name)
+	}
+	wake := func(names ...string) {
+		for _, name := range names {
+			if idle[name] {
+				delete(idle, name)
+				due = append(due, name)
+			}
+		}
+	}
+	ended, resumed, woken := make(chan string, w.Concurrency), make(chan string, len(due)), make(chan []string, 1)
 	running, waiting := 0, false
 	for stopping.Err() == nil {
-		if len(ended) > 0 || running == w.Concurrency {
-			<-ended
-			running--
+		free := w.Concurrency - running
+		// Wait even while a subscription has a backlog, so that the others get their turns.
+		if free > 0 && len(idle) > 0 && !waiting {
+			waiting = true
+			names := append([]string{}, due...) // these may become idle during the wait
+			for name := range idle {
+				names = append(names, name)
+			}
+			go func() { woken <- w.wait(names) }()
+		}
+		if free == 0 || len(due) == 0 || len(ended)+len(resumed)+len(woken) > 0 {
+			select {
+			case name := <-ended:
+				running--
+				wake(name) // the next task of its partition key may be due now
+			case name := <-resumed:
+				idle[name] = true // not due, because its table may still be locked
+			case names := <-woken:
+				waiting = false
+				wake(names...)
+			case <-stopping.Done():
+			}
 			continue
 		}
-		tasks, err := w.claim(w.Concurrency - running)
+		name := due[0]
+		due = due[1:]
+		tasks, err := w.claim(name, free)
+		if err != nil {
+			go func() { w.pauseAfter(err); resumed <- name }()
+		} else if len(tasks) == 0 {
+			idle[name] = true
+		} else {
+			due = append(due, name)
+		}
 		for _, task := range tasks {
 			if task.suspect {
 				w.deliver(aborting, task) // claim nothing meanwhile
 			} else {
 				running++
-				go func(task *Task) { w.deliver(aborting, task); ended <- true }(task)
+				go func(task *Task) { w.deliver(aborting, task); ended <- name }(task)
 			}
-		}
-		if w.pauseAfter(err) || len(tasks) > 0 {
-			continue
-		}
-		if !waiting {
-			waiting = true
-			// The delay prevents a busy loop if wait reports a task that claim skips.
-			time.AfterFunc(10*time.Millisecond, func() {
-				_, err := w.control.Exec(own, "CALL ruststream.wait($1::text, '1 s')", w.Subscription)
-				due <- err
-			})
-		}
-		select {
-		case err := <-due:
-			waiting = false
-			w.pauseAfter(err)
-		case <-ended: // the next task of its partition key may be due now
-			running--
 		}
 	}
 	for ; running > 0; running-- {
@@ -170,13 +211,60 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 	}
 }
 
+// wait returns the subscriptions that may have a due task, or none after a second.
+func (w *Worker) wait(names []string) (due []string) {
+	time.Sleep(10 * time.Millisecond) // prevents a busy loop if wait reports a task that claim skips
+	if err := w.control.QueryRow(own, "CALL ruststream.wait($1::text[], '1 s', NULL)", names).Scan(&due); err != nil {
+		w.pauseAfter(err)
+	}
+	return due
+}
+
+// report keeps the worker in ruststream.external_workers until ended is closed, and then signs off.
+func (w *Worker) report(stopping context.Context, ended chan bool) {
+	host, _ := os.Hostname()
+	started := time.Now()
+	for delay, alive := time.Second, true; alive; delay = 10 * time.Second {
+		select {
+		case <-time.After(delay):
+		case <-ended:
+			alive = false
+		}
+		ids, free := map[string][]string{}, w.Concurrency
+		w.running.Range(func(key, _ any) bool {
+			task := key.(*Task)
+			ids[task.subscription] = append(ids[task.subscription], task.ID)
+			free--
+			return free > 0 // Range can also see the successor of a task
+		})
+		if stopping.Err() != nil {
+			free = 0
+		}
+		reports := map[string]any{}
+		for name := range w.Handlers {
+			reports[name] = nil
+			if alive {
+				tasks := append([]string{}, ids[name]...) // nil would become null
+				reports[name] = map[string]any{"slots": w.Concurrency, "free_slots": free, "tasks": tasks}
+			}
+		}
+		encoded, _ := json.Marshal(reports)
+		limit, cancel := context.WithTimeout(own, 10*time.Second)
+		_, err := w.control.Exec(limit, "SELECT ruststream.heartbeat($1, $2, $3, $4)", host, os.Getpid(), started, string(encoded))
+		cancel()
+		if err != nil {
+			log.Printf("cannot send a heartbeat: %v", err)
+		}
+	}
+}
+
 // claim commits leases, which counts attempts. It claims a suspect alone, so that its crash ends no other task.
-func (w *Worker) claim(limit int) (tasks []*Task, err error) {
+func (w *Worker) claim(name string, limit int) (tasks []*Task, err error) {
 	notAlone := errors.New("a suspect has neighbours")
-	err = pgx.BeginFunc(own, w.control, func(tx pgx.Tx) error {
-		rows, _ := tx.Query(own, claimSQL, w.Subscription, limit) // CollectRows returns the error
+	err = pgx.BeginTxFunc(own, w.control, pgx.TxOptions{BeginQuery: beginClaimSQL}, func(tx pgx.Tx) error {
+		rows, _ := tx.Query(own, claimSQL, name, limit) // CollectRows returns the error
 		tasks, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*Task, error) {
-			t := &Task{acked: make(chan bool)}
+			t := &Task{subscription: name, acked: make(chan bool)}
 			t.lease.Store(new(string))
 			return t, row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), t.lease.Load(), &t.seconds, &t.exhausted, &t.suspect)
 		})
@@ -188,7 +276,7 @@ func (w *Worker) claim(limit int) (tasks []*Task, err error) {
 		return err
 	})
 	if err == notAlone {
-		return w.claim(1)
+		return w.claim(name, 1)
 	} else if err != nil {
 		return nil, err
 	}
@@ -197,6 +285,8 @@ func (w *Worker) claim(limit int) (tasks []*Task, err error) {
 
 // deliver handles a task and settles it.
 func (w *Worker) deliver(ctx context.Context, task *Task) {
+	w.running.Store(task, true)
+	defer w.running.Delete(task)
 	err := errors.New("the last attempt has not ended, probably because its worker crashed")
 	// Repeat the handler after a serialization failure or a deadlock. The tenth fails the task.
 	for tries := 0; tries < 10 && !task.exhausted; tries++ {
@@ -208,11 +298,11 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 		err = w.settle(task, "ROW($5, nullif($6, '')::interval, nullif($4, ''))", o.Reason, o.Action, o.Delay)
 	}
 	if err != nil && sqlstate(err) != "55R01" { // without its lease, the task is no longer ours
-		log.Printf("task %s of %s failed: %v", task.ID, w.Subscription, err)
-		err = w.settle(task, "ruststream.failed($4, $5)", err.Error(), sqlstate(err))
+		log.Printf("task %s of %s failed: %v", task.ID, task.subscription, err)
+		err = w.settle(task, "ruststream.failed($4, $5)", describe(err), sqlstate(err))
 	}
 	if err != nil {
-		log.Printf("cannot settle task %s of %s: %v", task.ID, w.Subscription, err)
+		log.Printf("cannot settle task %s of %s: %v", task.ID, task.subscription, err)
 	}
 }
 
@@ -238,7 +328,7 @@ func (w *Worker) attempt(ctx context.Context, task *Task) error {
 	} else if err != nil {
 		return err
 	}
-	if w.acks <- task; <-task.acked {
+	if w.acks[task.subscription] <- task; <-task.acked {
 		return nil
 	}
 	return w.settle(task, "ruststream.ack()")
@@ -253,7 +343,7 @@ func (w *Worker) commit(task *Task, extended chan bool) error {
 	}
 	var batch pgx.Batch
 	batch.Queue("CLOSE guard")
-	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", w.Subscription, task.ID, *task.lease.Load())
+	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", task.subscription, task.ID, *task.lease.Load())
 	if err := task.tx.SendBatch(own, &batch).Close(); err != nil {
 		return err
 	}
@@ -284,7 +374,7 @@ func (w *Worker) call(ctx context.Context, cancel func(), task *Task) (err error
 			err = errors.New("a handler must not end its transaction: use tx.Begin for a savepoint")
 		}
 	}()
-	return w.Handle(ctx, task)
+	return w.Handlers[task.subscription](ctx, task)
 }
 
 // extend renews the lease until ctx ends. It returns an error if the lease is lost, as after ruststream.cancel.
@@ -297,28 +387,28 @@ func (w *Worker) extend(ctx context.Context, task *Task) error {
 		}
 		var lease string
 		limit, cancel := context.WithTimeout(own, 10*time.Second)
-		err := w.control.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)"+noWait, w.Subscription, task.ID, *task.lease.Load()).Scan(&lease)
+		err := w.control.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)"+noWait, task.subscription, task.ID, *task.lease.Load()).Scan(&lease)
 		cancel()
 		if err == nil {
 			task.lease.Store(&lease)
 		} else if sqlstate(err) == "55R01" {
 			return err
 		} else {
-			log.Printf("cannot extend the lease of task %s: %v", task.ID, err)
+			log.Printf("cannot extend the lease of task %s of %s: %v", task.ID, task.subscription, err)
 		}
 	}
 }
 
-// ackSets acks together all tasks that have finished during the previous ack.
-func (w *Worker) ackSets() {
-	for first := range w.acks {
+// ackSets acks together all tasks of a subscription that have finished during the previous ack.
+func (w *Worker) ackSets(name string, finished chan *Task) {
+	for first := range finished {
 		tasks, ids, leases := []*Task{first}, []string{first.ID}, []string{*first.lease.Load()}
-		for len(w.acks) > 0 {
-			task := <-w.acks
+		for len(finished) > 0 {
+			task := <-finished
 			tasks, ids, leases = append(tasks, task), append(ids, task.ID), append(leases, *task.lease.Load())
 		}
 		var acked []string // in the order of ids. The other tasks are settled singly, which reports their errors.
-		err := w.control.QueryRow(own, "SELECT ruststream.ack_many($1, $2, $3)", w.Subscription, ids, leases).Scan(&acked)
+		err := w.control.QueryRow(own, "SELECT ruststream.ack_many($1, $2, $3)"+noWait, name, ids, leases).Scan(&acked)
 		for _, task := range tasks {
 			found := err == nil && len(acked) > 0 && acked[0] == task.ID
 			if task.acked <- found; found {
@@ -331,7 +421,7 @@ func (w *Worker) ackSets() {
 // settle applies an outcome to a task that has no transaction. The first value is the outcome's reason.
 func (w *Worker) settle(task *Task, outcome string, values ...any) error {
 	for escaped := false; ; {
-		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{w.Subscription, task.ID, *task.lease.Load()}, values...)...)
+		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{task.subscription, task.ID, *task.lease.Load()}, values...)...)
 		if code := sqlstate(err); code == "55P03" {
 			time.Sleep(time.Second) // the row is locked
 		} else if (code == "22021" || code == "22P05") && len(values) > 0 && !escaped {
@@ -340,6 +430,17 @@ func (w *Worker) settle(task *Task, outcome string, values ...any) error {
 			return err
 		}
 	}
+}
+
+// describe returns an error's message, followed by the causes that the message omits.
+func describe(err error) string {
+	message := err.Error()
+	for cause := errors.Unwrap(err); cause != nil; cause = errors.Unwrap(cause) {
+		if !strings.Contains(message, cause.Error()) {
+			message += ": " + cause.Error()
+		}
+	}
+	return message
 }
 
 func sqlstate(err error) string {

@@ -1,5 +1,6 @@
 // An example of the protocol in docs/queues/workers.md, not a library. Copy it, and change it as you need.
 import { once } from "node:events";
+import { hostname } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, DatabaseError, Pool, type PoolClient } from "pg";
 
@@ -23,24 +24,41 @@ export class Outcome {
 }
 
 /** A row of CLAIM. A suspect has its last attempt, after a crash. */
-type Delivery = Task & { lease: string; seconds: number; exhausted: boolean; suspect: boolean };
+type Delivery = Task & {
+  subscription: string;
+  lease: string;
+  seconds: number;
+  exhausted: boolean;
+  suspect: boolean;
+};
 
-const CHECK = `SELECT FROM ruststream.subscriptions
-  WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`;
+const UNSUITABLE = `SELECT unnest($1::text[]) AS name EXCEPT SELECT name FROM ruststream.subscriptions
+  WHERE queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`;
 // A claim takes at most one second of a rate limit, because the server would grant any burst.
+// For a missing subscription, an inner join would skip the claim and hide its error.
 const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)::int AS seconds,
-  attempt > max_attempts AS exhausted,
+  s.name AS subscription, attempt > max_attempts AS exhausted,
   attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL AS suspect
   FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
-    FROM ruststream.subscriptions WHERE name = $1))::int) AS c, ruststream.subscriptions AS s WHERE s.name = $1`;
+    FROM ruststream.subscriptions WHERE name = $1))::int) AS c
+  LEFT JOIN ruststream.subscriptions AS s ON s.name = $1`;
 // The setting ends a running statement when the worker disconnects. A server on Windows refuses it.
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const BEGIN = `BEGIN; SET LOCAL client_connection_check_interval = '1 s';
   DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')`;
 const ACK = "SELECT ruststream.settle($1, $2, lease => $3)";
+const WAIT = "CALL ruststream.wait($1::text[], '1 s', NULL)";
+const HEARTBEAT = "SELECT ruststream.heartbeat($1, $2, $3, $4)";
 
 const sqlstate = (error: unknown) => (error instanceof DatabaseError && error.code) || "P0001";
 const ignore = () => undefined;
+
+/** Return an error's message and its causes, because "fetch failed" alone explains nothing. */
+function describe(error: unknown, depth = 0): string {
+  if (!(error instanceof Error) || depth === 5) return String(error); // causes can form a cycle
+  const causes = [error.cause, ...(error instanceof AggregateError ? error.errors : [])];
+  return [error, ...causes.filter(Boolean).map((cause) => describe(cause, depth + 1))].join(": ");
+}
 
 async function pauseAfter(error: unknown) {
   console.warn("trying again:", error);
@@ -61,37 +79,47 @@ function newPool(max: number, timeout?: number) {
   return pool.on("error", ignore).on("connect", (client) => client.on("error", ignore));
 }
 
-/** Runs up to `concurrency` tasks on `poolSize` connections, and has three connections of its own. */
+/**
+ * Runs up to `concurrency` tasks on `poolSize` connections, and has three connections of its own.
+ * All subscriptions share these, so a process needs only one Worker.
+ */
 export class Worker {
   private pool: Pool;
   private control = newPool(3, 30_000); // separate, so that handlers cannot delay an extension
-  private handlers = new Set<AbortController>();
+  private names: string[];
+  private running = new Map<Delivery, Promise<void>>();
+  private controllers = new Set<AbortController>();
   private signals = 0;
-  private finished: Delivery[] = [];
-  private acked = Promise.resolve<string[]>([]);
+  /** Per subscription: the tasks of the next ack_many, and its result. */
+  private acks = new Map<string, { finished: Delivery[]; acked: Promise<string[]> }>();
 
   constructor(
-    private name: string,
-    /** If it throws, its writes are undone, and the subscription's on_error decides what follows. */
-    private handle: (task: Task) => Promise<void>,
+    /** One per subscription. If it throws, its writes are undone, and on_error decides what follows. */
+    private handlers: Record<string, (task: Task) => Promise<void>>,
     private options: { concurrency: number; poolSize: number; timeout: number },
   ) {
     this.pool = newPool(options.poolSize);
+    this.names = Object.keys(handlers);
+    for (const name of this.names)
+      this.acks.set(name, { finished: [], acked: Promise.resolve([]) });
   }
 
   /** Handle tasks until SIGTERM or SIGINT. The first lets running tasks finish, the second aborts them. */
   async run() {
     const stop = () => {
       if (++this.signals === 1) return console.warn("finishing the running tasks");
-      for (const handler of this.handlers) handler.abort(new Error("the worker was stopped"));
+      for (const handler of this.controllers) handler.abort(new Error("the worker was stopped"));
       setTimeout(() => process.exit(1), 5000).unref(); // a handler may ignore its signal
     };
     process.on("SIGTERM", stop).on("SIGINT", stop);
     while (!this.signals) {
-      const found = await this.control.query(CHECK, [this.name]).catch(pauseAfter);
-      if (found?.rowCount === 0)
-        throw new Error(`subscription ${this.name} must exist, and needs max_attempts and leases`);
-      if (found) await this.dispatch();
+      const unsuitable = await this.control.query(UNSUITABLE, [this.names]).catch(pauseAfter);
+      if (!unsuitable) continue;
+      const name = unsuitable.rows[0]?.name;
+      if (name)
+        throw new Error(`subscription ${name} must exist, and needs max_attempts and leases`);
+      const ended = new AbortController();
+      await Promise.all([this.dispatch().finally(() => ended.abort()), this.report(ended.signal)]);
     }
     await this.close();
   }
@@ -100,40 +128,76 @@ export class Worker {
 
   /** Fill the free slots until the worker stops, and then wait for the running tasks. */
   private async dispatch() {
-    const running = new Set<Promise<unknown>>();
+    const due = new Set(this.names); // the subscriptions that may have a task, in the order of their turns
+    const healthy = new Set(this.names); // those whose claim has not failed in the last second
     let waiting: Promise<unknown> | undefined;
     let wake: (value?: unknown) => void;
+    const wait = async () => {
+      await sleep(10); // prevents a busy loop if wait reports a task that claim skips
+      const result = await this.control.query(WAIT, [[...healthy]]).catch(pauseAfter);
+      for (const name of result?.rows[0].due ?? []) due.add(name);
+      waiting = undefined;
+      wake();
+    };
     while (!this.signals) {
+      const free = this.options.concurrency - this.running.size;
+      // Wait even while a subscription has a backlog, so that the others get their turns.
+      if (free > 0 && [...healthy].some((name) => !due.has(name))) waiting ??= wait();
       const woken = new Promise((resolve) => (wake = resolve));
-      const free = this.options.concurrency - running.size;
-      const claimed = (free > 0 && (await this.claim(free).catch(pauseAfter))) || [];
+      const name = [...due].find((name) => healthy.has(name));
+      if (free === 0 || name === undefined) {
+        await woken;
+        continue;
+      }
+      due.delete(name);
+      const claimed = await this.claim(name, free).catch((error) => {
+        healthy.delete(name);
+        void pauseAfter(error).then(() => wake(healthy.add(name)));
+        return [];
+      });
+      if (claimed.length > 0) due.add(name);
       for (const delivery of claimed) {
-        const ended: Promise<void> = this.deliver(delivery)
-          .catch((error) => console.warn(`cannot settle task ${delivery.id}:`, error))
-          .then(() => wake(running.delete(ended)));
-        running.add(ended);
+        const ended = this.deliver(delivery)
+          .catch((error) => console.warn(`cannot settle task ${delivery.id} of ${name}:`, error))
+          .then(() => {
+            this.running.delete(delivery);
+            due.add(name); // the next task of its partition key may be due now
+            wake();
+          });
+        this.running.set(delivery, ended);
         if (delivery.suspect) await ended; // claim nothing meanwhile
       }
-      if (claimed.length > 0) continue;
-      if (free > 0)
-        waiting ??= sleep(10) // prevents a busy loop if wait reports a task that claim skips
-          .then(() => this.control.query("CALL ruststream.wait($1::text, '1 s')", [this.name]))
-          .catch(pauseAfter)
-          .then(() => (waiting = void wake()));
-      await woken;
     }
-    await Promise.all([...running, waiting]);
+    await Promise.all([...this.running.values(), waiting]);
+  }
+
+  /** Keep the worker in ruststream.external_workers until the signal is aborted, and then sign off. */
+  private async report(signal: AbortSignal) {
+    const identity = [hostname(), process.pid, new Date()];
+    const slots = this.options.concurrency;
+    for (let delay = 1000, alive = true; alive; delay = 10_000) {
+      alive = await sleep(delay, true, { signal }).catch(() => false);
+      const running = [...this.running.keys()];
+      const free = this.signals ? 0 : slots - running.length;
+      const reports = this.names.map((name) => {
+        const tasks = running.filter((each) => each.subscription === name).map((each) => each.id);
+        return [name, alive ? { slots, free_slots: free, tasks } : null];
+      });
+      await this.control
+        .query(HEARTBEAT, [...identity, Object.fromEntries(reports)])
+        .catch((error) => console.warn("cannot send a heartbeat:", error));
+    }
   }
 
   /** Commit leases, which counts attempts. Claim a suspect alone, so that its crash ends no other task. */
-  async claim(limit: number): Promise<Delivery[]> {
+  async claim(name: string, limit: number): Promise<Delivery[]> {
     const client = await this.control.connect();
     try {
-      await client.query("BEGIN");
-      let { rows } = await client.query(CLAIM, [this.name, limit]);
+      await client.query("BEGIN; SET LOCAL lock_timeout = '1 s'"); // other subscriptions are waiting
+      let { rows } = await client.query(CLAIM, [name, limit]);
       if (rows.length > 1 && rows.some((row) => row.suspect)) {
         await client.query("ROLLBACK AND CHAIN");
-        rows = (await client.query(CLAIM, [this.name, 1])).rows;
+        rows = (await client.query(CLAIM, [name, 1])).rows;
       }
       await client.query("COMMIT");
       client.release();
@@ -160,9 +224,9 @@ export class Worker {
       const code = sqlstate(error);
       // Repeat after a serialization failure or a deadlock. The tenth fails the task.
       if (tries < 10 && /^40(001|P01)$/.test(code)) return this.deliver(delivery, tries + 1);
-      console.error(`task ${delivery.id} of ${this.name} failed:`, error);
+      console.error(`task ${delivery.id} of ${delivery.subscription} failed:`, error);
       if (code === "55R01") return; // without its lease, the task is no longer ours
-      await this.settle(delivery, "ruststream.failed($4, $5)", [String(error), code]);
+      await this.settle(delivery, "ruststream.failed($4, $5)", [describe(error), code]);
     }
   }
 
@@ -189,17 +253,18 @@ export class Worker {
       return client;
     };
     const extending = this.extend(delivery, ended.signal).catch((lost) => handler.abort(lost));
-    this.handlers.add(handler);
+    this.controllers.add(handler);
     try {
       const task = { ...delivery, signal, begin: () => (begun ??= open()) };
-      await Promise.race([once(signal, "abort"), this.handle(task).then(() => begun)]);
+      const handle = this.handlers[delivery.subscription];
+      await Promise.race([once(signal, "abort"), handle(task).then(() => begun)]);
       ended.abort();
       // The ack needs the last lease. But in a full pooler, an extension waits for our connection,
       // so the old lease is valid. If it is not, the ack fails.
       await (client ? atMost((delivery.seconds * 1000) / 10, extending) : extending);
       signal.throwIfAborted();
       if (!client) return await this.ackInSet(delivery);
-      await client.query(ACK, [this.name, delivery.id, delivery.lease]);
+      await client.query(ACK, [delivery.subscription, delivery.id, delivery.lease]);
       client.connection.off("readyForQuery", guard);
       await client.query("CLOSE guard; COMMIT");
       client.release();
@@ -211,38 +276,50 @@ export class Worker {
       throw signal.reason ?? error;
     } finally {
       clearTimeout(timer);
-      this.handlers.delete(handler);
+      this.controllers.delete(handler);
     }
   }
 
   /** Renew the lease until the signal is aborted. Throw if it is lost, as after ruststream.cancel. */
   private async extend(delivery: Delivery, signal: AbortSignal) {
+    const { subscription, id } = delivery;
     while (await sleep((delivery.seconds * 1000) / 3, true, { signal }).catch(ignore)) {
       try {
-        delivery.lease = await this.call("extend($1, $2, $3)", delivery.id, delivery.lease);
+        delivery.lease = await this.call("extend($1, $2, $3)", subscription, id, delivery.lease);
       } catch (error) {
         if (sqlstate(error) === "55R01") throw error;
-        console.warn(`cannot extend the lease of task ${delivery.id}:`, error);
+        console.warn(`cannot extend the lease of task ${id} of ${subscription}:`, error);
       }
     }
   }
 
   /** Ack together all tasks that finish during the previous ack. Settle the refused ones singly. */
   private async ackInSet(delivery: Delivery) {
-    if (this.finished.push(delivery) === 1)
-      this.acked = this.acked.then(() => {
-        const set = this.finished.splice(0);
+    const acks = this.acks.get(delivery.subscription)!;
+    if (acks.finished.push(delivery) === 1)
+      acks.acked = acks.acked.then(() => {
+        const set = acks.finished.splice(0);
         const values = [set.map((each) => each.id), set.map((each) => each.lease)];
-        return this.call("ack_many($1, $2, $3)", ...values).catch(() => []);
+        return this.call("ack_many($1, $2, $3)", delivery.subscription, ...values).catch(() => []);
       });
-    if (!(await this.acked).includes(delivery.id)) await this.settle(delivery, "ruststream.ack()");
+    if (!(await acks.acked).includes(delivery.id)) await this.settle(delivery, "ruststream.ack()");
   }
 
   /** Apply an outcome to a task that has no transaction. */
-  private async settle({ id, lease }: Delivery, outcome: string, values: unknown[] = []) {
+  private async settle(
+    { subscription, id, lease }: Delivery,
+    outcome: string,
+    values: unknown[] = [],
+  ) {
     for (let escaped = false; ;) {
       try {
-        return await this.call(`settle($1, $2, ${outcome}, $3)`, id, lease, ...values);
+        return await this.call(
+          `settle($1, $2, ${outcome}, $3)`,
+          subscription,
+          id,
+          lease,
+          ...values,
+        );
       } catch (error) {
         if (!escaped && /^22(021|P05)$/.test(sqlstate(error))) {
           // A reason contains NUL, or a character that the database's encoding lacks.
@@ -254,9 +331,9 @@ export class Worker {
     }
   }
 
-  /** Call a function for the subscription. A locked row raises 55P03, to free the shared connection. */
+  /** Call a function of ruststream. A locked row raises 55P03, to free the shared connection. */
   private async call(call: string, ...values: unknown[]) {
     const text = `SELECT ruststream.${call} AS result FROM set_config('lock_timeout', '10 ms', true)`;
-    return (await this.control.query(text, [this.name, ...values])).rows[0].result;
+    return (await this.control.query(text, values)).rows[0].result;
   }
 }

@@ -82,7 +82,7 @@ func main() {
 	switch os.Args[1] {
 	case "go":
 		parallel := must(strconv.Atoi(os.Args[2]))
-		Worker{Subscription: "task", Handle: handle, Concurrency: parallel, PoolSize: 20, Timeout: time.Minute}.Run()
+		Worker{Handlers: Handlers{"task": handle}, Concurrency: parallel, PoolSize: 20, Timeout: time.Minute}.Run()
 	case "migrate":
 		must(must(rivermigrate.New(riverpgxv5.New(pool), nil)).Migrate(ctx, rivermigrate.DirectionUp, nil))
 	default:

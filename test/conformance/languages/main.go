@@ -28,11 +28,11 @@ func handle(ctx context.Context, task *Task) error {
 }
 
 func main() {
-	w := Worker{Subscription: "jobs", Handle: handle, Concurrency: 1, PoolSize: 1, Timeout: time.Hour}
+	w := Worker{Handlers: Handlers{"jobs": handle}, Concurrency: 1, PoolSize: 1, Timeout: time.Hour}
 	w.open()
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		tasks, err := w.claim(1)
-		for ; len(tasks) > 0; tasks, err = w.claim(1) {
+		tasks, err := w.claim("jobs", 1)
+		for ; len(tasks) > 0; tasks, err = w.claim("jobs", 1) {
 			w.deliver(context.Background(), tasks[0])
 		}
 		if err != nil {

@@ -11,8 +11,8 @@ async function handle(task: Task): Promise<void> {
 }
 
 for await (const _ of createInterface(process.stdin)) {
-  const worker = new Worker("jobs", handle, { concurrency: 1, poolSize: 1, timeout: 3_600_000 });
-  for (let delivery; (delivery = (await worker.claim(1))[0]); ) await worker.deliver(delivery);
+  const worker = new Worker({ jobs: handle }, { concurrency: 1, poolSize: 1, timeout: 3_600_000 });
+  for (let delivery; (delivery = (await worker.claim("jobs", 1))[0]); ) await worker.deliver(delivery);
   await worker.close();
   console.log("drained");
 }

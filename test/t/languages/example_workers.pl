@@ -25,7 +25,7 @@ my %languages = (
 		test => [qw(/usr/bin/go test -count=1 .)],
 		worker => [ qw(sh -c), 'exec ./worker' ],
 		build_cases => [ qw(sh -c), 'cp "$0/cases.go" . && /usr/bin/go build -o cases worker.go cases.go' ],
-		cases => [ qw(sh -c), 'exec ./cases "$0"' ],
+		cases => [ qw(sh -c), 'exec ./cases "$0" "$@"' ],
 		pooler_url => 'postgres://?default_query_exec_mode=exec',
 	},
 	TypeScript => {
@@ -184,6 +184,7 @@ sub test_worker
 	$pooled[1]->finish;
 	unlike($output, qr/deadline exceeded|read timeout/,
 		"$language, $edition: no extension has timed out in the pooler");
+	unlike($output, qr/cannot send a heartbeat/, "$language, $edition: heartbeats pass the pooler");
 	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
 	return;
 }
@@ -264,7 +265,7 @@ sub test_cases
 	}
 	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
 	$becomes->(
-		q{SELECT count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
+		q{SELECT count(*) FILTER (WHERE state = 'active' AND query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
 		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '1',
 		'an idle worker waits on one connection');
 
@@ -387,7 +388,84 @@ SQL
 		'SELECT count(*) FROM claims GROUP BY transaction ORDER BY transaction',
 		"3\n2",
 		'a claim takes one second of a rate limit, rounded up');
-	$worker->kill_kill;
+	$worker->signal('KILL');    # SIGTERM would wait for the hanging tasks
+	eval { $worker->finish };
+	return;
+}
+
+# Serve twenty more subscriptions in the same process.
+sub test_subscriptions
+{
+	my ($language, $edition) = @_;
+	my $database = lc "${language}_$edition";
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $becomes = sub { return wait_for($node, $_[0], "$language, $edition: $_[2]", $_[1], $database) };
+	my $publish = sub { return $sql->(qq{SELECT ruststream.publish('$_[0]', '"$_[1]"')}) };
+	my $completes = sub {
+		my $id = $publish->($_[0], 'nap');
+		return $becomes->("SELECT outcome FROM $_[0] WHERE id = $id", 'completed', $_[1]);
+	};
+	my @names = map { "kind$_" } 1 .. 20;
+	my $tasks = join ' UNION ALL ', map { "TABLE $_" } @names;
+
+	# The id 0 is in every queue, so its acks must not be mixed.
+	$sql->(join '', 'TRUNCATE cases, report;', map { <<"SQL" } 1 .. 20);
+SELECT ruststream.subscribe('kind$_', ruststream.create_queue('kind$_', form => 'lease'),
+	handler => NULL, lease => '1 h', max_attempts => 1);
+INSERT INTO kind$_ (id, payload) VALUES (0, '"nap"'), (-$_, '"nap and write"');
+SQL
+	my $output = '';
+	my $worker = do
+	{
+		local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} =
+		  ($node->host, $node->port, 'app', $database, 'kinds');
+		IPC::Run::start(
+			[ @{ $languages{$language}{cases} }, 3_600_000, @names ],
+			'<', \undef, '>', "$directory/handlers.log", '2>', \$output,
+			init => sub { chdir "$directory/$language" or die $! },
+			IPC::Run::timeout(3 * $PostgreSQL::Test::Utils::timeout_default));
+	};
+	my $listed = "FROM ruststream.external_workers WHERE pid = $worker->{KIDS}[0]{PID}";
+	$becomes->(
+		"SELECT count(*) $listed AND (slots, free_slots, running) = (200, 160, 2)
+			AND tasks @> ARRAY['0', replace(subscription, 'kind', '-')]",
+		'20', 'the worker reports its slots and the tasks of each subscription');
+	is_deeply(
+		[ sort(slurp_file("$directory/handlers.log") =~ /^handler of (\w+)/mg) ],
+		[ sort(@names, @names) ],
+		"$language, $edition: each subscription has its own handler");
+	$worker->signal('USR2');
+	$becomes->("SELECT count(*) FROM ($tasks) AS t WHERE outcome = 'completed'", '40', 'all subscriptions are served');
+	cmp_ok($sql->(q{SELECT count(*) FROM pg_stat_activity WHERE application_name = 'kinds'}),
+		'<=', 5, "$language, $edition: the subscriptions share five connections");
+
+	$publish->('kind1', 'cause');
+	$becomes->(
+		q{SELECT regexp_replace(message, '\w*Error: ', '', 'g') FROM ruststream.failure WHERE subscription = 'kind1'},
+		'fetch failed: no address: connection refused',
+		'a failure names each cause once');
+
+	# Each claim publishes another task, so this backlog never ends.
+	$sql->(<<'SQL');
+CREATE FUNCTION refill() RETURNS trigger LANGUAGE plpgsql
+	AS $$ BEGIN INSERT INTO public.kind2 (payload) VALUES ('"nap"'); RETURN NULL; END $$;
+CREATE TRIGGER refill AFTER UPDATE ON kind2 FOR EACH ROW WHEN (new.outcome IS NULL) EXECUTE FUNCTION refill();
+SQL
+	$completes->('kind2', 'an idle subscription wakes');
+	$completes->('kind3', 'a backlog stops no other subscription');
+	$sql->(q{BEGIN; LOCK kind2; PREPARE TRANSACTION 'gate'});
+	$completes->('kind4', 'a locked queue stops no other subscription');
+	$sql->(q{ROLLBACK PREPARED 'gate'; DROP TRIGGER refill ON kind2});
+
+	$sql->(q{SELECT ruststream.unsubscribe('kind5')});
+	$worker->pump until $output =~ /trying again.*kind5/;
+	$completes->('kind6', 'a missing subscription stops no other');
+	$sql->(q{SELECT ruststream.subscribe('kind5', 'kind5', handler => NULL, max_attempts => 1)});
+	$completes->('kind5', 'a subscription is served again after its repair');
+
+	$worker->signal('TERM');
+	$worker->finish;
+	is($sql->("SELECT count(*) $listed"), '0', "$language, $edition: the worker signs off");
 	return;
 }
 
@@ -405,6 +483,7 @@ foreach my $language (sort keys %languages)
 	test_worker($language, $_) foreach sort keys %install;
 	test_cases($language);
 	test_dispatcher($language, $_) foreach sort keys %install;
+	test_subscriptions($language, $_) foreach sort keys %install;
 }
 
 done_testing();

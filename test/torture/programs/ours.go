@@ -22,5 +22,5 @@ func leaveEffect(ctx context.Context, task *Task) error {
 }
 
 func main() {
-	Worker{Subscription: "tasks", Handle: leaveEffect, Concurrency: 2, PoolSize: 2, Timeout: time.Minute}.Run()
+	Worker{Handlers: Handlers{"tasks": leaveEffect}, Concurrency: 2, PoolSize: 2, Timeout: time.Minute}.Run()
 }

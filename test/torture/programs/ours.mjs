@@ -10,4 +10,4 @@ async function handle(task) {
   console.log(`${task.id} SETTLE`);
 }
 
-await new Worker("tasks", handle, { concurrency: 2, poolSize: 2, timeout: 60_000 }).run();
+await new Worker({ tasks: handle }, { concurrency: 2, poolSize: 2, timeout: 60_000 }).run();

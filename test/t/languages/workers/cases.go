@@ -1,4 +1,5 @@
-// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.  SIGUSR2 ends all naps.
+// Handlers that misbehave, for example_workers.pl.  The arguments are the timeout in milliseconds, and any
+// subscriptions besides "cases".  SIGUSR2 ends all naps.
 package main
 
 import (
@@ -15,6 +16,12 @@ import (
 
 var awake, _ = signal.NotifyContext(context.Background(), syscall.SIGUSR2)
 
+// terse omits its cause from its message.
+type terse struct{ cause error }
+
+func (terse) Error() string   { return "fetch failed" }
+func (t terse) Unwrap() error { return t.cause }
+
 func handle(ctx context.Context, task *Task) error {
 	fmt.Println("started", task.ID)
 	switch word := strings.Trim(string(task.Payload), `"`); word {
@@ -22,6 +29,8 @@ func handle(ctx context.Context, task *Task) error {
 		os.Exit(9)
 	case "odd":
 		return Outcome{Action: "discard", Reason: "odd\x00"}
+	case "cause":
+		return terse{fmt.Errorf("no address: %w", syscall.ECONNREFUSED)}
 	case "hang":
 		<-ctx.Done()
 		fmt.Println("cancelled", task.ID)
@@ -57,5 +66,13 @@ func handle(ctx context.Context, task *Task) error {
 
 func main() {
 	timeout, _ := time.ParseDuration(os.Args[1] + "ms")
-	Worker{Subscription: "cases", Handle: handle, Concurrency: 200, PoolSize: 2, Timeout: timeout}.Run()
+	handlers := Handlers{"cases": handle}
+	for _, name := range os.Args[2:] {
+		name := name
+		handlers[name] = func(ctx context.Context, task *Task) error {
+			fmt.Println("handler of", name)
+			return handle(ctx, task)
+		}
+	}
+	Worker{Handlers: handlers, Concurrency: 200, PoolSize: 2, Timeout: timeout}.Run()
 }

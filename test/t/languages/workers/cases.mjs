@@ -1,4 +1,5 @@
-// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.  SIGUSR2 ends all naps.
+// Handlers that misbehave, for example_workers.pl.  The arguments are the timeout in milliseconds, and any
+// subscriptions besides "cases".  SIGUSR2 ends all naps.
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Outcome, Worker } from "./dist/worker.js";
@@ -9,6 +10,8 @@ async function handle({ id, payload: word, signal, begin }) {
   console.log("started", id);
   if (word === "crash") process.exit(9);
   if (word === "odd") throw new Outcome("discard", undefined, "odd\0");
+  if (word === "cause")
+    throw new Error("fetch failed", { cause: new AggregateError([new Error("connection refused")], "no address") });
   if (word === "hang") return once(signal, "abort").then(() => console.log("cancelled", id));
   if (word === "neighbour") return sleep(100);
   if (word === "nap") return awake;
@@ -30,4 +33,10 @@ async function handle({ id, payload: word, signal, begin }) {
     await client.query(statement).catch(() => undefined);
 }
 
-await new Worker("cases", handle, { concurrency: 200, poolSize: 2, timeout: Number(process.argv[2]) }).run();
+const handlers = { cases: handle };
+for (const name of process.argv.slice(3))
+  handlers[name] = (task) => {
+    console.log("handler of", name);
+    return handle(task);
+  };
+await new Worker(handlers, { concurrency: 200, poolSize: 2, timeout: Number(process.argv[2]) }).run();
