@@ -15,6 +15,8 @@
  */
 #include "client/driver/mysql/internal.h"
 
+#include <strings.h>
+
 /* A statement of a handler, in the form in which it is prepared, with ? for each argument. */
 typedef struct rs_mysql_statement
 {
@@ -88,37 +90,101 @@ make_call(rs_session *base, rs_arena *arena, const char **handler)
 	return rs_check_memory(base, arena);
 }
 
+/*
+ * Apply the operators -> and ->> at the cursor to an expression, and advance the cursor past them.
+ * Return NULL if memory is exhausted.
+ *
+ * MySQL has these operators only for columns, and MariaDB lacks them.  Ours work as in SQLite: the
+ * right side is a path or the name of a field, and ->> turns JSON's null into NULL.
+ */
+static const char *
+read_arrows(rs_arena *arena, const char **cursor, const char *expression)
+{
+	while (expression != NULL)
+	{
+		const char *after = *cursor;
+		const char *arrow = rs_scan(RS_DIALECT_MYSQL, &after).start;
+		bool gives_text = strncmp(arrow, "->>", 3) == 0;
+		rs_token path;
+
+		if (strncmp(arrow, "->", 2) != 0)
+			break;
+		after = arrow + (gives_text ? 3 : 2);
+		path = rs_scan(RS_DIALECT_MYSQL, &after);
+		if (path.start[0] != '\'' && path.start[0] != '"')
+			break; /* the server reports the syntax error */
+		*cursor = after;
+		if (path.start[1] == '$')
+			expression = rs_print(arena, "JSON_EXTRACT(%s, %.*s)", expression, (int) path.length,
+								  path.start);
+		else
+			expression = rs_print(arena, "JSON_EXTRACT(%s, CONCAT('$.', JSON_QUOTE(%.*s)))",
+								  expression, (int) path.length, path.start);
+		/* CONCAT yields the text of a JSON value, in which the string "null" has quotes. */
+		if (gives_text && expression != NULL)
+			expression = rs_print(arena, "JSON_UNQUOTE(NULLIF(CONCAT(%s), 'null'))", expression);
+	}
+	return expression;
+}
+
+/* Return true if the token and the one after it begin a call of JSON_VALUE. */
+static bool
+calls_json_value(rs_token token, rs_token next)
+{
+	char name[RS_NAME_SIZE];
+
+	return rs_token_name(token, name) && strcasecmp(name, "JSON_VALUE") == 0 && *next.start == '(';
+}
+
+/* Append the argument that a token names to those of a statement. */
+static bool
+add_argument(rs_session *base, rs_arena *arena, rs_token token, statement *into, int *room)
+{
+	into->arguments = rs_grow(arena, into->arguments, into->count, room, sizeof(rs_argument));
+	return rs_check_memory(base, arena) &&
+		   rs_find_argument(base, token.start, token.length, &into->arguments[into->count++]);
+}
+
 /* Read one statement, and advance the cursor.  If the statement is empty, into->text is NULL. */
 static bool
 read_statement(rs_session *base, rs_arena *arena, const char **cursor, statement *into)
 {
-	const char *start = *cursor;
-	char *text = rs_copy(arena, start);
+	const char *text = "";
+	const char *rest = *cursor; /* the part of the statement that text lacks */
+	rs_token previous = {.kind = RS_TOKEN_END};
+	rs_token token = rs_scan(RS_DIALECT_MYSQL, cursor);
+	bool needs_type = false;
 	int room = 0;
 
-	while (rs_check_memory(base, arena))
+	if (!rs_check_memory(base, arena))
+		return false;
+	while (token.kind != RS_TOKEN_END && *token.start != ';')
 	{
-		rs_token token = rs_scan(RS_DIALECT_MYSQL, cursor);
-		char *copy = text + (token.start - start);
-
-		if (*copy == '\0' || *copy == ';')
+		if (token.kind == RS_TOKEN_ARGUMENT || *token.start == '?')
 		{
-			*copy = '\0';
-			into->commits = rs_mysql_commits(text);
-			into->values = rs_alloc(arena, sizeof(rs_value) * (size_t) into->count);
-			return rs_check_memory(base, arena);
+			const char *value =
+				read_arrows(arena, cursor, needs_type ? "CONVERT(? USING utf8mb4)" : "?");
+
+			if (value != NULL)
+				text = rs_print(arena, "%s%.*s%s", text, (int) (token.start - rest), rest, value);
+			rest = *cursor;
+			if (!add_argument(base, arena, token, into, &room))
+				return false;
 		}
-		into->text = text;
-		if (token.kind != RS_TOKEN_ARGUMENT && *copy != '?')
-			continue;
-		into->arguments = rs_grow(arena, into->arguments, into->count, &room, sizeof(rs_argument));
-		if (into->arguments != NULL &&
-			!rs_find_argument(base, token.start, token.length, &into->arguments[into->count++]))
-			break;
-		memset(copy, ' ', token.length);
-		*copy = '?';
+		/* Unlike MySQL's other JSON functions, JSON_VALUE does not infer a parameter's type. */
+		needs_type = !rs_mysql_of(base)->is_mariadb && calls_json_value(previous, token);
+		previous = token;
+		token = rs_scan(RS_DIALECT_MYSQL, cursor);
 	}
-	return false;
+	if (previous.kind == RS_TOKEN_END)
+		return true;
+
+	into->text = rs_print(arena, "%s%.*s", text, (int) (token.start - rest), rest);
+	into->values = rs_alloc(arena, sizeof(rs_value) * (size_t) into->count);
+	if (!rs_check_memory(base, arena))
+		return false;
+	into->commits = rs_mysql_commits(into->text);
+	return true;
 }
 
 /* Return the handler's statements, or NULL on failure.  The handler is not empty. */
