@@ -102,7 +102,8 @@ extern void show_notice(void *arg, const char *text);
  * any characters.  Control characters become \xNN, so that they do not affect the terminal.
  */
 extern const char *printable(const char *text, char *shown, size_t size);
-extern void show_id(const request *asked, const char *id); /* "": there is none */
+extern void show_id(const request *asked, const char *id);         /* "": there is none */
+extern void show_statement(const request *asked, const char *sql); /* sql has no semicolon */
 extern void show_cancelled(const request *asked, bool is_cancelled);
 extern void show_moved(const request *asked, int64_t moved);
 /* Print what install did on PostgreSQL: the text, or as JSON the action and the version. */

@@ -121,6 +121,9 @@ show_subscriptions(const request *asked, const PGresult *result)
 #define SETTINGS " handler transactional max-attempts on-error retry-delay backoff max-retry-delay timeout max-wait "
 
 static const statement statements[] = {
+	{"create-queue", 1, "SELECT ruststream.create_queue($1",
+	 " form lock-key groups fifo partition-key unique-key retention payload-type isolation"
+	 " colocate-with print ", NULL},
 	{"publish", 2, "SELECT ruststream.publish($1::pg_catalog.regclass, $2::pg_catalog.jsonb",
 	 " group priority delay run-at headers partition-key unique-key ", show_published},
 	{"subscribe", 2, "SELECT ruststream.subscribe($1, $2",
@@ -249,6 +252,8 @@ prepare(call *me, const request *asked)
 	/* The argument handler has no default, so it is passed even if it is NULL. */
 	for (const option_text *option = asked->command->options; option->name != NULL; option++)
 	{
+		if (strcmp(option->name, "print") == 0)
+			continue;
 		if (option_flag(asked, option->name) || strcmp(option->name, "handler") == 0)
 			add_argument(me, asked, option);
 	}
@@ -364,6 +369,46 @@ execute(const request *asked, PGconn *connection, const call *me)
 	return code;
 }
 
+/* Write a text as a literal that does not depend on standard_conforming_strings. */
+static void
+write_literal(FILE *into, const char *text)
+{
+	(void) fputs(strchr(text, '\\') != NULL ? "E'" : "'", into);
+	for (; *text != '\0'; text++)
+	{
+		if (*text == '\'' || *text == '\\')
+			(void) fputc(*text, into);
+		(void) fputc(*text, into);
+	}
+	(void) fputc('\'', into);
+}
+
+/* Print a statement with literals in place of its parameters, which must not be NULL. */
+static int
+print_call(const request *asked, call *me)
+{
+	char *text = NULL;
+	size_t length;
+	FILE *into = open_memstream(&text, &length);
+	int code = EXIT_DONE;
+
+	if (into == NULL)
+		return fail_with(asked, EXIT_FAILED, "out of memory");
+	for (char *at = me->sql; *at != '\0';)
+	{
+		if (*at == '$')
+			write_literal(into, me->values[strtol(at + 1, &at, 10) - 1]);
+		else
+			(void) fputc(*at++, into);
+	}
+	if (fclose(into) == 0)
+		show_statement(asked, text);
+	else
+		code = fail_with(asked, EXIT_FAILED, "out of memory");
+	free(text);
+	return code;
+}
+
 /* Name the extension that the command needs, if it is missing.  Return an exit code. */
 static int
 check_installed(const request *asked, const PGresult *versions)
@@ -408,6 +453,8 @@ run_on_postgres(const request *asked)
 		refuse_other_options(asked, "install", "");
 	else
 		prepare(&me, asked);
+	if (option_flag(asked, "print"))
+		return print_call(asked, &me);
 	connection = connect_postgres(asked);
 	if (PQstatus(connection) == CONNECTION_OK)
 		versions = PQexec(connection, versions_sql);

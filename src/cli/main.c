@@ -35,6 +35,52 @@ run_install(const request *asked, ruststream *db)
 static const option_text install_options[] = {
 	{"wal", NULL, "SQLite only: turn on write-ahead logging"}, {NULL, NULL, NULL}};
 
+static void
+print_statement(void *asked, const char *sql)
+{
+	show_statement(asked, sql);
+}
+
+static int
+run_create_queue(const request *asked, ruststream *db)
+{
+	const ruststream_new_queue queue = {
+		.name = asked->words[0],
+		.form = option_value(asked, "form"),
+		.lock_key = option_value(asked, "lock-key"),
+		.isolation = option_value(asked, "isolation"),
+		.payload_type = option_value(asked, "payload-type"),
+		.groups = option_flag(asked, "groups"),
+		.fifo = option_flag(asked, "fifo"),
+		.partition_key = option_flag(asked, "partition-key"),
+		.unique_key = option_flag(asked, "unique-key"),
+		.retention = option_duration(asked, "retention", 0, 0),
+		.has_retention = option_flag(asked, "retention"),
+	};
+
+	if (option_flag(asked, "colocate-with"))
+		complain(asked, "--colocate-with needs PostgreSQL with Citus");
+	if (option_flag(asked, "print"))
+		return finish(asked, db,
+					  ruststream_create_queue_sql(db, &queue, print_statement, (void *) asked));
+	return finish(asked, db, ruststream_create_queue(db, &queue));
+}
+
+static const option_text create_queue_options[] = {
+	{"form", "FORM", "row_lock (default), lease (default on SQLite; for --url) or advisory_lock"},
+	{"lock-key", "TEMPLATE", "the key of the advisory lock form, for example 'jobs-{id}'"},
+	{"groups", NULL, "each subscription reads the rows of one group"},
+	{"fifo", NULL, "with --groups: process one row of a group at a time, in order"},
+	{"partition-key", NULL, "rows with the same key are processed one at a time"},
+	{"unique-key", NULL, "publish skips a task whose key exists"},
+	{"retention", "TIME", "delete ended rows after this time, except dead ones; default 1d"},
+	{"payload-type", "TYPE", "default jsonb on PostgreSQL, JSON on MySQL, TEXT on SQLite"},
+	{"isolation", "LEVEL",
+	 "isolation level of deliveries, such as 'read committed'; not on SQLite"},
+	{"colocate-with", "TABLE", "Citus only: distribute the queue like this table"},
+	{"print", NULL, "write the SQL for a migration, and change nothing"},
+	{NULL, NULL, NULL}};
+
 static int
 run_attach(const request *asked, ruststream *db)
 {
@@ -286,6 +332,10 @@ static const command commands[] = {
 	{"install", "", 0, 0, "create or upgrade our tables, or on PostgreSQL the plain SQL edition",
 	 "install sqlite:app.db --wal\n  ruststream install postgres://app@db.example/shop",
 	 install_options, .run = run_install},
+	{"create-queue", "NAME", 1, 1, "create a table with its indexes, and make it a queue",
+	 "create-queue sqlite:app.db email\n"
+	 "  ruststream create-queue mysql://app@db.example/shop outbox --form lease --print",
+	 create_queue_options, .run = run_create_queue},
 	{"attach", "TABLE", 1, 1, "make a table a queue, and name its columns",
 	 "attach sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
 	 "      --retry-after retry_after --locked-until locked_until --delete-finished --create-index",

@@ -165,6 +165,15 @@ show_id(const request *asked, const char *id)
 }
 
 void
+show_statement(const request *asked, const char *sql)
+{
+	if (asked->json)
+		print_json(stdout, json_pack("{s:o}", "sql", text_value(sql)));
+	else
+		printf("%s;\n", sql);
+}
+
+void
 show_cancelled(const request *asked, bool is_cancelled)
 {
 	if (asked->json)

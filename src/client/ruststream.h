@@ -174,6 +174,36 @@ RUSTSTREAM_API void *ruststream_connection(ruststream *handle);
  */
 RUSTSTREAM_API ruststream_code ruststream_install(ruststream *handle, bool with_wal);
 
+/* The options of a new queue.  Only the name is required. */
+typedef struct ruststream_new_queue
+{
+	const char *name;
+	const char *form;      /* "row_lock" (default), "lease" (default on SQLite), "advisory_lock" */
+	const char *lock_key;  /* for advisory locks, such as "jobs-{id}" */
+	const char *isolation; /* "read committed", ..; not on SQLite */
+	const char *payload_type; /* SQL, which is not quoted; by default JSON, on SQLite TEXT */
+	bool groups;              /* add the column group_name */
+	bool fifo;                /* process one row of a group at a time; needs groups */
+	bool partition_key;       /* add the column partition_key */
+	bool unique_key;          /* add the column unique_key */
+	int64_t retention;        /* workers delete ended rows after this time, but never dead ones */
+	bool has_retention;       /* false: one day */
+} ruststream_new_queue;
+
+/*
+ * Create a table with its indexes, and attach it as a queue.  A repeated call keeps the rows, and
+ * never shortens the retention.  RUSTSTREAM_REFUSED: an option is invalid, or the table exists with
+ * other columns.
+ */
+RUSTSTREAM_API ruststream_code ruststream_create_queue(ruststream *handle,
+													   const ruststream_new_queue *queue);
+
+/* Pass each statement that creates and attaches such a table to the callback.  Change nothing. */
+RUSTSTREAM_API ruststream_code ruststream_create_queue_sql(ruststream *handle,
+														   const ruststream_new_queue *queue,
+														   ruststream_notice_callback callback,
+														   void *arg);
+
 /*
  * The roles of a table's columns.  Each role except the id turns on one behaviour
  * (docs/queues/concepts.md).  A column for the lease selects the lease form, and a lock key the

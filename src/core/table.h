@@ -88,7 +88,7 @@ extern const char *rs_problem_hint(rs_problem_code code);
  */
 typedef struct rs_table
 {
-	const char *schema;
+	const char *schema; /* NULL only in the SQL that creates a queue in any database */
 	const char *name;
 	const char *column[RS_ROLE_COUNT]; /* NULL: no column plays the role */
 	bool fifo;                         /* process one row of a group at a time */

@@ -80,8 +80,11 @@ put_name(rendering *out, const char *name)
 static void
 put_qualified_name(rendering *out, const char *schema, const char *name)
 {
-	put_name(out, schema);
-	put_text(out, ".");
+	if (schema != NULL)
+	{
+		put_name(out, schema);
+		put_text(out, ".");
+	}
 	put_name(out, name);
 }
 

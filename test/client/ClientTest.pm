@@ -203,17 +203,4 @@ sub documented
 	return (join('', <$in>) =~ $pattern)[0] // die "docs/$page does not match $pattern";
 }
 
-# Run the README's commands for SQLite and MySQL in an empty directory, and return their output.
-# $assignments is shell code that overrides the variables "url" and "sql" of the first line.
-sub run_readme
-{
-	my ($assignments) = @_;
-	my $commands = documented('../README.md', qr/^```sh\n(url=.*?)^```$/ms) =~ s/\n/\n$assignments\n/r;
-	my $place = tempdir(CLEANUP => 1);
-
-	symlink(program(), "$place/ruststream") or die "symlink: $!";
-	open(my $shell, '-|', 'sh', '-ec', "cd '$place'; PATH=.:\$PATH; exec 2>&1\n$commands") or die "sh: $!";
-	return join '', <$shell>;
-}
-
 1;

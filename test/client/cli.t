@@ -4,7 +4,7 @@ use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
-use File::Temp qw(tempdir tempfile);
+use File::Temp qw(tempfile);
 use IO::Socket::INET;
 use Test::More;
 
@@ -15,7 +15,7 @@ my $url = url();
 
 ($code, $out, $err) = run('help');
 ok($code == 0 && $out =~ /Exit status/ && $err eq '', 'help');
-for my $command (qw(install attach detach subscribe unsubscribe pause resume work publish status explain))
+for my $command (qw(install create-queue attach detach subscribe unsubscribe pause resume work publish status explain))
 {
 	($code, $out) = run('help', $command);
 	ok($code == 0 && $out =~ /^Usage: ruststream $command URL/ && $out =~ /^Example:\n  ruststream $command [a-z@]/m,
@@ -227,26 +227,6 @@ for my $more (
 	is($code, 0, "attached and indexed: @$more") or diag($err);
 	is((run('subscribe', $url, 's', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
 	run('unsubscribe', $url, 's');
-}
-
-# ------------------------------------------------------------ the documentation
-
-like(ClientTest::run_readme(''), qr/^7\n\z/m, "the README's commands deliver a task");
-
-# The commands of the introduction in docs/editions/client.md, and their output.
-{
-	my $example = documented('editions/client.md', qr/^## Five minutes\n+```\n(.*?)^```$/ms);
-	my $place = tempdir(CLEANUP => 1);
-	symlink(program(), "$place/ruststream") or die "symlink: $!";
-	for my $part (split /^\$[ ]/m, $example)
-	{
-		my ($command, $printed) = $part =~ /\A([^\n]+\n(?:[ ][^\n]*\n)*)(.*)\z/s or next;
-		open(my $shell, '-|', 'sh', '-c', "cd '$place' && PATH=.:\$PATH && exec 2>&1\n$command") or die "sh: $!";
-		my $said = do { local $/; <$shell> }
-		  // '';
-		ok(close $shell && ($printed eq '' || $said eq $printed), 'documented: ' . ($command =~ /^(\S+ \S+)/)[0])
-		  or diag($said);
-	}
 }
 
 # ------------------------------------------------------- subscribing in SQL

@@ -420,15 +420,4 @@ wait_for('SELECT COUNT(*) FROM jobs', 0);
 cmp_ok(sql("SELECT MAX(ID) $SESSIONS"), '>', $first, '.. and continues in a new connection');
 stop_worker($worker);
 
-# ---------------------------------------------------------------- the README
-
-sql('CREATE DATABASE readme');
-like(
-	ClientTest::run_readme(
-		sprintf "url='%s' sql='%s'",
-		$url =~ s{/app\?}{/readme?}r,
-		join ' ', $server->client(qw(readme -Ne))),
-	qr/^7\n\z/m,
-	"the README's commands deliver a task");
-
 done_testing();

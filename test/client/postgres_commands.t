@@ -59,8 +59,14 @@ gives(0, qr/\A\{"action":"current","version":"\Q$version\E"\}\n\z/, 'install', '
 for (has_extension() ? 'postgres' : (), 'fresh')
 {
 	use_database($_);
-	sql(q{SELECT ruststream.create_queue('jobs', unique_key => true)},
-		'CREATE TABLE "o\'dd" (id serial PRIMARY KEY, grp text, urgency integer NOT NULL DEFAULT 0, part integer, due timestamptz NOT NULL DEFAULT clock_timestamp(), headers jsonb, payload jsonb)',
+	gives(0, qr/\A\z/, qw(create-queue jobs --unique-key)) for 1, 2;
+	gives(4, qr/already exists with other columns/, qw(create-queue jobs --form lease));
+	my @options = (qw(--form lease --groups --fifo --retention 2h --payload-type text --isolation), 'read committed');
+	my $migration = must('create-queue', $url, q{"a'\$1"}, @options, '--print');
+	is(sql(q{SELECT to_regclass('"a''\$1"') IS NULL}), 't', '--print creates nothing');
+	like(sql('BEGIN', $migration, q{SELECT count(locked_until), max(group_name || payload) FROM "a'\$1"}, 'ROLLBACK'),
+		qr/^0\|$/m, '.. but its SQL does');
+	sql('CREATE TABLE "o\'dd" (id serial PRIMARY KEY, grp text, urgency integer NOT NULL DEFAULT 0, part integer, due timestamptz NOT NULL DEFAULT clock_timestamp(), headers jsonb, payload jsonb)',
 		map({ qq{CREATE INDEX ON "o'dd" ($_, urgency, due, id)} } 'grp', 'grp, part'),
 		q{SELECT ruststream.attach_queue('"o''dd"', 'id', group_column => 'grp', priority_column => 'urgency', partition_key_column => 'part',
 			retry_after_column => 'due', headers_column => 'headers', payload_column => 'payload', delete_finished => true)},

@@ -3,8 +3,9 @@
  * catalog.h
  *	  Queues, subscriptions and schedules: store them, load them and check them.
  *
- * This directory also has the public calls that need no worker: manage.c, publish.c, cancel.c,
- * redrive.c and status.c.  Each of them loads a plan (rs_plan) and frees it before it returns.
+ * This directory also has the public calls that need no worker: manage.c, create_queue.c,
+ * publish.c, cancel.c, redrive.c and status.c.  Each of them loads a plan (rs_plan) and frees it
+ * before it returns.
  *
  *-------------------------------------------------------------------------
  */
@@ -13,11 +14,18 @@
 
 #include "client/driver/driver.h"
 
+/* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
+#define RS_MYSQL_CLOCK                                                                             \
+	"(UTC_TIMESTAMP(6) + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) MICROSECOND)"
+#define RS_SQLITE_CLOCK "(strftime('%Y-%m-%d %H:%M:%f', 'now'))"
+
 /* settings.c: read or write the rows of ruststream_queue and ruststream_subscription. */
 extern bool rs_load_queue(rs_session *session, rs_plan *plan, const char *name);
 extern bool rs_load_subscription(rs_session *session, rs_plan *plan, const char *name);
 extern bool rs_store_queue(rs_session *session, void *plan); /* an rs_transact callback */
 extern bool rs_store_subscription(rs_session *session, rs_plan *plan);
+/* Return the INSERT that stores the description.  The caller checks the arena for failure. */
+extern const char *rs_queue_as_insert(rs_dialect dialect, rs_plan *plan);
 /* Check the values that a caller has given, and add the defaults. */
 extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);
 /* Return true if two loaded subscriptions and their descriptions are equal. */
@@ -39,6 +47,8 @@ enum
 /* check_queue.c: check the queue's description against its table, and complete the plan. */
 extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
+/* The first step of rs_bind_queue, which sets plan->table but does not read the database. */
+extern bool rs_check_description(rs_session *session, rs_plan *plan);
 /* Set *reason to a text in the arena if a foreign key forbids pruning, and otherwise to NULL. */
 extern bool rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena,
 							   const char **reason);
@@ -53,6 +63,11 @@ extern bool rs_check_order(rs_session *session, rs_plan *plan);
 extern bool rs_warn_about_order(ruststream *handle, rs_plan *plan);
 /* Return true if new tasks get a constant as their time, which hides their age. */
 extern bool rs_has_constant_time(const rs_plan *plan);
+
+/* manage.c: check plan->queue against its table, and store it. */
+extern bool rs_attach(ruststream *handle, rs_plan *plan);
+/* Give the isolation level of a checked description the spelling that our table requires. */
+extern void rs_normalize_isolation(rs_plan *plan);
 
 /* task.c: the functions are described there. */
 extern bool rs_bind_task(rs_binding *with, const char *id);

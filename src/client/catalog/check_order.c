@@ -11,11 +11,6 @@
 #include "client/catalog/catalog.h"
 #include "core/template.h"
 
-/* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
-#define MYSQL_CLOCK                                                                                \
-	"(UTC_TIMESTAMP(6) + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) MICROSECOND)"
-#define SQLITE_CLOCK "(strftime('%Y-%m-%d %H:%M:%f', 'now'))"
-
 static const rs_value *
 column_of(const rs_plan *plan, rs_role role)
 {
@@ -37,9 +32,9 @@ clock_default(rs_dialect dialect, rs_plan *plan)
 	const char *type;
 
 	if (dialect == RS_DIALECT_SQLITE)
-		return SQLITE_CLOCK;
+		return RS_SQLITE_CLOCK;
 	if (!plan->table.is_zoned[RS_ROLE_RETRY_AFTER])
-		return MYSQL_CLOCK;
+		return RS_MYSQL_CLOCK;
 	/* Other expressions yield a local time, which is ambiguous in the hour that repeats. */
 	type = column_of(plan, RS_ROLE_RETRY_AFTER)[RS_COLUMN_FULL_TYPE].text;
 	return rs_print(&plan->arena, "CURRENT_TIMESTAMP%s", type + strlen("timestamp"));

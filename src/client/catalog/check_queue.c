@@ -371,6 +371,24 @@ table_of(const ruststream_queue *queue)
 }
 
 bool
+rs_check_description(rs_session *session, rs_plan *plan)
+{
+	rs_dialect dialect = session->driver->dialect;
+	rs_table *table = &plan->table;
+
+	*table = table_of(&plan->queue);
+	table->coalescing = plan->subscription.coalescing;
+	plan->form = rs_table_form(table);
+	if (!check_problem(session,
+					   rs_isolation_declare(dialect, plan->queue.isolation, &table->isolation)) ||
+		!check_problem(session, rs_mode_declare(dialect, plan->queue.mode, &table->mode)) ||
+		!check_problem(session, rs_table_check(table)) ||
+		!check_problem(session, rs_table_check_dialect(dialect, table)))
+		return false;
+	return check_retention(session, &plan->queue);
+}
+
+bool
 rs_bind_queue(rs_session *session, rs_plan *plan)
 {
 	rs_dialect dialect = session->driver->dialect;
@@ -378,17 +396,8 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	rs_rows indexes = {.arena = &plan->arena};
 	const rs_value *column;
 
-	*table = table_of(&plan->queue);
-	table->coalescing = plan->subscription.coalescing;
-	plan->form = rs_table_form(table);
 	plan->columns = (rs_rows){.arena = &plan->arena};
-	if (!check_problem(session,
-					   rs_isolation_declare(dialect, plan->queue.isolation, &table->isolation)) ||
-		!check_problem(session, rs_mode_declare(dialect, plan->queue.mode, &table->mode)) ||
-		!check_problem(session, rs_table_check(table)) ||
-		!check_problem(session, rs_table_check_dialect(dialect, table)))
-		return false;
-	if (!check_retention(session, &plan->queue))
+	if (!rs_check_description(session, plan))
 		return false;
 	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes))
 		return false;

@@ -156,8 +156,15 @@ warn_about_cascade(ruststream *handle, rs_plan *plan)
 	return true;
 }
 
-static bool
-attach(ruststream *handle, rs_plan *plan)
+void
+rs_normalize_isolation(rs_plan *plan)
+{
+	if (plan->queue.isolation != NULL && plan->table.isolation != RS_ISOLATION_DEFAULT)
+		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
+}
+
+bool
+rs_attach(ruststream *handle, rs_plan *plan)
 {
 	rs_session *session = handle->session;
 
@@ -165,9 +172,7 @@ attach(ruststream *handle, rs_plan *plan)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the description has no table name");
 	if (!rs_bind_queue(session, plan))
 		return false;
-	/* Store the level in the spelling of the core. */
-	if (plan->queue.isolation != NULL && plan->table.isolation != RS_ISOLATION_DEFAULT)
-		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
+	rs_normalize_isolation(plan);
 	if (!rs_check_writable(session, plan) || !check_finished_rows(session, &plan->queue) ||
 		!rs_check_order(session, plan) || !check_same_job(handle, plan))
 		return false;
@@ -186,7 +191,8 @@ ruststream_attach(ruststream *handle, const ruststream_queue *queue)
 {
 	rs_plan plan = {.queue = *queue};
 
-	return rs_leave(handle, &plan.arena, rs_enter(handle, RS_NEEDS_ALL) && attach(handle, &plan));
+	return rs_leave(handle, &plan.arena,
+					rs_enter(handle, RS_NEEDS_ALL) && rs_attach(handle, &plan));
 }
 
 static bool

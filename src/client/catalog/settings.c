@@ -267,3 +267,49 @@ rs_store_subscription(rs_session *session, rs_plan *plan)
 	return store(session, plan, "ruststream_subscription", of_subscription + 2,
 				 plan->subscription.name);
 }
+
+/* ------------------------------------------------------------- migrations */
+
+/* Return a number or a text as an SQL literal, or NULL if memory is exhausted. */
+static const char *
+literal_of(rs_dialect dialect, rs_arena *arena, rs_value value)
+{
+	char *text;
+	size_t length = 0;
+
+	if (value.kind == RS_INTEGER)
+		return rs_print(arena, "%lld", (long long) value.integer);
+	text = rs_alloc(arena, 2 * value.length + sizeof("''"));
+	if (text == NULL)
+		return NULL;
+	text[length++] = '\'';
+	for (const char *at = value.text; *at != '\0'; at++)
+	{
+		if (*at == '\'' || (*at == '\\' && dialect == RS_DIALECT_MYSQL))
+			text[length++] = *at;
+		text[length++] = *at;
+	}
+	text[length] = '\'';
+	return text;
+}
+
+const char *
+rs_queue_as_insert(rs_dialect dialect, rs_plan *plan)
+{
+	rs_arena *arena = &plan->arena;
+	const char *values = literal_of(dialect, arena, rs_text(plan->table.name));
+
+	for (const setting *one = of_queue; one->name != NULL && values != NULL; one++)
+	{
+		rs_value value = get(plan, one);
+		const char *literal = value.kind == RS_NULL ? "NULL" : literal_of(dialect, arena, value);
+
+		if (literal == NULL)
+			return NULL;
+		values = rs_print(arena, "%s, %s", values, literal);
+	}
+	if (values == NULL)
+		return NULL;
+	return rs_print(arena, "INSERT INTO ruststream_queue (name, %s)\n    VALUES (%s)",
+					join(of_queue, "`%s%s`").text, values);
+}

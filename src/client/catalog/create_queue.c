@@ -1,0 +1,248 @@
+/*-------------------------------------------------------------------------
+ *
+ * create_queue.c
+ *	  Create a table with its indexes and attach it, or write the SQL that does so.
+ *
+ * The table has the columns and defaults of PostgreSQL's ruststream.create_queue.  The steps are
+ * not one transaction, because MySQL commits each CREATE.  The next call completes an interrupted
+ * one.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+#define DEFAULT_RETENTION INT64_C(86400000) /* one day */
+
+/* The binary collation keeps groups and unique keys apart that differ only in case or accents. */
+#define MYSQL_TABLE_OPTIONS " ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
+
+/* A column that a new queue can have, and its definition in each dialect. */
+typedef struct new_column
+{
+	bool is_wanted;
+	const char *name;
+	const char *sqlite;
+	const char *mysql;
+} new_column;
+
+#define NEW_COLUMNS 13
+
+typedef struct layout
+{
+	new_column column[NEW_COLUMNS];
+} layout;
+
+static layout
+layout_of(const ruststream_new_queue *given, rs_form form)
+{
+	const char *payload = given->payload_type;
+
+	return (layout){{
+		{true, "id", "INTEGER PRIMARY KEY AUTOINCREMENT", "BIGINT AUTO_INCREMENT PRIMARY KEY"},
+		{given->groups, "group_name", "TEXT NOT NULL", "VARCHAR(255) NOT NULL"},
+		{given->partition_key, "partition_key", "TEXT", "VARCHAR(255)"},
+		{true, "priority", "INTEGER NOT NULL DEFAULT 0", "INT NOT NULL DEFAULT 0"},
+		{true, "retry_after", "TEXT NOT NULL DEFAULT " RS_SQLITE_CLOCK,
+		 "DATETIME(6) NOT NULL DEFAULT " RS_MYSQL_CLOCK},
+		{true, "attempt", "INTEGER NOT NULL DEFAULT 1", "INT NOT NULL DEFAULT 1"},
+		{form == RS_FORM_LEASE, "locked_until", "TEXT", "DATETIME(6)"},
+		{true, "processed_at", "TEXT", "DATETIME(6)"},
+		{true, "outcome", "TEXT", "VARCHAR(9)"},
+		{given->unique_key, "unique_key", "TEXT UNIQUE", "VARCHAR(255) UNIQUE"},
+		{true, "published_at", "TEXT DEFAULT " RS_SQLITE_CLOCK,
+		 "DATETIME(6) DEFAULT " RS_MYSQL_CLOCK},
+		{true, "headers", "TEXT NOT NULL DEFAULT '{}'", "JSON NOT NULL DEFAULT (JSON_OBJECT())"},
+		{true, "payload", payload != NULL ? payload : "TEXT", payload != NULL ? payload : "JSON"},
+	}};
+}
+
+/* Check the options, and describe the new queue in the plan. */
+static bool
+describe(rs_session *session, rs_plan *plan, const ruststream_new_queue *given)
+{
+	rs_form form = session->driver->dialect == RS_DIALECT_SQLITE ? RS_FORM_LEASE : RS_FORM_ROW_LOCK;
+
+	if (given->name == NULL || given->name[0] == '\0')
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the queue has no name");
+	if (given->form != NULL && !rs_form_find(given->form, &form))
+		return rs_refuse(session, "Use row_lock, lease or advisory_lock.", "form cannot be \"%s\"",
+						 given->form);
+	if (given->fifo && !given->groups)
+		return rs_refuse(session, "Add --groups, because fifo orders the rows within each group.",
+						 "fifo needs groups");
+	if ((form == RS_FORM_ADVISORY_LOCK) != (given->lock_key != NULL))
+		return rs_refuse(session, "Give both, as in --form advisory_lock --lock-key 'jobs-{id}'.",
+						 "the advisory_lock form and a lock key need each other");
+
+	plan->queue = (ruststream_queue){
+		.table = given->name,
+		.id_column = "id",
+		.group_column = given->groups ? "group_name" : NULL,
+		.partition_key_column = given->partition_key ? "partition_key" : NULL,
+		.priority_column = "priority",
+		.retry_after_column = "retry_after",
+		.attempt_column = "attempt",
+		.locked_until_column = form == RS_FORM_LEASE ? "locked_until" : NULL,
+		.processed_at_column = "processed_at",
+		.outcome_column = "outcome",
+		.unique_key_column = given->unique_key ? "unique_key" : NULL,
+		.headers_column = "headers",
+		.payload_column = "payload",
+		.fifo = given->fifo,
+		.lock_key = given->lock_key,
+		.isolation = given->isolation,
+		.retention = given->has_retention ? given->retention : DEFAULT_RETENTION,
+		.has_retention = true,
+		.create_index = true,
+	};
+	if (!rs_check_description(session, plan))
+		return false;
+	rs_normalize_isolation(plan);
+	return true;
+}
+
+/* ------------------------------------------------------------ a new table */
+
+/* The statements that create a table and its indexes. */
+typedef struct script
+{
+	const char *statement[1 + RS_INDEX_COUNT];
+	int count;
+} script;
+
+static bool
+write_script(rs_session *session, rs_plan *plan, const ruststream_new_queue *given, script *into)
+{
+	bool is_mysql = session->driver->dialect == RS_DIALECT_MYSQL;
+	layout all = layout_of(given, plan->form);
+	const char *text = rs_render(session->driver->dialect, plan, "CREATE TABLE {bare} (");
+
+	for (int i = 0; i < NEW_COLUMNS && text != NULL; i++)
+	{
+		const new_column *column = &all.column[i];
+
+		if (column->is_wanted)
+			text = rs_print(&plan->arena, "%s%s\n    %s %s", text, i > 0 ? "," : "", column->name,
+							is_mysql ? column->mysql : column->sqlite);
+	}
+	if (text != NULL)
+		text = rs_print(&plan->arena, "%s\n)%s", text, is_mysql ? MYSQL_TABLE_OPTIONS : "");
+	*into = (script){.statement = {text}, .count = 1};
+	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
+	{
+		text = rs_missing_index(session, plan, index);
+		if (text != NULL)
+			into->statement[into->count++] = text;
+	}
+	return rs_check_memory(session, &plan->arena);
+}
+
+static bool
+create_table(rs_session *session, rs_plan *plan, const ruststream_new_queue *given)
+{
+	script steps;
+	bool done = write_script(session, plan, given, &steps);
+
+	for (int i = 0; done && i < steps.count; i++)
+		done = rs_query(session, NULL, steps.statement[i], NULL, 0);
+	return done;
+}
+
+/* ------------------------------------------------------ an existing table */
+
+/*
+ * Refuse a table that was created with other options.  It may have extra columns, but none that an
+ * option would add.  For example, a queue that ignored locked_until would deliver leased rows.
+ */
+static bool
+check_layout(rs_session *session, const ruststream_new_queue *given, rs_form form,
+			 const rs_rows *columns)
+{
+	layout all = layout_of(given, form);
+
+	for (const new_column *column = all.column; column < all.column + NEW_COLUMNS; column++)
+	{
+		bool exists = rs_find_column(columns, column->name) != NULL;
+
+		if (exists != column->is_wanted)
+			return rs_refuse(session,
+							 "Give the options that created the table, change that column with "
+							 "ALTER TABLE, or use attach.",
+							 "table \"%s\" already exists %s a column \"%s\"", given->name,
+							 exists ? "with" : "without", column->name);
+	}
+	return true;
+}
+
+/* If the table is attached, keep a longer retention, and the settings that only attach takes. */
+static bool
+keep_settings(rs_session *session, rs_plan *plan, const char *name)
+{
+	rs_plan old = {0};
+	bool is_attached = rs_load_queue(session, &old, name);
+
+	if (is_attached)
+	{
+		plan->queue.has_retention = old.queue.has_retention;
+		plan->queue.retention = MAX(plan->queue.retention, old.queue.retention);
+		plan->queue.cascade = old.queue.cascade;
+		plan->queue.mode = rs_copy(&plan->arena, old.queue.mode);
+	}
+	rs_arena_free(&old.arena);
+	if (!is_attached)
+		return session->error->code == RUSTSTREAM_NOT_FOUND;
+	return rs_check_memory(session, &plan->arena);
+}
+
+/* ------------------------------------------------------------------ calls */
+
+static bool
+find_or_create_table(rs_session *session, rs_plan *plan, const ruststream_new_queue *given)
+{
+	rs_rows table = {.arena = &plan->arena};
+	rs_rows columns = {.arena = &plan->arena};
+	rs_rows indexes = {.arena = &plan->arena};
+
+	if (session->driver->read_structure(session, given->name, &table, &columns, &indexes))
+		return check_layout(session, given, plan->form, &columns) &&
+			   keep_settings(session, plan, table.row[0][1].text);
+	if (session->error->code != RUSTSTREAM_NOT_FOUND)
+		return false;
+	return create_table(session, plan, given);
+}
+
+ruststream_code
+ruststream_create_queue(ruststream *handle, const ruststream_new_queue *queue)
+{
+	rs_plan plan = {0};
+	bool done = rs_enter(handle, RS_NEEDS_ALL) && describe(handle->session, &plan, queue) &&
+				find_or_create_table(handle->session, &plan, queue) && rs_attach(handle, &plan);
+
+	return rs_leave(handle, &plan.arena, done);
+}
+
+static bool
+list_statements(rs_session *session, rs_plan *plan, const ruststream_new_queue *given,
+				ruststream_notice_callback callback, void *arg)
+{
+	const char *insert = rs_queue_as_insert(session->driver->dialect, plan);
+	script steps;
+
+	if (!rs_check_memory(session, &plan->arena) || !write_script(session, plan, given, &steps))
+		return false;
+	for (int i = 0; i < steps.count; i++)
+		callback(arg, steps.statement[i]);
+	callback(arg, insert);
+	return true;
+}
+
+ruststream_code
+ruststream_create_queue_sql(ruststream *handle, const ruststream_new_queue *queue,
+							ruststream_notice_callback callback, void *arg)
+{
+	rs_plan plan = {0};
+	bool done = rs_enter(handle, RS_NEEDS_NO_HANDLER) && describe(handle->session, &plan, queue) &&
+				list_statements(handle->session, &plan, queue, callback, arg);
+
+	return rs_leave(handle, &plan.arena, done);
+}

@@ -1,0 +1,96 @@
+# The examples of the README, and of the client's guide and reference, on each engine.
+# mysql.t runs the reference's procedure, second_job.t its trigger, and order.t its columns.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use File::Temp qw(tempdir);
+use Test::More;
+
+my $REFERENCE = 'editions/client-reference.md';
+
+# Return a function that runs shell commands in a new directory, and returns their exit status and output.
+# $variables is the line of an example that sets "url" and "sql".  With a server, they name a new database instead.
+sub new_shell
+{
+	my ($variables, $server, $database) = @_;
+	my $place = tempdir(CLEANUP => 1);
+
+	symlink(program(), "$place/ruststream") or die "symlink: $!";
+	if ($server)
+	{
+		$server->sql("CREATE DATABASE $database");
+		$variables = sprintf "url='%s' sql='%s'", $server->url =~ s{/app\?}{/$database?}r, join ' ',
+		  $server->client($database, '-Ne');
+	}
+	return sub {
+		open(my $shell, '-|', 'sh', '-ec', "cd '$place'; PATH=.:\$PATH; exec 2>&1\n$variables\n$_[0]") or die "sh: $!";
+		my $output = join '', <$shell>;
+		close $shell;
+		return ($?, $output);
+	};
+}
+
+on_each_engine
+{
+	my ($url, $sql, $server) = @_;
+
+	my ($variables, $commands) = split /\n/, documented('../README.md', qr/^```sh\n(url=.*?)^```$/ms), 2;
+	like(
+		join(' ', new_shell($variables, $server, 'readme')->($commands)),
+		qr/\A0 .*of which 0 failed\n1\n\z/s,
+		"the README's commands deliver a task");
+
+	my $guide = join '', documented('editions/client.md', qr/(.*)/s) =~ /^```\n(\$ .*?)^```$/msg;
+	(undef, $variables, my @steps) = split /^\$[ ]/m, $guide;
+	my $shell = new_shell($variables, $server, 'guide');
+	ok(@steps, 'the guide has commands');
+	for my $step (@steps)
+	{
+		my ($command, $printed) = $step =~ /\A([^\n]+\n(?:[ ][^\n]*\n)*)(.*)\z/s;
+		my ($status, $output) = $shell->($command);
+		ok($status == 0 && ($printed eq '' || $output eq $printed), 'the guide: ' . ($command =~ /^(\S+ \S+)/)[0])
+		  or diag($output);
+	}
+
+	# The reference's commands.  Its workers would not end, so http.t and schedule.t test the deliveries.
+	$shell->('ruststream create-queue $url outbox --form lease; $sql "CREATE TABLE session (expires DATETIME)"');
+	for my $name (qw(webhook cleanup))
+	{
+		my $command = documented($REFERENCE, qr/^(ruststream subscribe sqlite:app.db $name .*?[^\\])$/ms);
+		my ($status, $output) = $shell->($command =~ s/sqlite:app.db/\$url/r);
+		is($status, 0, "the reference subscribes $name") or diag($output);
+	}
+
+	# The column's collation differs from that of the connection, which must not spoil a comparison.
+	must('create-queue', $url, 'jobs');
+	$sql->('CREATE TABLE sent (value TEXT)' . ($server ? ' COLLATE utf8mb4_unicode_ci' : ''));
+	my $deliver = sub {
+		my ($payload, @handler) = @_;
+		must('subscribe', $url, qw(s jobs --max-attempts 1 --handler), @handler);
+		must('publish', $url, 'jobs', $payload, '--headers', '{"trace": "t"}');
+		my $log = (run('work', $url, '--drain'))[2];
+		diag($log) if $log !~ /of which 0 failed/;
+		return pack 'H*', $sql->('SELECT HEX(value) FROM sent; DELETE FROM sent');
+	};
+	my $batch = documented($REFERENCE, $server ? qr/^(INSERT .* JSON_TABLE.*)/m : qr/^(INSERT .* json_each.*)/m);
+	is($deliver->(7, $batch, qw(--batch-size 2 --transactional off)), 7, "the reference's batch handler");
+
+	my $text = "\xc3\xa9\xf0\x9f\x98\x80";
+	my $payload = qq({"to": "ada", "items": [4], "a-b": {"c": "$text"}, "none": null, "word": "null"});
+	my %fields = (
+		q{:payload ->> 'to'} => 'ada',
+		q{:payload->>'$.items[0]' + 1} => 5,
+		q{:headers ->> 'trace'} => 't',
+		q{:payload -> '$."a-b"' /* ; */ ->> 'c'} => $text,
+		q{:payload -> 'to'} => '"ada"',
+		q{COALESCE(:payload ->> 'none', :payload ->> 'missing', 'nothing')} => 'nothing',
+		q{:payload ->> 'word'} => 'null',
+		q{COUNT(*) FROM sent WHERE value = :payload ->> 'to'} => 0,
+		q{':payload ->> 1'} => ':payload ->> 1',
+		$server ? (q{json_value( :payload, '$.to')} => 'ada') : ());
+	is($deliver->($payload, "INSERT INTO sent SELECT $_"), $fields{$_}, "a handler reads $_") for sort keys %fields;
+};
+
+done_testing();
