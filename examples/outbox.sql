@@ -5,7 +5,7 @@
  * server makes the call, so no transaction is open while the service answers:
  *
  *     export RUSTSTREAM_HTTP_SECRET=..
- *     ruststream work postgres:///shop webhook --url https://example.com/orders --batch-size 20
+ *     ruststream work postgres:///shop webhook --url https://example.com/orders --concurrency 20
  *
  * If a call fails, the worker tries again after a growing delay.  A call can arrive
  * twice, for example after a crash, so the service should remember each Idempotency-Key.

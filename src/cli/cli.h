@@ -3,8 +3,9 @@
  * cli.h
  *	  The command line.  main.c lists the commands, their options and their help.
  *
- * Its files use only the library's public header, with two exceptions.  work_postgres.c calls
- * programs and URLs through client/handler, and serve/ reads queues through client/catalog.
+ * Its files use only the library's public header, with two exceptions.  The files of
+ * work_postgres.h call programs and URLs through client/handler, and serve/ reads queues through
+ * client/catalog.
  *
  *-------------------------------------------------------------------------
  */
@@ -169,9 +170,10 @@ typedef struct work_thread
 	_Atomic int64_t delivered; /* excludes the running worker's own count */
 	_Atomic int64_t failed;
 	_Atomic bool is_serving;     /* PostgreSQL: it claims tasks for a program or a URL */
-	ruststream_delivery **tasks; /* of the running call of that handler */
+	ruststream_delivery **tasks; /* that this handler is running */
 	int task_count;
-	char name[]; /* of the subscription; on PostgreSQL, "" means all */
+	_Atomic int slots; /* the number of calls that it can run in parallel */
+	char name[];       /* of the subscription; on PostgreSQL, "" means all */
 } work_thread;
 
 extern _Atomic work_stage stage;
@@ -186,7 +188,9 @@ extern int run_work(const request *asked, ruststream *db);
 /* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
 extern int work_postgres(work_thread *thread, bool only_checks);
 extern void check_postgres_url(const request *asked); /* exit if it is invalid */
-/* Connect to the URL, and print its notices.  The caller checks PQstatus, and calls PQfinish. */
+
+/* session_postgres.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
+ */
 extern struct pg_conn *connect_postgres(const request *asked);
 
 /* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */

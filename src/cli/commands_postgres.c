@@ -167,7 +167,8 @@ refuse_other_options(const request *asked, const char *use, const char *names)
 {
 	for (const option_text *option = asked->command->options; option->name != NULL; option++)
 	{
-		bool is_program = strcmp(option->name, "exec") == 0 || strcmp(option->name, "url") == 0;
+		bool is_program = strcmp(option->name, "exec") == 0 || strcmp(option->name, "url") == 0 ||
+						  strcmp(option->name, "concurrency") == 0;
 		char word[64];
 
 		(void) snprintf(word, sizeof(word), " %s ", option->name);

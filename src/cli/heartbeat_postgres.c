@@ -71,8 +71,8 @@ describe(const work_thread *threads, const char *name)
 	{
 		if (!one->is_serving || strcmp(one->name, name) != 0)
 			continue;
-		slots++;
-		free_slots += one->task_count == 0;
+		slots += one->slots;
+		free_slots += MAX(one->slots - one->task_count, 0);
 		for (int i = 0; i < one->task_count; i++)
 			(void) json_array_append_new(tasks, json_string(one->tasks[i]->id));
 	}

@@ -152,6 +152,7 @@ run_subscribe(const request *asked, ruststream *db)
 		.workers = (int) option_number(asked, "workers", 1, 64, 0),
 		.max_attempts = (int) option_number(asked, "max-attempts", 1, 1000000, 0),
 		.batch_size = (int) option_number(asked, "batch-size", 1, 10000, 0),
+		.concurrency = (int) option_number(asked, "concurrency", 1, 1000, 0),
 		.retry_delay = option_duration(asked, "retry-delay", 1, 0),
 		.max_wait = option_duration(asked, "max-wait", 1, 0),
 		.max_retry_delay = option_duration(asked, "max-retry-delay", 1, 0),
@@ -184,6 +185,7 @@ static const option_text subscribe_options[] = {
 	{"workers", "N", "number of workers; default 1"},
 	{"batch-size", "N",
 	 "the handler takes up to N rows per call; --handler needs --transactional off"},
+	{"concurrency", "N", "with --url: parallel requests per worker; default 10"},
 	{"coalescing", NULL, "call the handler once per partition key, with its newest due row"},
 	{"create-index", NULL, "create the index that --coalescing needs"},
 	{"schedule", "TIMES", "instead of TABLE: a cron expression in UTC, or an interval"},
@@ -296,7 +298,8 @@ static const option_text work_options[] = {
 	{"url", "URL", "PostgreSQL: send each task in a POST request instead"},
 	{"http-headers", "LIST", "PostgreSQL: as in Authorization=RUSTSTREAM_HEADER_X,.."},
 	{"workers", "N", "PostgreSQL: number of sessions per named subscription; default 1"},
-	{"batch-size", "N", "PostgreSQL: tasks per program, or parallel requests per session"},
+	{"batch-size", "N", "PostgreSQL: tasks per program"},
+	{"concurrency", "N", "PostgreSQL, with --url: parallel requests per worker; default 10"},
 	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},
 	{NULL, NULL, NULL}};
 

@@ -154,8 +154,8 @@ add_subscription(void *arg, const char *name, int workers)
 static int
 choose_from_tables(const request *asked)
 {
-	static const char *const settings[] = {"exec",    "url",        "http-headers",
-										   "workers", "batch-size", "timeout"};
+	static const char *const settings[] = {"exec",       "url",         "http-headers", "workers",
+										   "batch-size", "concurrency", "timeout"};
 	ruststream *db;
 	int result = EXIT_DONE;
 

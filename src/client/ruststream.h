@@ -280,6 +280,7 @@ typedef struct ruststream_subscription
 	bool catch_up; /* make up for all missed runs, not only the latest one */
 	/* For a URL: "Authorization=RUSTSTREAM_HEADER_SHOP,..", which names the worker's variables. */
 	const char *http_headers;
+	int concurrency; /* for a URL: the parallel requests of a worker, up to 1000; 10 by default */
 } ruststream_subscription;
 
 /*
@@ -521,7 +522,7 @@ RUSTSTREAM_API ruststream_code ruststream_worker_open_batch(ruststream *handle,
 RUSTSTREAM_API ruststream_code ruststream_worker_needs_transaction(ruststream_worker *worker);
 
 /*
- * Deliver one row or one batch, if any row is due.
+ * Deliver one row or one batch, or to a URL the rows of one claim, if any row is due.
  *
  * 	delivered	whether something was delivered; may be NULL
  *

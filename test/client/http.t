@@ -6,6 +6,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use Digest::SHA qw(hmac_sha256);
+use IO::Select;
 use IO::Socket::INET;
 use MIME::Base64;
 use MysqlServer;
@@ -61,7 +62,9 @@ my %ENGINE = (
 		json => 'TEXT',
 		failures => 'ruststream_failure',
 		# InnoDB's own transactions, such as updates of statistics, have the thread id 0.
-		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> 0'
+		# InnoDB refreshes this table only if it was not read for 0.1 s.
+		transactions =>
+		  'DO SLEEP(0.11); SELECT COUNT(*) FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> 0'
 	},
 	postgres => {
 		url => server()->url =~ s/postgres@/app@/r,
@@ -100,7 +103,7 @@ sub work
 
 sub requests
 {
-	my $worker = work([ 'a', "b\nEvil: 1" ], 1);
+	my $worker = work([ 'a', "b\nEvil: 1" ], 1, '--concurrency', 1);
 	my $request = receive();
 	is( join(
 			' ',
@@ -148,10 +151,10 @@ sub responses
 	my $count_failed =
 	  'SELECT failed FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter');
 	my $failed_before = ask($count_failed);
-	my $worker = work([ keys %response, 'reset' ], 3600, '--batch-size', 20);
+	my $worker = work([ keys %response, 'reset' ], 3600, '--concurrency', 9);
 	my %request = receive_all(1 + keys %response);
-	is(ask($engine->{transactions} // 'BEGIN IMMEDIATE; SELECT 0'),
-		0, "$name: no transaction is open during the requests");
+	becomes(sub { ask($engine->{transactions} // 'BEGIN IMMEDIATE; SELECT 0') },
+		0, "$name: no transaction stays open during the requests");
 	answer($request{$_}, @{ $response{$_} }) for keys %response;
 	setsockopt($request{reset}{socket}, SOL_SOCKET, SO_LINGER, pack('ii', 1, 0));
 	close $request{reset}{socket};
@@ -197,7 +200,7 @@ sub responses
 
 sub parallel
 {
-	my $worker = work([ 1 .. 100 ], 3600, '--batch-size', 100);
+	my $worker = work([ 1 .. 100 ], 3600, '--concurrency', 100);
 	my %request = receive_all(100);
 	is(keys %request, 100, "$name: 100 requests run in parallel");
 	for my $id (2 .. 99)
@@ -213,6 +216,76 @@ sub parallel
 		'3 0 1',
 		'.. which settles the answered tasks, and releases the others');
 	is(ask('SELECT COUNT(*) FROM jobs WHERE attempt = 1'), 2, '.. at the same attempt');
+	return;
+}
+
+sub is_closed
+{
+	my $socket = $_[0]{socket};
+	return IO::Select->new($socket)->can_read(60) && eof $socket;
+}
+
+sub end_sessions
+{
+	if ($name eq 'postgres')
+	{
+		ask("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'ruststream'");
+	}
+	elsif ($name eq 'mysql')
+	{
+		my $ids = ask("SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()");
+		# A session may have ended meanwhile.
+		eval { ask("KILL $_") } for split /,/, $ids;
+	}
+	return;
+}
+
+sub slots
+{
+	my $ids = sub { ask('SELECT id FROM jobs ORDER BY id') };
+	my $worker = work([ 'a' .. 'f' ], 3600, qw(--concurrency 3 --timeout 1h));
+	my %request = receive_all(3);
+	is(ask('SELECT COUNT(locked_until) FROM jobs'), 3, "$name: a worker claims one task per slot");
+	becomes(
+		sub { ask("SELECT slots, free_slots, running FROM ruststream.external_workers WHERE pid = $worker->{pid}") },
+		'3 0 3', '.. and reports them')
+	  if $name eq 'postgres';
+	answer($request{c}, 200);
+	is(answer_in_turn(([200]) x 3), 'd,e,f', 'a slot is refilled while slow requests run');
+	becomes($ids, 'a,b', '.. and its answers are settled');
+	ask("INSERT INTO jobs (id) VALUES ('new')");
+	$request{new} = receive();
+	is($request{new}{'Idempotency-Key'}, 'new', 'a new task gets the free slot');
+
+	must('cancel', $engine->{url}, qw(jobs b));
+	ask("UPDATE jobs SET locked_until = '2100-01-01' WHERE id = 'new'");
+	ok(is_closed($request{b}), 'a cancel ends its request');
+	ok(is_closed($request{new}), 'so does a lost lease');
+	said($worker, qr/row new .*lease was lost/);
+	answer($request{a}, 200);
+	finish($worker);
+	is($ids->() . failure('b'), 'new', '.. but not the other requests, and a cancel is no failure');
+
+	$worker = work([qw(a b)], 3600, qw(--concurrency 2));
+	%request = receive_all(2);
+	end_sessions();
+	answer($_, 200) for values %request;
+	finish($worker);
+	is($ids->(), '', 'answers are settled after a lost connection');
+	return;
+}
+
+sub rate_limit
+{
+	ask("DELETE FROM jobs; INSERT INTO jobs (id) VALUES ('a'), ('b'), ('c')",
+		"SELECT ruststream.alter_subscription('s', rate_limit => 1, rate_period => '1 h')");
+	my $worker = start({}, 'work', $engine->{url}, qw(s --drain --url), $target);
+	answer(receive(), 200);
+	becomes(sub { ask('SELECT COUNT(*), COUNT(locked_until) FROM jobs') }, '2 0', 'a rate limit allows no burst');
+	ask("SELECT ruststream.alter_subscription('s', rate_period => '20 ms')");
+	is(answer_in_turn([200], [200]), 'b,c', '.. and a drain waits for it');
+	finish($worker);
+	ask("SELECT ruststream.alter_subscription('s', reset => '{rate_limit, rate_period}')");
 	return;
 }
 
@@ -322,6 +395,12 @@ sub policies
 	my $lease = ask("SELECT locked_until FROM ordered WHERE id = 'third'");
 	becomes(sub { ask("SELECT attempt FROM ordered WHERE locked_until > '$lease'") },
 		2, 'the worker keeps the lease during Retry-After');
+	ask("INSERT INTO ordered (id, partition_key) VALUES ('u', 'k'), ('v', 'other')");
+	is(answer_in_turn([200]), 'v', '.. and serves only the other keys meanwhile');
+	ask("INSERT INTO ordered (id) VALUES ('w')");
+	my $request = receive();
+	must('cancel', $engine->{url}, qw(ordered w));
+	ok(is_closed($request), 'a cancel ends the request of a row that is kept');
 	stop($worker);
 
 	$worker = work_in_order('discard');
@@ -394,15 +473,18 @@ sub refusals
 	  $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));
 	like((run(@command, '--url', 'file:///etc/passwd'))[2], qr/must begin with http/, 'other schemes are refused');
 	like((run(@command, '--url', 'http://[x'))[2], qr/URL is invalid/, 'so is an invalid URL');
+	like((run(@command, '--url', $target, qw(--batch-size 2)))[2], qr/se --concurrency/, 'so is a batch');
+	like((run(@command, qw(--exec true --concurrency 2)))[2], qr/se --workers/, 'so is concurrency without a URL');
 	ask("SELECT ruststream.detach_queue('jobs')",
 		"SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, retry_after_column => 'retry_after')",
 		"SELECT ruststream.subscribe('s', 'jobs', NULL)") if $name eq 'postgres';
+
 	if ($name eq 'mysql')
 	{
 		run('unsubscribe', $engine->{url}, 's');
 		run('attach', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
 	}
-	like((run(@command, '--url', $target))[2], qr/in an open transaction/, 'so is the row lock form')
+	like((run(@command, '--url', $target))[2], qr/needs a queue with leases/, 'so is the row lock form')
 	  if $name ne 'sqlite';
 	if ($name eq 'postgres')
 	{
@@ -441,6 +523,9 @@ for (sort keys %ENGINE)
 	snooze();
 	policies();
 	parallel();
+	slots();
+	rate_limit() if $name eq 'postgres';
+
 	if ($name ne 'postgres')
 	{
 		schedule();

@@ -49,9 +49,13 @@ bind_handler(rs_session *session, rs_plan *plan)
 						 "Omit transactional. Only an SQL handler or a callback can write in the "
 						 "delivery's transaction.",
 						 "a program or URL cannot be transactional");
-	if (rs_is_http(from->program) && plan->form == RS_FORM_ROW_LOCK)
-		return rs_refuse(session, "Use a queue with leases or advisory locks.",
-						 RS_HTTP_NEEDS_NO_TRANSACTION);
+	if (!rs_is_http(from->program) && from->concurrency > 0)
+		return rs_refuse(session, "Use --workers for other handlers.", "concurrency needs a URL");
+	if (rs_is_http(from->program) && from->batch_size > 0)
+		return rs_refuse(session, "Use --concurrency for parallel requests.",
+						 "an HTTP handler takes no batches");
+	if (rs_is_http(from->program) && plan->form != RS_FORM_LEASE)
+		return rs_refuse(session, "Attach the queue with --locked-until.", RS_HTTP_NEEDS_LEASES);
 	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
 		return rs_refuse(session, "Attach the queue with a column for retry_after.",
 						 RS_HTTP_NEEDS_DELAY);

@@ -9,6 +9,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
+#include "client/handler/handler.h"
 
 typedef enum setting_type
 {
@@ -87,6 +88,7 @@ static const setting of_subscription[MAX_SETTINGS] = {
 	{OF(max_wait), TIME_FROM(1), .otherwise.integer = 300000},
 	{OF(poll_interval), TIME_FROM(1), .otherwise.integer = 1000},
 	{OF(batch_size), NUMBER, .most = 10000, .hint = "Use 1 to 10000, or omit it."},
+	{OF(concurrency), NUMBER, .most = RS_MAX_CONCURRENCY, .hint = "Use 1 to 1000, or omit it."},
 	{OF(coalescing), FLAG},
 	{OF(schedule)},
 	{OF(catch_up), FLAG},
@@ -166,6 +168,13 @@ are_equal(const setting *list, const rs_plan *a, const rs_plan *b)
 			return false;
 	}
 	return true;
+}
+
+bool
+rs_same_rows(const rs_plan *a, const rs_plan *b)
+{
+	return are_equal(of_queue, a, b) && strcmp(a->table.name, b->table.name) == 0 &&
+		   strcmp(a->group, b->group) == 0;
 }
 
 bool

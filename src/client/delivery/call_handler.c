@@ -150,7 +150,7 @@ call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *ans
 	return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "the payload does not decode");
 }
 
-/* Return true if a program or the requests to a URL must end. */
+/* Return true if a program must end. */
 static bool
 is_cancelled(void *watch)
 {
@@ -158,7 +158,7 @@ is_cancelled(void *watch)
 }
 
 static bool
-call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
+call_program(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
 {
 	call->answers = rs_alloc(&worker->arena, sizeof(void *) * (size_t) call->count);
 	if (call->answers == NULL)
@@ -168,25 +168,9 @@ call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, r
 		call->answers[i] = &((rs_row *) call->tasks[i])->answer;
 		((rs_row *) call->tasks[i])->is_answered = true;
 	}
-	if (!rs_is_http(call->program))
-	{
-		answer->failed = !rs_program_run(call, error);
-		answer->undecodable = call->answers[0]->undecodable;
-		return !answer->failed;
-	}
-	rs_http_send(call, &worker->connections);
-	for (int i = 0; i < call->count; i++)
-	{
-		rs_row *row = (rs_row *) call->tasks[i];
-
-		row->is_released = row->answer.is_cancelled && atomic_load(&worker->interrupts);
-		if (!row->is_released)
-			continue;
-		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
-		rs_notice(&worker->handle->notices, "subscription \"%s\": released row %s", worker->name,
-				  row->delivery.id);
-	}
-	return true;
+	answer->failed = !rs_program_run(call, error);
+	answer->undecodable = call->answers[0]->undecodable;
+	return !answer->failed;
 }
 
 static bool
@@ -195,16 +179,10 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	ruststream_worker *worker = claim->worker;
 	rs_call call = {
 		.program = worker->program,
-		.http_headers = worker->plan.subscription.http_headers,
 		.tasks = claim->given,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,
-		.is_scheduled = worker->plan.subscription.schedule != NULL,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
-		.timeout = worker->plan.subscription.timeout,
-		.max_delay = worker->plan.policy.max_retry_delay,
-		.keeps_place = worker->plan.policy.on_error == RS_OUTCOME_RETRY,
-		.max_attempts = worker->plan.policy.max_attempts,
 		.is_cancelled = is_cancelled,
 		.arg = &worker->watch,
 	};
@@ -213,7 +191,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	bool done;
 
 	if (worker->program != NULL)
-		return call_program_or_url(worker, &call, session->error, answer);
+		return call_program(worker, &call, session->error, answer);
 	if (worker->sql == NULL)
 		return call_callback(claim, session, answer);
 	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)
@@ -296,12 +274,9 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
 	rs_value check_values[RS_MAX_PARAMETERS];
-	int64_t timeout = 0;
+	int64_t timeout = worker->plan.subscription.timeout;
 	bool done;
 
-	/* For a URL, the watch needs no timeout, because each HTTP request has its own. */
-	if (!rs_is_http(worker->program))
-		timeout = worker->plan.subscription.timeout;
 	if (!start_watch(claim, session, timeout, check_values))
 		return false;
 	worker->has_handled = session->in_handler = true;

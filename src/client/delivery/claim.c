@@ -133,8 +133,8 @@ create_rows(rs_claim *claim, const rs_rows *found)
 /* --------------------------------------------------- row locks and leases */
 
 /* Create the token of a lease that begins now. */
-static bool
-make_token(rs_binding *with, rs_time_text *token)
+bool
+rs_make_token(rs_binding *with, rs_time_text *token)
 {
 	if (!rs_bind_now(with))
 		return false;
@@ -187,7 +187,7 @@ claim_directly(rs_claim *claim)
 
 	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY))
 		return false;
-	if (leases && !make_token(&with, &token))
+	if (leases && !rs_make_token(&with, &token))
 		return false;
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
@@ -219,6 +219,9 @@ claim_directly(rs_claim *claim)
 	if (!rs_commit(worker))
 		return false;
 	RS_FAILPOINT("after_claim_commit");
+	/* The loop of the requests extends their leases itself. */
+	if (rs_is_http(worker->program))
+		return true;
 	return watch_leases(claim, &with);
 }
 
@@ -229,7 +232,7 @@ renew_lease(rs_row *row)
 	rs_binding with = rs_binding_of_row(row);
 	rs_time_text token = {""};
 	bool is_ours = false;
-	bool done = rs_begin(row->worker, RS_FOR_US) && make_token(&with, &token);
+	bool done = rs_begin(row->worker, RS_FOR_US) && rs_make_token(&with, &token);
 
 	with.value[RS_PARAM_UNTIL] = rs_text(token.text);
 	if (done && rs_run(&with, RS_OP_EXTEND, NULL))

@@ -189,7 +189,7 @@ found_nothing(const rs_claim *claim)
 	return RS_PROGRESS_NOTHING;
 }
 
-/* Claim rows, deliver them and settle them. */
+/* Claim rows, deliver them and settle them.  For a URL, only start their requests (requests.c). */
 rs_progress
 rs_deliver(ruststream_worker *worker)
 {
@@ -201,6 +201,10 @@ rs_deliver(ruststream_worker *worker)
 
 	assert(worker->watch.claim == NULL); /* the watch must not read rows of the old arena */
 	rs_arena_reset(&worker->arena);
+	if (rs_is_http(worker->program))
+		worker->limit = rs_request_limit(worker);
+	if (worker->limit == 0)
+		return RS_PROGRESS_NOTHING;
 	if (!rs_claim_rows(&claim))
 		progress = rs_recover(&claim);
 	else if (claim.count == 0)
@@ -209,6 +213,8 @@ rs_deliver(ruststream_worker *worker)
 	{
 		worker->miss_count = 0;
 		rs_decode(&claim);
+		if (rs_is_http(worker->program))
+			return rs_start_requests(&claim) ? RS_PROGRESS_DELIVERED : RS_PROGRESS_BROKEN;
 		progress = deliver_and_recover(&claim);
 	}
 	rs_unwatch_leases(&worker->watch);

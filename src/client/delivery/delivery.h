@@ -17,7 +17,7 @@
 #include "client/catalog/catalog.h"
 #include "client/handler/handler.h"
 
-/* The delivery of one row.  Its memory is the worker's arena. */
+/* The delivery of one row.  Its memory is the worker's arena, or that of its slot. */
 typedef struct rs_row
 {
 	ruststream_delivery delivery; /* must be first: callbacks' pointers are cast to rs_row */
@@ -38,6 +38,7 @@ typedef struct rs_row
 	bool is_answered; /* a row of a batch with an answer of its own */
 	bool is_refused;  /* it did not decode, so the handler does not get it */
 	bool is_released; /* its HTTP request was interrupted: hand it back */
+	bool is_gone; /* it ended or was deleted during its HTTP request, which counts as a cancel */
 	bool has_error;
 	bool is_reported;  /* the error was already reported for the whole batch */
 	bool is_still_due; /* its backoff has not delayed it, for example because of a trigger */
@@ -147,7 +148,7 @@ struct ruststream_worker
 	rs_plan plan;
 	const char *sql;     /* the subscription's handler, unless the worker has a callback */
 	const char *program; /* the same for its command or URL */
-	void *connections;   /* to the subscription's URL */
+	rs_slots slots;      /* the rows whose requests to that URL are running */
 	bool is_loaded;
 	bool drains;      /* it runs until no row is due */
 	bool has_handled; /* a handler has run in the session */
@@ -212,11 +213,18 @@ typedef enum rs_progress
 
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
+extern int64_t rs_cooldown(const ruststream_worker *worker);
 extern int64_t rs_cool_down(ruststream_worker *worker);
 extern void rs_back_off(ruststream_worker *worker);
 
 /* deliver.c */
 extern rs_progress rs_deliver(ruststream_worker *worker);
+
+/* requests.c */
+typedef int64_t (*rs_refill)(ruststream_worker *worker);
+extern int rs_request_limit(const ruststream_worker *worker);
+extern bool rs_start_requests(const rs_claim *claim);
+extern void rs_finish_requests(ruststream_worker *worker, rs_refill refill);
 
 /* transaction.c */
 extern void rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix);
@@ -230,6 +238,7 @@ extern bool rs_coalesce(rs_binding *with, rs_rows *found);
 /* claim.c */
 extern rs_binding rs_binding_of_row(rs_row *row);
 extern int64_t rs_search_cost(const ruststream_worker *worker);
+extern bool rs_make_token(rs_binding *with, rs_time_text *token);
 extern bool rs_claim_rows(rs_claim *claim);
 extern bool rs_claim_again(rs_claim *claim);
 extern bool rs_holds_keys(const rs_row *row);
@@ -264,6 +273,8 @@ extern int64_t rs_prune_due(const ruststream_worker *worker);
 
 /* recover.c */
 extern rs_progress rs_recover(rs_claim *claim);
+extern bool rs_recover_session(ruststream_worker *worker, int64_t patience);
+extern void rs_repeat_settlement(rs_row *row, rs_stage stage);
 
 /* watch.c */
 extern bool rs_watch_init(rs_watch *watch, const ruststream *handle);
@@ -275,6 +286,8 @@ extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeo
 							 const char *task, const rs_command *check,
 							 const rs_value *check_values);
 extern void rs_unwatch_handler(rs_watch *watch);
+extern bool rs_write_task_or_find_cancel(rs_session *session, rs_value worker, rs_value task,
+										 int64_t now);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
 

@@ -54,6 +54,15 @@ undo_on_primary(ruststream_worker *worker)
 	return false;
 }
 
+/* Roll back, or else reconnect within this many microseconds.  Return false without a session. */
+bool
+rs_recover_session(ruststream_worker *worker, int64_t patience)
+{
+	if (worker->handle->session != NULL && undo_on_primary(worker))
+		return true;
+	return reconnect(&(rs_claim){.worker = worker}, patience);
+}
+
 /* ------------------------------------------ settling in a new transaction */
 
 typedef enum settle_result
@@ -214,7 +223,7 @@ static bool
 end_if_cancelled(rs_row *row)
 {
 	rs_binding with = rs_binding_of_row(row);
-	bool is_cancelled = row->worker->watch.is_revoked;
+	bool is_cancelled = row->is_gone || row->worker->watch.is_revoked;
 
 	if (!is_cancelled && with.plan->queue.outcome_column != NULL)
 		is_cancelled = rs_find_cancelled(with) && with.session->found > 0;
@@ -279,7 +288,6 @@ repeat_settlements(rs_claim *claim, rs_failure kind)
 	bool may_be_done = claim->stage == RS_STAGE_COMMIT ||
 					   (worker->plan.form == RS_FORM_ADVISORY_LOCK && kind != RS_LOST);
 
-	worker->counts[RS_COUNT_TRANSIENT]++;
 	if (kind == RS_LOST && !reconnect(claim, worker->plan.lease))
 		return;
 	rs_each_row (row, claim)
@@ -302,6 +310,16 @@ repeat_settlements(rs_claim *claim, rs_failure kind)
 		else
 			fail_lost_row(claim, row);
 	}
+}
+
+/* Settle a leased row by itself, after a shared transaction has failed at this stage. */
+void
+rs_repeat_settlement(rs_row *row, rs_stage stage)
+{
+	rs_claim claim = {
+		.worker = row->worker, .rows = row, .count = 1, .settling = row, .stage = stage};
+
+	repeat_settlements(&claim, RS_TRANSIENT);
 }
 
 /* Return true if the worker's last transient failure was for the same row, or also for none. */
@@ -459,7 +477,10 @@ rs_recover(rs_claim *claim)
 		fail_lost_row(claim, claim->settling);
 	else if (is_finished &&
 			 (error.kind != RS_FAILED || (claim->one_transaction && claim->is_batch)))
+	{
+		claim->worker->counts[RS_COUNT_TRANSIENT]++;
 		repeat_settlements(claim, error.kind);
+	}
 	else if (was_settling && error.kind == RS_FAILED)
 		fail_settlement(claim, &error);
 	else

@@ -34,14 +34,22 @@ rs_wait(ruststream_worker *worker, int64_t time)
 	}
 }
 
+/* Return the least time between a search without a result and the next one. */
+int64_t
+rs_cooldown(const ruststream_worker *worker)
+{
+	int64_t cooldown = COOLDOWN_FACTOR * rs_search_cost(worker);
+
+	return MIN(cooldown, MAX_COOLDOWN);
+}
+
 /* Sleep if searches are slow, even if there may be new rows.  Return the duration. */
 int64_t
 rs_cool_down(ruststream_worker *worker)
 {
 	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
-	int64_t cooldown = COOLDOWN_FACTOR * rs_search_cost(worker);
+	int64_t cooldown = rs_cooldown(worker);
 
-	cooldown = MIN(cooldown, MAX_COOLDOWN);
 	if (cooldown > 0)
 		(void) poll(&stop, 1, (int) (cooldown / RS_MILLISECOND));
 	return cooldown;

@@ -141,8 +141,8 @@ extend_lease(rs_watch *watch, rs_row *row)
 }
 
 /* Write a worker's task, without the mutex.  Return true instead if a user has cancelled it. */
-static bool
-write_task_or_find_cancel(rs_session *session, rs_value worker, rs_value task, int64_t now)
+bool
+rs_write_task_or_find_cancel(rs_session *session, rs_value worker, rs_value task, int64_t now)
 {
 	static const char update[] =
 		"UPDATE ruststream_worker SET seen_at = ?,"
@@ -191,7 +191,7 @@ list_task(rs_watch *watch, int64_t now)
 	bool is_revoked;
 
 	pthread_mutex_unlock(&watch->mutex);
-	is_revoked = write_task_or_find_cancel(watch->own, worker, task, now);
+	is_revoked = rs_write_task_or_find_cancel(watch->own, worker, task, now);
 	atomic_store(&watch->has_reported, true);
 	/* If all handlers hang, only this thread can report that the subscription is stalled. */
 	if (!is_revoked)

@@ -90,7 +90,14 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 
 	if (worker->is_loaded && rs_same_settings(plan, &previous) && has_same_columns(worker))
 		return true;
-	if (!rs_bind_subscription(session, plan) || !check_handler(worker, plan))
+	if (!rs_bind_subscription(session, plan))
+		return false;
+	/* The rows of running requests must be settled in the queue from which they came. */
+	if (worker->slots.count > 0 &&
+		(!rs_same_rows(plan, &previous) || !rs_is_http(plan->subscription.program)))
+		return rs_refuse(session, "Wait until they have ended.",
+						 "the queue or the kind of handler was changed while requests are running");
+	if (!check_handler(worker, plan))
 		return false;
 	if (plan->form == RS_FORM_ADVISORY_LOCK && session->driver->prepare_keys != NULL &&
 		!session->driver->prepare_keys(session))
@@ -336,7 +343,7 @@ ruststream_worker_close(ruststream_worker *worker)
 	if (worker->is_registered)
 		(void) report(worker, unregister);
 	rs_watch_destroy(&worker->watch);
-	rs_http_close(worker->connections);
+	rs_http_close(worker->slots.connections);
 	rs_forget_skipped(&worker->skipped);
 	rs_log_limit_close(worker->log_limit, &worker->handle->notices);
 	if (worker->handle->session != NULL)
@@ -397,9 +404,9 @@ time_until_due(ruststream_worker *worker)
 	return MAX(due - with.now, RS_MILLISECOND);
 }
 
-/* Wait after a step that has delivered nothing, at most for the poll interval or a cooldown. */
-static void
-wait_while_idle(ruststream_worker *worker, rs_progress progress)
+/* Return the wait after a step that has delivered nothing, which is at most the poll interval. */
+static int64_t
+idle_time(ruststream_worker *worker, rs_progress progress)
 {
 	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
 	int64_t time = 60 * RS_SECOND;
@@ -413,7 +420,7 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 		time = MIN(time, skips);
 		time = MIN(time, prunes);
 	}
-	rs_wait(worker, MIN(time, most) - rs_cool_down(worker));
+	return MIN(time, most);
 }
 
 /* ---------------------------------------------------------------- running */
@@ -482,7 +489,7 @@ step(ruststream_worker *worker, int64_t may_wait)
 		else
 			progress = deliver_with_pauses(worker);
 	}
-	if (progress == RS_PROGRESS_SKIPPED && worker->drains &&
+	if (progress == RS_PROGRESS_SKIPPED && worker->drains && worker->slots.count == 0 &&
 		!rs_drain_waits(&worker->skipped, now + may_wait))
 	{
 		rs_notice(&worker->handle->notices, "subscription \"%s\": rows left in their backoff: %d%s",
@@ -509,6 +516,24 @@ step(ruststream_worker *worker, int64_t may_wait)
 	return progress;
 }
 
+/* Claim and report while requests are running.  Return the time until the next claim. */
+static int64_t
+refill(ruststream_worker *worker)
+{
+	rs_progress progress;
+
+	report_if_due(worker, worker->drains ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER);
+	if (atomic_load(&worker->stops) || rs_request_limit(worker) == 0)
+		return RELOAD_INTERVAL;
+	progress = step(worker, 0);
+	if (progress == RS_PROGRESS_TRANSIENT)
+		return 0;
+	set_state(worker, progress == RS_PROGRESS_BROKEN);
+	if (progress == RS_PROGRESS_DELIVERED)
+		return 0;
+	return idle_time(worker, progress);
+}
+
 ruststream_code
 ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 {
@@ -519,6 +544,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 	do
 		progress = step(worker, 0);
 	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
+	rs_finish_requests(worker, NULL);
 	report_if_due(worker, RUSTSTREAM_DRAIN);
 	if (delivered != NULL)
 		*delivered = progress == RS_PROGRESS_DELIVERED;
@@ -542,6 +568,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 		bool is_idle;
 
 		progress = step(worker, may_wait);
+		rs_finish_requests(worker, refill);
 		if (progress == RS_PROGRESS_RELEASED)
 			break;
 		is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
@@ -553,9 +580,10 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 		if (is_idle || progress == RS_PROGRESS_SKIPPED)
 		{
 			int64_t began = rs_monotonic();
+			int64_t time = idle_time(worker, progress);
 			int64_t waited;
 
-			wait_while_idle(worker, progress);
+			rs_wait(worker, time - rs_cool_down(worker));
 			waited = rs_monotonic() - began;
 			may_wait = MAX(may_wait - waited, 0);
 		}

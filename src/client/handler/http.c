@@ -3,8 +3,8 @@
  * http.c
  *	  A URL as the handler: one POST per task, and its status is the outcome.
  *
- * The requests of a batch run in parallel.  Their signatures follow the Standard Webhooks
- * specification, so receivers can check them with its libraries.
+ * The signatures follow the Standard Webhooks specification, so receivers can check them with its
+ * libraries.  slots.c decides when requests start and end.
  *
  *-------------------------------------------------------------------------
  */
@@ -12,6 +12,7 @@
 
 #include <curl/curl.h>
 #include <openssl/hmac.h>
+#include <poll.h>
 #include <strings.h>
 #include <time.h>
 
@@ -26,6 +27,9 @@ typedef struct transfer
 	CURL *easy;
 	struct curl_slist *headers;
 	bool is_exhausted; /* a header is missing */
+	int64_t max_delay; /* as in rs_receiver */
+	bool has_custom_headers;
+	bool is_answered;
 	rs_answer *answer;
 	char body[200];  /* the beginning of the response, terminated */
 	char snooze[32]; /* the value of SNOOZE_HEADER, or empty */
@@ -192,7 +196,8 @@ sign(rs_arena *arena, const char *id, const char *now, const char *body, size_t 
 }
 
 static void
-add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task, const char *body)
+add_headers(const rs_receiver *receiver, transfer *one, const ruststream_delivery *task,
+			const char *body)
 {
 	rs_arena arena = {0};
 	const char *id = task->id;
@@ -201,7 +206,7 @@ add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task,
 	size_t ignored;
 
 	/* All runs of a schedule have one id, so add the scheduled time, which is the payload. */
-	if (call->is_scheduled)
+	if (receiver->is_scheduled)
 		id = rs_print(&arena, "%s@%s", id, body);
 	id = escape(one, &arena, id);
 	if (rs_is_json(body, task->payload_length, &ignored))
@@ -217,7 +222,7 @@ add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task,
 	add_header(one, &arena, "Webhook-Signature", sign(&arena, id, now, body, task->payload_length));
 	/* Otherwise libcurl waits for the receiver's permission to send a large body. */
 	add_header(one, &arena, "Expect", "");
-	add_custom_headers(one, &arena, call->http_headers);
+	add_custom_headers(one, &arena, receiver->http_headers);
 	rs_arena_free(&arena);
 }
 
@@ -250,16 +255,17 @@ keep_snooze(char *line, size_t size, size_t count, void *arg)
 
 /* Start a request.  Return false if memory is exhausted. */
 static bool
-start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_delivery *task)
+start(const rs_receiver *receiver, CURLM *connections, transfer *one,
+	  const ruststream_delivery *task)
 {
 	const char *body = task->payload != NULL ? task->payload : "";
-	int64_t timeout = call->timeout > 0 ? call->timeout : DEFAULT_TIMEOUT_MS;
+	int64_t timeout = receiver->timeout > 0 ? receiver->timeout : DEFAULT_TIMEOUT_MS;
 
 	one->easy = curl_easy_init();
 	if (one->easy == NULL)
 		return false;
-	add_headers(call, one, task, body);
-	curl_easy_setopt(one->easy, CURLOPT_URL, call->program);
+	add_headers(receiver, one, task, body);
+	curl_easy_setopt(one->easy, CURLOPT_URL, receiver->url);
 	curl_easy_setopt(one->easy, CURLOPT_USERAGENT, "ruststream/" RUSTSTREAM_VERSION);
 	curl_easy_setopt(one->easy, CURLOPT_HTTPHEADER, one->headers);
 	curl_easy_setopt(one->easy, CURLOPT_POSTFIELDS, body);
@@ -278,7 +284,7 @@ start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_d
 /* ----------------------------------------------------------- the response */
 
 static void
-read_response(const rs_call *call, CURL *easy, CURLcode result)
+read_response(CURL *easy, CURLcode result)
 {
 	char *private = NULL;
 	transfer *one;
@@ -290,6 +296,7 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 	curl_easy_getinfo(easy, CURLINFO_RESPONSE_CODE, &status);
 	curl_easy_getinfo(easy, CURLINFO_RETRY_AFTER, &seconds);
 	one = (transfer *) private;
+	one->is_answered = true;
 	answer = one->answer;
 	*answer = (rs_answer){.outcome = RS_OUTCOME_ACK, .failed = result != CURLE_OK};
 	/* The status of an incomplete response does not count, because the receiver may have died. */
@@ -310,8 +317,8 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 		answer->failed = answer->is_busy = true;
 		answer->outcome = RS_OUTCOME_RETRY_AFTER;
 		answer->has_delay = seconds > 0;
-		if (seconds > call->max_delay / RS_SECOND)
-			answer->delay = call->max_delay;
+		if (seconds > one->max_delay / RS_SECOND)
+			answer->delay = one->max_delay;
 		else if (answer->has_delay)
 			answer->delay = seconds * RS_SECOND;
 	}
@@ -320,7 +327,7 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 	else
 		answer->failed = true;
 	/* The receiver may echo a secret header, in any encoding. */
-	if (call->http_headers != NULL)
+	if (one->has_custom_headers)
 		one->body[0] = '\0';
 	one->body[strcspn(one->body, "\r\n")] = '\0';
 	(void) snprintf(answer->reason, sizeof(answer->reason), "HTTP status %ld%s%s%s", status,
@@ -328,26 +335,7 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 					one->body[0] != '\0' ? ": " : "", one->body);
 }
 
-/*
- * Wait for the longest Retry-After, or until the call is cancelled.  The tasks stay claimed
- * meanwhile, so no worker repeats them early, and no task of their keys overtakes them.
- */
-static void
-wait_for_receiver(const rs_call *call, CURLM *connections)
-{
-	int64_t began = rs_monotonic();
-	int64_t longest = 0;
-
-	for (int i = 0; i < call->count; i++)
-	{
-		bool is_last = call->max_attempts > 0 && call->tasks[i]->attempt >= call->max_attempts;
-
-		if (call->answers[i]->is_busy && !is_last)
-			longest = MAX(longest, call->answers[i]->delay);
-	}
-	while (rs_monotonic() - began < longest && !call->is_cancelled(call->arg))
-		(void) curl_multi_poll(connections, NULL, 0, RS_CANCEL_INTERVAL_MS, NULL);
-}
+/* -------------------------------------------------------- the connections */
 
 static void
 initialize(void)
@@ -356,43 +344,68 @@ initialize(void)
 }
 
 /*
- * Send all tasks of a call, and wait for their answers.  *connections is NULL at first, and keeps
- * open connections for the next call, until rs_http_close.
+ * Start a request, or return NULL if memory is exhausted.  The task and the answer must last until
+ * rs_http_end.  *connections is NULL at first, and keeps open connections until rs_http_close.
  */
-void
-rs_http_send(const rs_call *call, void **connections)
+transfer *
+rs_http_start(void **connections, const rs_receiver *receiver, const ruststream_delivery *task,
+			  rs_answer *answer)
 {
 	static pthread_once_t once = PTHREAD_ONCE_INIT;
-	transfer *transfers = calloc((size_t) call->count, sizeof(transfer));
-	const CURLMsg *ended;
-	int left;
+	transfer *one = calloc(1, sizeof(transfer));
 
 	(void) pthread_once(&once, initialize);
 	if (*connections == NULL)
+	{
 		*connections = curl_multi_init();
-	for (int i = 0; i < call->count; i++)
-	{
-		*call->answers[i] = (rs_answer){.failed = true, .reason = "out of memory"};
-		if (transfers == NULL || !start(call, *connections, &transfers[i], call->tasks[i]))
-			continue;
-		transfers[i].answer = call->answers[i];
-		call->answers[i]->is_cancelled = true;
-		strcpy(call->answers[i]->reason, "the request was cancelled");
+		/* By default, libcurl closes connections whenever only a few requests are running. */
+		(void) curl_multi_setopt(*connections, CURLMOPT_MAXCONNECTS, (long) RS_MAX_CONCURRENCY);
 	}
-	while (curl_multi_perform(*connections, &left) == CURLM_OK && left > 0 &&
-		   !call->is_cancelled(call->arg))
-		(void) curl_multi_poll(*connections, NULL, 0, RS_CANCEL_INTERVAL_MS, NULL);
-	while ((ended = curl_multi_info_read(*connections, &left)) != NULL)
-		read_response(call, ended->easy_handle, ended->data.result);
-	for (int i = 0; transfers != NULL && i < call->count; i++)
+	if (one == NULL)
+		return NULL;
+	one->answer = answer;
+	one->has_custom_headers = receiver->http_headers != NULL;
+	one->max_delay = receiver->max_delay;
+	if (start(receiver, *connections, one, task))
+		return one;
+	rs_http_end(*connections, one);
+	return NULL;
+}
+
+/* Wait for an event of a request, or for input on a socket unless it is -1.  Then read answers. */
+void
+rs_http_advance(void *connections, int socket, int wait_ms)
+{
+	struct curl_waitfd other = {.fd = socket, .events = CURL_WAIT_POLLIN};
+	const CURLMsg *ended;
+	int left;
+
+	if (connections == NULL)
 	{
-		(void) curl_multi_remove_handle(*connections, transfers[i].easy);
-		curl_easy_cleanup(transfers[i].easy);
-		curl_slist_free_all(transfers[i].headers);
+		(void) poll(NULL, 0, wait_ms);
+		return;
 	}
-	free(transfers);
-	if (call->keeps_place)
-		wait_for_receiver(call, *connections);
+	if (wait_ms > 0)
+		(void) curl_multi_poll(connections, &other, socket >= 0 ? 1 : 0, wait_ms, NULL);
+	(void) curl_multi_perform(connections, &left);
+	while ((ended = curl_multi_info_read(connections, &left)) != NULL)
+		read_response(ended->easy_handle, ended->data.result);
+}
+
+bool
+rs_http_is_answered(const transfer *one)
+{
+	return one->is_answered;
+}
+
+/* Free a request.  If it is still running, abort it. */
+void
+rs_http_end(void *connections, transfer *one)
+{
+	(void) curl_multi_remove_handle(connections, one->easy);
+	curl_easy_cleanup(one->easy);
+	curl_slist_free_all(one->headers);
+	free(one);
 }
 
 void

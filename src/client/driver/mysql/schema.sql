@@ -60,6 +60,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	resumed INT NOT NULL DEFAULT 0 COMMENT 'counts the calls of resume, so that workers notice each one',
 	batch_size INT COMMENT 'the maximum number of rows per handler call' CHECK (batch_size BETWEEN 1 AND 10000),
+	concurrency INT COMMENT 'the parallel requests of a worker to a URL' CHECK (concurrency BETWEEN 1 AND 1000),
 	coalescing TINYINT NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
 	schedule TEXT,
 	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),

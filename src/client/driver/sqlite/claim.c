@@ -304,6 +304,7 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 			with->value[RS_PARAM_LIMIT] = rs_integer(limit - 1);
 			return rs_run(with, RS_OP_MORE_CANDIDATES, rows);
 		}
-	} while (with->session->found > 0 && --limit > 0 && with->plan->subscription.batch_size > 0);
+	} while (with->session->found > 0 && --limit > 0 &&
+			 (leases || with->plan->subscription.batch_size > 0));
 	return true;
 }

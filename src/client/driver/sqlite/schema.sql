@@ -63,6 +63,7 @@ CREATE TABLE ruststream_subscription (
 	paused INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	resumed INTEGER NOT NULL DEFAULT 0, -- counts the calls of resume, so that workers notice each one
 	batch_size INTEGER CHECK (batch_size BETWEEN 1 AND 10000),
+	concurrency INTEGER CHECK (concurrency BETWEEN 1 AND 1000),
 	coalescing INTEGER NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
 	schedule TEXT,
 	catch_up INTEGER NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),

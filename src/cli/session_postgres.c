@@ -1,0 +1,228 @@
+/*-------------------------------------------------------------------------
+ *
+ * session_postgres.c
+ *	  Connect a worker to PostgreSQL, execute its statements, and load its subscription.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/work_postgres.h"
+
+#include <poll.h>
+#include <unistd.h>
+
+const rs_listener notices = {.callback = show_notice};
+
+bool
+has_state(const worker *me, const char *state)
+{
+	return strcmp(me->error.state, state) == 0;
+}
+
+/* Store the error of the last statement or of the connection, and return false. */
+static bool
+store_error(worker *me)
+{
+	const char *message = PQresultErrorField(me->result, PG_DIAG_MESSAGE_PRIMARY);
+	const char *state = PQresultErrorField(me->result, PG_DIAG_SQLSTATE);
+	/* A server that a failover has made read-only is as useless as an unreachable one. */
+	bool is_lost = PQstatus(me->connection) != CONNECTION_OK ||
+				   (state != NULL && strcmp(state, READ_ONLY) == 0);
+
+	if (message == NULL)
+		message = PQerrorMessage(me->connection);
+	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE, state,
+				 PQresultErrorField(me->result, PG_DIAG_MESSAGE_HINT), "%.*s",
+				 (int) strcspn(message, "\n"), message);
+	return false;
+}
+
+/* Wait for a result.  An interrupt cancels the statement, unless the worker has claimed tasks. */
+static PGresult *
+await_result(const worker *me)
+{
+	struct pollfd server = {.fd = PQsocket(me->connection), .events = POLLIN};
+	bool may_cancel = me->count == 0 && me->slots.count == 0;
+
+	while (PQisBusy(me->connection))
+	{
+		if (poll(&server, 1, RS_CANCEL_INTERVAL_MS) > 0 && !PQconsumeInput(me->connection))
+			break;
+		if (may_cancel && stage == STAGE_INTERRUPTED)
+		{
+			PGcancel *cancel = PQgetCancel(me->connection);
+			char ignored[256];
+
+			(void) PQcancel(cancel, ignored, sizeof(ignored));
+			PQfreeCancel(cancel);
+			may_cancel = false;
+		}
+	}
+	return PQgetResult(me->connection);
+}
+
+/* Execute sql, which may be several statements if parameters is NULL.  Return false on error. */
+bool
+run_sql(worker *me, const char *sql, const char *const *parameters)
+{
+	int count = 0;
+	bool is_sent;
+	PGresult *next;
+
+	while (parameters != NULL && parameters[count] != NULL)
+		count++;
+	if (option_flag(me->thread->asked, "trace"))
+		dprintf(STDOUT_FILENO, "%s\n", sql);
+	PQclear(me->result);
+	me->result = NULL;
+	if (count == 0)
+		is_sent = PQsendQuery(me->connection, sql);
+	else
+		is_sent = PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0);
+	if (!is_sent)
+		return store_error(me);
+	while ((next = await_result(me)) != NULL)
+	{
+		PQclear(me->result);
+		me->result = next;
+	}
+	if (PQresultStatus(me->result) != PGRES_FATAL_ERROR)
+		return true;
+	return store_error(me);
+}
+
+/* Return the last result, which the caller must clear. */
+PGresult *
+keep_result(worker *me)
+{
+	PGresult *result = me->result;
+
+	me->result = NULL;
+	return result;
+}
+
+/*
+ * Print a notice.  arg is the worker, or NULL.  In the plain SQL edition, each CALL of work warns
+ * of each broken subscription, so skip such a warning if the previous CALL gave it too.
+ */
+static void
+print_notice(void *arg, const PGresult *notice)
+{
+	worker *me = arg;
+	const char *message = PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY);
+	const char *state = PQresultErrorField(notice, PG_DIAG_SQLSTATE);
+
+	if (me != NULL && state != NULL && strcmp(state, RS_STATE_ROWS_LEFT) == 0)
+		me->has_left_rows = true;
+	if (me != NULL && state != NULL && strcmp(state, RS_STATE_CANNOT_DELIVER) == 0)
+	{
+		(void) json_object_set_new_nocheck(me->problems[0], message, json_true());
+		if (json_object_get(me->problems[1], message) != NULL)
+			return;
+	}
+	show_notice(NULL, message);
+}
+
+PGconn *
+connect_postgres(const request *asked)
+{
+	/*
+	 * Later values override earlier ones.  libpq ignores NULL values.  The TCP settings detect an
+	 * unreachable server within a minute.
+	 */
+	PGconn *connection =
+		PQconnectdbParams(PARAMETERS("keepalives_idle", "keepalives_interval", "keepalives_count",
+									 "tcp_user_timeout", "fallback_application_name",
+									 "connect_timeout", "password", "dbname", "client_encoding"),
+						  PARAMETERS("30", "10", "3", "60000", "ruststream", "10",
+									 getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"),
+						  1);
+
+	(void) PQsetNoticeReceiver(connection, print_notice, NULL);
+	return connection;
+}
+
+bool
+open_session(worker *me)
+{
+	me->connection = connect_postgres(me->thread->asked);
+	if (PQstatus(me->connection) != CONNECTION_OK)
+		return store_error(me);
+	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
+	if (run_sql(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
+		return true;
+	if (has_state(me, UNDEFINED_TABLE))
+		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "", NOT_INSTALLED_HINT, NOT_INSTALLED);
+	return false;
+}
+
+/* The columns of the query in load_settings(). */
+enum
+{
+	HANDLER,
+	QUEUE,
+	MAX_ATTEMPTS,
+	ON_DECODE_ERROR,
+	LEASE,
+	RETRY_AFTER_COLUMN,
+	MAX_RETRY_DELAY,
+	ON_ERROR,
+	LOCKED_UNTIL_COLUMN,
+	RATE_INTERVAL
+};
+
+static int64_t
+time_setting(const worker *me, int column)
+{
+	return (int64_t) (strtod(PQgetvalue(me->settings, 0, column), NULL) * (double) RS_SECOND);
+}
+
+/* Read the settings of a subscription, and check that it has exactly one handler. */
+bool
+load_settings(worker *me, const char *name)
+{
+	bool is_claimed;
+
+	if (!run_sql(me,
+				 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
+				 " CASE WHEN dead_letter IS NULL"
+				 " AND NOT queue_settings OPERATOR(pg_catalog.?) 'outcome_column'"
+				 " THEN 'retry_after' ELSE 'dead_letter' END),"
+				 " extract(epoch FROM lease), retry_after_column,"
+				 " extract(epoch FROM max_retry_delay), coalesce(on_error, 'retry_after'),"
+				 " queue_settings OPERATOR(pg_catalog.->>) 'locked_until_column',"
+				 " extract(epoch FROM rate_period) OPERATOR(pg_catalog./) rate_limit"
+				 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
+				 PARAMETERS(name)))
+		return false;
+	if (PQntuples(me->result) == 0)
+		return rs_error_set(&me->error, RUSTSTREAM_NOT_FOUND, "",
+							"Connect as its owner, or create it with ruststream.subscribe.",
+							"there is no subscription \"%s\"", name);
+	/* A view has no handler either, but it has no queue from which to claim. */
+	is_claimed = PQgetisnull(me->result, 0, HANDLER) && !PQgetisnull(me->result, 0, QUEUE);
+	if (is_claimed == (me->program == NULL))
+		return rs_error_set(
+			&me->error, RUSTSTREAM_REFUSED, "",
+			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
+			"subscription \"%s\" %s", name,
+			me->program == NULL ? "has no handler" : "already has a handler");
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, LOCKED_UNTIL_COLUMN))
+		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "", "Use a queue with form => 'lease'.",
+							RS_HTTP_NEEDS_LEASES);
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, RETRY_AFTER_COLUMN))
+		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "",
+							"Attach the queue with a retry_after_column.", RS_HTTP_NEEDS_DELAY);
+	PQclear(me->settings);
+	me->settings = keep_result(me);
+	me->loaded_at = rs_monotonic();
+	me->queue = PQgetvalue(me->settings, 0, QUEUE);
+	me->max_attempts = atoll(PQgetvalue(me->settings, 0, MAX_ATTEMPTS));
+	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_DECODE_ERROR), &me->on_decode_error);
+	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_ERROR), &me->on_error);
+	me->rate_interval = time_setting(me, RATE_INTERVAL);
+	me->lease = time_setting(me, LEASE);
+	me->max_retry_delay = time_setting(me, MAX_RETRY_DELAY);
+	if (!rs_http_check_headers(me->http_headers, true, &me->error))
+		return false;
+	return me->program == NULL || rs_program_check(me->program, &me->error);
+}

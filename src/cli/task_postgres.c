@@ -1,0 +1,291 @@
+/*-------------------------------------------------------------------------
+ *
+ * task_postgres.c
+ *	  Claim, decode and settle the tasks of a program or a URL on PostgreSQL.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/work_postgres.h"
+
+#include <unistd.h>
+
+bool
+is_leased(const task *one)
+{
+	return one->lease[0] != '\0';
+}
+
+/* Begin a transaction, which may stay open as long as a program runs. */
+static bool
+begin(worker *me)
+{
+	return run_sql(me,
+				   "BEGIN ISOLATION LEVEL READ COMMITTED;"
+				   " SET LOCAL idle_in_transaction_session_timeout = 0",
+				   NULL);
+}
+
+/* Wait until the worker stops, or until a claim may return a task or an error. */
+bool
+await_task(worker *me, const char *name)
+{
+	do
+	{
+		rs_log_omitted(me->log_limit, &notices);
+		if (!run_sql(me, "CALL ruststream.wait(ARRAY[$1], '1 s')", PARAMETERS(name)))
+			return false;
+		me->thread->problem[0] = '\0';
+	} while (stage == STAGE_RUNNING && strcmp(PQgetvalue(me->result, 0, 0), "{}") == 0);
+	return true;
+}
+
+/* Claim tasks.  The transaction stays open only if it holds row locks. */
+bool
+claim_tasks(worker *me, int most)
+{
+	char limit[24];
+
+	(void) snprintf(limit, sizeof(limit), "%d", most);
+	me->count = 0;
+	if (!begin(me) ||
+		!run_sql(me,
+				 "SELECT id, attempt, coalesce(payload, \"row\"), coalesce(headers, '{}'),"
+				 " lease, payload IS NULL FROM ruststream.claim($1, $2)",
+				 PARAMETERS(me->thread->name, limit)))
+		return false;
+	me->claimed_at = me->extended_at = rs_monotonic();
+	me->count = PQntuples(me->result);
+	rs_arena_reset(&me->arena);
+	me->tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(task));
+	for (int i = 0; me->tasks != NULL && i < me->count; i++)
+	{
+		task *one = &me->tasks[i];
+
+		one->delivery = (ruststream_delivery){
+			.subscription = me->thread->name,
+			.queue = me->queue,
+			.id = rs_copy(&me->arena, PQgetvalue(me->result, i, 0)),
+			.attempt = atoll(PQgetvalue(me->result, i, 1)),
+			.payload = rs_copy(&me->arena, PQgetvalue(me->result, i, 2)),
+			.payload_length = (size_t) PQgetlength(me->result, i, 2),
+			.headers = rs_copy(&me->arena, PQgetvalue(me->result, i, 3)),
+		};
+		(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, i, 4));
+		one->is_whole_row = PQgetvalue(me->result, i, 5)[0] == 't';
+	}
+	if (me->tasks == NULL || me->arena.is_exhausted)
+		return rs_out_of_memory(&me->error);
+	if (me->count == 0 || is_leased(&me->tasks[0]))
+		return run_sql(me, "COMMIT", NULL);
+	if (!rs_is_http(me->program))
+		return true;
+	return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "", "Use a queue with form => 'lease'.",
+						RS_HTTP_NEEDS_LEASES);
+}
+
+/*
+ * Execute a statement for a claimed task in its own transaction or savepoint, so that an error
+ * does not affect other tasks.  If the session is lost or read-only, reconnect for a leased task.
+ */
+bool
+run_for_task(worker *me, const task *one, const char *sql, const char *const *parameters)
+{
+	const char *commit = "RELEASE task";
+	const char *rollback = "ROLLBACK TO task; RELEASE task";
+	bool is_done;
+	PGresult *result;
+
+	if (is_leased(one))
+	{
+		commit = "COMMIT";
+		rollback = "ROLLBACK";
+		if (PQstatus(me->connection) != CONNECTION_OK)
+			PQreset(me->connection);
+		/* A locked row must not hold up the other requests to a URL. */
+		if (rs_is_http(me->program))
+			is_done = run_sql(
+				me, "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 100", NULL);
+		else
+			is_done = begin(me);
+	}
+	else
+		is_done = run_sql(me, "SAVEPOINT task", NULL);
+	if (is_done)
+		is_done = run_sql(me, sql, parameters);
+	result = keep_result(me);
+	if (is_done)
+		is_done = run_sql(me, commit, NULL);
+	else if (is_leased(one) && has_state(me, READ_ONLY))
+		PQreset(me->connection);
+	else if (PQstatus(me->connection) == CONNECTION_OK)
+		(void) run_sql(me, rollback, NULL);
+	PQclear(me->result);
+	me->result = result;
+	return is_done;
+}
+
+/* Return the word that ruststream.settle takes for an answer. */
+static const char *
+action_of(const worker *me, const rs_answer *answer)
+{
+	if (answer->undecodable)
+		return rs_outcome_word(me->on_decode_error);
+	if (answer->failed && !(answer->is_busy && rs_outcome_ends(me->on_error)))
+		return "failed";
+	return rs_outcome_word(answer->outcome);
+}
+
+/* Return true if a failed settlement may succeed later.  Only a lease outlives its connection. */
+bool
+is_transient(const worker *me, const task *one)
+{
+	if (me->error.code == RUSTSTREAM_UNAVAILABLE)
+		return is_leased(one);
+	return has_state(me, SERIALIZATION_FAILURE) || has_state(me, DEADLOCK) ||
+		   has_state(me, LOCK_NOT_AVAILABLE) || has_state(me, QUERY_CANCELED);
+}
+
+/* Try once to write a task's answer. */
+bool
+try_answer(worker *me, task *one)
+{
+	rs_answer *answer = &one->answer;
+	const char *action = action_of(me, answer);
+	char delay[32];
+
+	(void) snprintf(delay, sizeof(delay), "%lld us", (long long) answer->delay);
+	rs_make_utf8(answer->reason);
+	for (;;)
+	{
+		if (run_for_task(
+				me, one,
+				"SELECT ruststream.settle($1, $2, ROW($3, CASE WHEN $4 THEN $5::interval END,"
+				" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END)::ruststream.outcome,"
+				" CASE WHEN $7 OPERATOR(pg_catalog.<>) '' THEN $7 END)",
+				PARAMETERS(me->thread->name, one->delivery.id, action,
+						   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))
+			return true;
+		/* The database's encoding may lack a character of the reason. */
+		if (!has_state(me, UNTRANSLATABLE) || !rs_make_ascii(answer->reason))
+			return false;
+	}
+}
+
+/* Write a task's answer.  Retry after a lost connection, so the handler need not run again. */
+bool
+write_answer(worker *me, task *one)
+{
+	for (int tries = 1;; tries++)
+	{
+		if (try_answer(me, one))
+			return true;
+		if (tries >= SETTLE_TRIES || stage == STAGE_INTERRUPTED || !is_transient(me, one))
+			return false;
+		if (tries > 1)
+			(void) sleep(1);
+	}
+}
+
+void
+report_task(const worker *me, const task *one, const char *what, const char *why)
+{
+	char text[2048];
+
+	(void) snprintf(text, sizeof(text), "subscription \"%s\": row %s %s (attempt %lld): %s",
+					me->thread->name, one->delivery.id, what, (long long) one->delivery.attempt,
+					why);
+	show_notice(NULL, text);
+}
+
+/* Count and report a task after writing its answer.  Return false if the session cannot go on. */
+bool
+conclude_task(worker *me, task *one, bool is_settled)
+{
+	/* If the server refuses the settlement (say, because of a foreign key), fail this task. */
+	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE && !has_state(me, RS_STATE_LEASE_LOST))
+	{
+		one->answer = (rs_answer){.failed = true};
+		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));
+		is_settled = write_answer(me, one);
+	}
+	/* max_attempts ends all repetitions except snoozes. */
+	if (me->drains && (me->max_attempts == 0 || one->answer.outcome == RS_OUTCOME_SNOOZE ||
+					   (!one->answer.failed && rs_outcome_ends(one->answer.outcome))))
+		rs_delay_cycle_count(&me->delays, one->delivery.id,
+							 one->answer.failed ? RS_OUTCOME_RETRY_AFTER : one->answer.outcome);
+	me->thread->delivered++;
+	me->thread->failed += !is_settled || one->answer.failed;
+	if (!is_settled && rs_may_log(me->log_limit, &notices))
+		report_task(me, one, "could not be settled", me->error.message);
+	else if (is_settled && one->answer.failed && rs_may_log(me->log_limit, &notices))
+		report_task(me, one, "failed", one->answer.reason);
+	return is_settled || (is_leased(one) && me->error.code == RUSTSTREAM_DATABASE);
+}
+
+/* Hand back an interrupted task.  With row locks, the caller's rollback does it. */
+void
+release_task(worker *me, const task *one)
+{
+	if (is_leased(one) && !run_for_task(me, one, "SELECT ruststream.release($1, $2, $3)",
+										PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
+		report_task(me, one, "could not be released", me->error.message);
+	else
+		report_task(me, one, "was released", "the worker stops");
+}
+
+/* Return false if the type json surely refuses a text.  Asking the server would log an error. */
+static bool
+may_be_json(const char *text)
+{
+	json_error_t error;
+	json_t *value = json_loads(text, JSON_DECODE_ANY, &error);
+
+	if (value != NULL)
+	{
+		json_decref(value);
+		return true;
+	}
+	/* Unlike jansson, the type accepts any escape with \u, any number, and deeper nesting. */
+	return strstr(text, "\\u") != NULL || json_error_code(&error) == json_error_numeric_overflow ||
+		   json_error_code(&error) == json_error_stack_overflow;
+}
+
+/*
+ * Return true if a claimed value is a string that stands for JSON which jsonb cannot hold, such as
+ * \u0000.  The server decides that, so me->error has the reason.
+ */
+static bool
+is_refused_json(worker *me, const task *one, const char *value)
+{
+	json_t *string;
+	const char *text;
+	bool result = false;
+
+	if (value[0] != '"')
+		return false;
+	string = json_loads(value, JSON_DECODE_ANY, NULL);
+	text = json_string_value(string);
+	if (text != NULL && may_be_json(text) &&
+		run_for_task(me, one, "SELECT $1::pg_catalog.json", PARAMETERS(text)))
+		result = !run_for_task(me, one, "SELECT $1::pg_catalog.jsonb", PARAMETERS(text));
+	json_decref(string);
+	return result;
+}
+
+/* Return true if the handler would get the task as stored.  Otherwise make it undecodable. */
+bool
+decode_task(worker *me, task *one)
+{
+	const char *reason = NULL;
+
+	if (one->is_whole_row && *(const char *) one->delivery.payload == '"')
+		reason = "a column of the row";
+	else if (is_refused_json(me, one, one->delivery.payload) ||
+			 is_refused_json(me, one, one->delivery.headers))
+		reason = me->error.message;
+	one->answer = (rs_answer){.failed = reason != NULL, .undecodable = reason != NULL};
+	if (reason != NULL)
+		(void) snprintf(one->answer.reason, sizeof(one->answer.reason),
+						"jsonb cannot hold the task: %.200s", reason);
+	return reason == NULL;
+}

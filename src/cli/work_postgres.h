@@ -1,0 +1,105 @@
+/*-------------------------------------------------------------------------
+ *
+ * work_postgres.h
+ *	  A worker of the command line on PostgreSQL.
+ *
+ * The functions are described where they are defined.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_WORK_POSTGRES_H
+#define RUSTSTREAM_WORK_POSTGRES_H
+
+#include "cli/cli.h"
+#include "client/handler/handler.h"
+
+#include <jansson.h>
+#include <libpq-fe.h>
+
+/* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
+#define SETTLE_TRIES 30
+
+/* SQLSTATEs. */
+#define READ_ONLY "25006"
+#define UNTRANSLATABLE "22P05"
+#define INVALID_TRANSACTION_STATE "25000"
+#define SERIALIZATION_FAILURE "40001"
+#define DEADLOCK "40P01"
+#define LOCK_NOT_AVAILABLE "55P03"
+#define UNDEFINED_TABLE "42P01"
+#define QUERY_CANCELED "57014"
+
+#define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
+
+typedef struct task
+{
+	ruststream_delivery delivery;
+	rs_answer answer;
+	char lease[64];    /* the lease's token; empty in the row lock form */
+	bool is_whole_row; /* it has no payload, so the handler gets the row */
+	int failed_tries;  /* URL: the settlements that have not reached the server */
+	bool is_lost;      /* URL: it was cancelled, or its lease was lost */
+} task;
+
+typedef struct worker
+{
+	work_thread *thread;
+	PGconn *connection;
+	PGresult *result; /* of the last statement */
+	rs_error error;   /* of the last statement that failed */
+	bool drains;
+	bool has_left_rows;  /* a CALL of drain has reported that only rows in their backoff remain */
+	const char *program; /* a command or a URL; NULL: the subscription's function */
+	int64_t batch_size;  /* 0: one task at a time */
+	const char *http_headers;
+	int64_t timeout;     /* 0: none */
+	rs_slots slots;      /* the running tasks, if the handler is a URL */
+	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
+	rs_log_limit *log_limit;
+	rs_delay_cycle delays; /* of a drain without max_attempts */
+
+	/* The subscription's settings; times are in microseconds. */
+	PGresult *settings;
+	int64_t loaded_at;
+	const char *queue;
+	rs_outcome on_error; /* as on a queue with retry_after, which a URL needs */
+	rs_outcome on_decode_error;
+	int64_t max_attempts;
+	int64_t lease;
+	int64_t max_retry_delay;
+	int64_t rate_interval; /* rate_period / rate_limit; 0: no limit */
+
+	/* The current claim. */
+	rs_arena arena;
+	task *tasks;
+	int count;
+	int64_t claimed_at;
+	int64_t extended_at;
+} worker;
+
+/* session_postgres.c */
+extern const rs_listener notices;
+extern bool has_state(const worker *me, const char *state);
+extern bool run_sql(worker *me, const char *sql, const char *const *parameters);
+extern PGresult *keep_result(worker *me);
+extern bool open_session(worker *me);
+extern bool load_settings(worker *me, const char *name);
+
+/* task_postgres.c */
+extern bool is_leased(const task *one);
+extern bool await_task(worker *me, const char *name);
+extern bool claim_tasks(worker *me, int most);
+extern bool decode_task(worker *me, task *one);
+extern bool run_for_task(worker *me, const task *one, const char *sql,
+						 const char *const *parameters);
+extern bool is_transient(const worker *me, const task *one);
+extern bool try_answer(worker *me, task *one);
+extern bool write_answer(worker *me, task *one);
+extern bool conclude_task(worker *me, task *one, bool is_settled);
+extern void release_task(worker *me, const task *one);
+extern void report_task(const worker *me, const task *one, const char *what, const char *why);
+
+/* requests_postgres.c */
+extern bool serve_url(worker *me);
+
+#endif /* RUSTSTREAM_WORK_POSTGRES_H */
