@@ -23,6 +23,9 @@
 #include "postgres.h"
 
 #include "backend/api/claim/claim.h"
+#include "backend/api/claim/claim_row.h"
+#include "backend/api/claim/claim_settle.h"
+#include "backend/api/claim/claimed.h"
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
@@ -49,7 +52,6 @@ PG_FUNCTION_INFO_V1(rs_sql_settle);
 PG_FUNCTION_INFO_V1(rs_sql_ack_many);
 PG_FUNCTION_INFO_V1(rs_sql_extend);
 PG_FUNCTION_INFO_V1(rs_sql_release);
-PG_FUNCTION_INFO_V1(rs_sql_heartbeat);
 
 /* ------------------------------------------------------------------- the engines */
 
@@ -860,15 +862,4 @@ rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining)
 	if (skipped_until != 0)
 		next = Min(next, skipped_until);
 	return next;
-}
-
-/* ruststream.heartbeat(host, pid, started_at, subscriptions).  See sql/shared/heartbeat.sql. */
-Datum
-rs_sql_heartbeat(PG_FUNCTION_ARGS)
-{
-	NullableDatum caller = {ObjectIdGetDatum(GetUserId())};
-	NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1], fcinfo->args[2], fcinfo->args[3],
-								 caller};
-
-	return rs_call_as_extension("store_heartbeat", lengthof(arguments), arguments).value;
 }

@@ -7,7 +7,8 @@
  */
 #include "postgres.h"
 
-#include "backend/api/claim/claim.h"
+#include "backend/api/claim/claim_row.h"
+#include "backend/api/claim/claimed.h"
 
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"

@@ -7,7 +7,8 @@
  */
 #include "postgres.h"
 
-#include "backend/api/claim/claim.h"
+#include "backend/api/claim/claim_settle.h"
+#include "backend/api/claim/claimed.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus_commit.h"
 #include "backend/shmem/shmem.h"

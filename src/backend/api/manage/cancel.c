@@ -15,7 +15,7 @@
  */
 #include "postgres.h"
 
-#include "backend/api/claim/claim.h"
+#include "backend/api/claim/claimed.h"
 #include "backend/api/observe/call_nodes.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
