@@ -18,7 +18,8 @@
 #include "postgres.h"
 
 #include "backend/view_methods.h"
-#include "backend/api/observe/why.h"
+#include "backend/api/observe/why_causes.h"
+#include "backend/api/observe/why_subscription.h"
 #include "backend/compat.h"
 
 #include "access/table.h"

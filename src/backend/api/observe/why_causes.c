@@ -11,7 +11,8 @@
 #include "postgres.h"
 
 #include "backend/api/observe/holder.h"
-#include "backend/api/observe/why.h"
+#include "backend/api/observe/why_causes.h"
+#include "backend/api/observe/why_subscription.h"
 #include "backend/compat.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/lease.h"

@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/api/observe/why.h"
+#include "backend/api/observe/why_subscription.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/shmem/slots.h"
