@@ -17,8 +17,9 @@
  */
 #include "postgres.h"
 
+#include "backend/shmem/background.h"
+#include "backend/shmem/due.h"
 #include "backend/shmem/slots.h"
-#include "backend/shmem/subscriptions.h"
 
 /* A shorter wait is not worth a new worker in another database, or a mention in status. */
 #define LONG_WAIT USECS_PER_SEC

@@ -35,6 +35,7 @@
 #include "storage/ipc.h"
 
 #include "backend/compat.h"
+#include "backend/shmem/background.h"
 #include "backend/shmem/databases.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"

@@ -8,9 +8,8 @@
 #ifndef RUSTSTREAM_SUBSCRIPTIONS_H
 #define RUSTSTREAM_SUBSCRIPTIONS_H
 
+#include "backend/shmem/due.h"
 #include "backend/shmem/shared.h"
-
-/* --------------------------------------------------------- subscriptions.c */
 
 /*
  * Let up to "permits" workers of the owner serve this subscription in parallel.  The supervisor
@@ -23,49 +22,6 @@ extern bool rs_sub_set(int32 subscription, Oid owner, Oid queue, int permits, bo
 
 /* Return the shared state of a subscription in this database, or NULL. */
 extern RsSharedSub *rs_sub_find(int32 subscription);
-
-static inline bool
-rs_sub_has_permit(RsSharedSub *sub)
-{
-	return (int) pg_atomic_read_u32(&sub->taken) < sub->permits;
-}
-
-/*
- * Return the microseconds after which a poll is overdue.  Most polls find nothing, so only an
- * overdue one takes a slot or a permit from another role or database.  That can start a process, so
- * the delay depends on how soon idle processes should exit.
- */
-static inline int64
-rs_sub_poll_delay(void)
-{
-	int64 delay = 6 * (int64) rs_idle_timeout * 1000;
-
-	return Min(Max(delay, USECS_PER_SEC), USECS_PER_MINUTE);
-}
-
-/*
- * Return the time at which a worker should check a subscription.  If that time has passed, the
- * worker should check now.  If "polls" is false, a poll counts only when it is overdue.
- */
-static inline TimestampTz
-rs_sub_next_check(RsSharedSub *sub, bool polls)
-{
-	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&sub->due_at);
-	TimestampTz poll_at = (TimestampTz) pg_atomic_read_u64(&sub->poll_at);
-
-	if (pg_atomic_read_u32(&sub->announced) != 0)
-		at = 0;
-	else if (poll_at != DT_NOEND)
-		at = Min(at, polls ? poll_at : poll_at + rs_sub_poll_delay());
-	return Max(at, (TimestampTz) pg_atomic_read_u64(&sub->cooldown_until));
-}
-
-/* Return true if a subscription has a free permit, and work or an overdue poll. */
-static inline bool
-rs_sub_is_due(RsSharedSub *sub, TimestampTz now)
-{
-	return rs_sub_has_permit(sub) && rs_sub_next_check(sub, /* polls */ false) <= now;
-}
 
 /* Return true if the subscription that this worker has taken is reported as broken. */
 extern bool rs_sub_is_broken(void);
@@ -134,30 +90,5 @@ extern void rs_sub_announce(Oid queue, int32 subscription);
  * or "too_many".  Return NULL if they know it, or soon will.
  */
 extern const char *rs_database_obstacle(int32 subscription);
-
-/* ------------------------------------------------------------ background.c */
-
-/* The background subscriptions of one role, in all databases. */
-typedef struct RsBackground
-{
-	bool is_limited;   /* they must leave a worker for tasks; otherwise ignore the other members */
-	int permits;       /* how many more workers may serve them; negative if too many do */
-	RsSharedSub *next; /* the waiting one whose time slice is next, or NULL */
-	TimestampTz taken_at; /* when the latest of their workers began */
-} RsBackground;
-
-/*
- * Read the state of a role's background subscriptions.  This scans all subscriptions, without the
- * lock.
- */
-extern RsBackground rs_background_read(Oid owner, TimestampTz now);
-
-/* Return true if a worker of this role and database may take a background subscription now. */
-extern bool rs_background_allows(Oid database, Oid owner, TimestampTz now);
-
-/*
- * Return true if this is a background subscription that waits, because long runs use all permits.
- */
-extern bool rs_background_is_stuck(RsSharedSub *sub);
 
 #endif /* RUSTSTREAM_SUBSCRIPTIONS_H */

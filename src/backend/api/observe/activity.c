@@ -12,6 +12,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"
+#include "backend/shmem/background.h"
 #include "backend/shmem/lease.h"
 #include "backend/shmem/subscriptions.h"
 
