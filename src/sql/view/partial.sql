@@ -1,5 +1,5 @@
 /*
- * The hidden relations of "deltas".  src/backend/view/derive/analyze/block.h explains them.
+ * The hidden relations of "deltas".  src/backend/view/derive/analyze/partials.h explains them.
  *
  * A partial aggregate is a materialized view, because no publication includes one, and no statement can edit it.  It
  * belongs to the extension, so dumps leave it out.

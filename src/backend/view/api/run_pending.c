@@ -12,6 +12,7 @@
 
 #include "backend/view/api/member.h"
 #include "backend/view/change/change.h"
+#include "backend/view/change/run.h"
 
 #include "miscadmin.h"
 #include "storage/lmgr.h"

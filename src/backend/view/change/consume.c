@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/view/catalog/testing.h"
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 
 #include "utils/timestamp.h"
 

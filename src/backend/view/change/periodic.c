@@ -18,7 +18,7 @@
 #include "postgres.h"
 
 #include "backend/view/catalog/testing.h"
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

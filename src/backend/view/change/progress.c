@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 #include "backend/view/change/store.h"
 
 #include "catalog/pg_type_d.h"

@@ -15,7 +15,7 @@
 #include "postgres.h"
 
 #include "backend/view/catalog/testing.h"
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 
 #include "nodes/makefuncs.h"
 #include "utils/datum.h"

@@ -16,7 +16,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 #include "backend/view/change/store.h"
 #include "backend/compat.h"
 

@@ -17,7 +17,7 @@
 
 #include "backend/view/catalog/testing.h"
 #include "backend/view/change/change.h"
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 
 #include "utils/guc.h"
 #include "utils/timestamp.h"

@@ -4,7 +4,7 @@
  *	  The directory derive/: incremental view maintenance.
  *
  * A derived table is a subscription with a row in ruststream_internal.derived.  Its sources and the
- * methods of its runs (change/run.h) follow from the view, so a worker finds them again each time
+ * methods of its runs (change/steps.h) follow from the view, so a worker finds them again each time
  * it compiles the subscription.
  *
  * A materialized view is derived "in place".  It is then both the view and the target.

@@ -15,6 +15,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/change/run.h"
 #include "backend/view/derive/derive.h"
 
 #include "access/relation.h"

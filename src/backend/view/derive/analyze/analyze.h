@@ -25,7 +25,7 @@
 #ifndef RUSTSTREAM_ANALYZE_H
 #define RUSTSTREAM_ANALYZE_H
 
-#include "backend/view/derive/analyze/block.h"
+#include "backend/view/derive/analyze/partials.h"
 #include "backend/view/derive/analyze/label.h"
 #include "backend/view/trace/trace.h"
 

@@ -3,7 +3,7 @@
  * block.c
  *	  Find the blocks of a view, and replace each one by its partial aggregate.
  *
- * Each query level with aggregates has at most one block (block.h).  In
+ * Each query level with aggregates has at most one block (partials.h).  In
  *
  *		SELECT c.id, c.name, sum(o.total)
  *		FROM customers c JOIN orders o ON o.customer = c.id WHERE o.paid GROUP BY c.id

@@ -4,7 +4,7 @@
  *	  The directory derive/delta/: maintain counts and sums by their changes.
  *
  * They are kept in partial aggregates, a cache that runs read in place of the tables.
- * analyze/block.h explains their structure.
+ * analyze/partials.h explains their structure.
  *
  *	create.c		creates the hidden relations
  *	access.c		keeps readers, writers and REFRESH away from them

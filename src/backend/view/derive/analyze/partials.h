@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * block.h
+ * partials.h
  *	  Sums by deltas: a cache below the runs of a derived table.
  *
  * A "block" is the table, or the inner join of tables, below an aggregate.  Its "partial aggregate"
@@ -11,10 +11,10 @@
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_BLOCK_H
-#define RUSTSTREAM_BLOCK_H
+#ifndef RUSTSTREAM_PARTIALS_H
+#define RUSTSTREAM_PARTIALS_H
 
-#include "backend/view/change/run.h"
+#include "backend/view/change/steps.h"
 
 /*
  * The columns of a partial aggregate are in this order.  Those of the first two kinds identify a
@@ -102,4 +102,4 @@ typedef struct RsPartials
 #define rs_partial_index(name) psprintf("%s_1", name)
 #define rs_partial_column(block, index) ((RsPartialColumn *) list_nth((block)->columns, index))
 
-#endif /* RUSTSTREAM_BLOCK_H */
+#endif /* RUSTSTREAM_PARTIALS_H */
