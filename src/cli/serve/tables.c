@@ -8,7 +8,9 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables.h"
+#include "cli/serve/tables_query.h"
+#include "cli/serve/tables_tasks.h"
+#include "cli/serve/tables_why.h"
 
 #include <stdlib.h>
 #include <string.h>

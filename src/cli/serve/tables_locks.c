@@ -9,7 +9,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables.h"
+#include "cli/serve/tables_locks.h"
+#include "cli/serve/tables_query.h"
 
 #include <fcntl.h>
 #include <string.h>

@@ -6,7 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "core/template.h"
-#include "cli/serve/tables.h"
+#include "cli/serve/tables_query.h"
 
 #include <stdio.h>
 #include <string.h>

@@ -7,7 +7,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables.h"
+#include "cli/serve/tables_query.h"
+#include "cli/serve/tables_tasks.h"
 
 #include <semaphore.h>
 

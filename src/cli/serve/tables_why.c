@@ -12,7 +12,9 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables.h"
+#include "cli/serve/tables_locks.h"
+#include "cli/serve/tables_query.h"
+#include "cli/serve/tables_why.h"
 #include "core/template.h"
 
 #include <string.h>

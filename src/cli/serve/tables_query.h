@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * tables.h
- *	  Internal declarations of the source for SQLite, MySQL and MariaDB.
+ * tables_query.h
+ *	  The state and the queries of the source for SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_TABLES_H
-#define RUSTSTREAM_TABLES_H
+#ifndef RUSTSTREAM_TABLES_QUERY_H
+#define RUSTSTREAM_TABLES_QUERY_H
 
 #include "client/catalog/catalog.h"
 #include "cli/serve/serve.h"
@@ -30,8 +30,6 @@ typedef struct tables
 	json_t *error;   /* the answer, after a query has failed */
 	int64_t now;     /* the database's time */
 } tables;
-
-/* ---------------------------------------------------------- tables_query.c */
 
 /* Begin a question, or return false.  tables_end returns the answer, or else the first error. */
 extern bool tables_begin(tables *me);
@@ -83,33 +81,4 @@ extern const char *tables_shell_quote(tables *me, const char *text);
 extern const char *tables_command(tables *me, const char *verb, const char *name,
 								  const char *second);
 
-/* ---------------------------------------------------------- tables_locks.c */
-
-/* The holder of a lock. */
-typedef struct holder
-{
-	const char *who;    /* the subject of a sentence; NULL: there is no such lock */
-	const char *remedy; /* a command that ends the holder; NULL if the holder is uncertain */
-	int pid;            /* only on SQLite */
-} holder;
-
-/* Find the holder of a lock that blocks all claims on the table. */
-extern holder tables_table_holder(tables *me, const rs_plan *plan);
-/* Find the transaction that has locked a committed row, or has inserted an uncommitted one. */
-extern holder tables_row_holder(tables *me, const rs_plan *plan, const char *id);
-extern holder tables_inserter(tables *me, const rs_plan *plan, const char *id);
-/* Find a session whose row lock has blocked a session of this database for some seconds. */
-extern holder tables_blocker(tables *me);
-/* Find the session that holds an advisory key. */
-extern holder tables_key_holder(tables *me, const char *key);
-
-/* ------------------------------------------------------------ tables_why.c */
-
-extern json_t *tables_why(tables *me, const char *queue, const char *id);
-
-/* ---------------------------------------------------------- tables_tasks.c */
-
-/* Answer ASK_TASKS for the text of a checked choice. */
-extern json_t *tables_tasks(tables *me, const char *name, const char *text);
-
-#endif /* RUSTSTREAM_TABLES_H */
+#endif /* RUSTSTREAM_TABLES_QUERY_H */
