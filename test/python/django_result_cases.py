@@ -13,7 +13,7 @@ from django_cases import migrate, query, texts, write
 from shop.tasks import task
 
 import pg_ruststream
-from pg_ruststream.api import definitions
+from pg_ruststream.api import applying, definitions
 from pg_ruststream.django import Backend, options, run_pending
 from pg_ruststream.django.adapter import Django
 from pg_ruststream.django.backend import exceptions
@@ -172,7 +172,7 @@ class Results(TestCase):
     def test_no_retention(self):
         backend = Backend("default", {"OPTIONS": {"retention": 0}})
         backend.define_queues()
-        definitions.apply(Django(), with_steps=False)
+        applying.apply(Django(), with_steps=False)
         result = backend.enqueue(end, ["object"], {})
         self.assertEqual(run_pending(), 1)
         self.assertEqual(query(f"SELECT id FROM {TASKS} WHERE id = {result.id}"), [])

@@ -8,7 +8,8 @@
     django/, sqlalchemy.py, alembic.py    the frameworks
 """
 
-from .api.definitions import apply, queue, retention
+from .api.applying import apply
+from .api.definitions import queue, retention
 from .api.extension import MissingExtension
 from .api.hooks import Call, middleware
 from .api.outcomes import DeadLetter, Discard, Retry, Snooze

@@ -1,13 +1,13 @@
-"""The type of the decorator task.  Only type checkers import this module.
+"""The types of the functions that the decorator task takes.
 
 enqueue takes the function's parameters, except for a first one that the worker fills.
 That depends on the parameter's name, which a protocol can express, but Callable cannot.
 """
 
-from collections.abc import Callable
-from typing import Any, Protocol, overload
+from typing import Any, ParamSpec, Protocol
 
-from .tasks import P, Task
+# The parameters of a task's function that enqueue fills.
+P = ParamSpec("P")
 
 
 class WithConnection(Protocol[P]):
@@ -17,18 +17,4 @@ class WithConnection(Protocol[P]):
 
 class WithSession(Protocol[P]):
     def __call__(self, session: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
-        ...
-
-
-class Decorator(Protocol):
-    @overload
-    def __call__(self, function: WithConnection[P], /) -> Task[P]:
-        ...
-
-    @overload
-    def __call__(self, function: WithSession[P], /) -> Task[P]:
-        ...
-
-    @overload
-    def __call__(self, function: Callable[P, Any], /) -> Task[P]:
         ...

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, overload
+from typing import Any, Generic, NoReturn, Protocol, Self, overload
 
 from psycopg import sql
 
@@ -19,14 +19,9 @@ from ..database.adapters import execute, sqlstate
 from . import arguments, debouncing, definitions, hooks, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .running import Delivery
-
-if TYPE_CHECKING:
-    from .signatures import Decorator, WithConnection, WithSession
+from .signatures import P, WithConnection, WithSession
 
 Function = Callable[..., Any]
-
-# The parameters of a task's function that enqueue fills.
-P = ParamSpec("P")
 
 # The tasks of a backfill, a refresh or a large update run behind all others.
 BULK_PRIORITY = 32767
@@ -523,13 +518,29 @@ def find(name: str, may_import: bool = True) -> Task:
     return found
 
 
+class Decorator(Protocol):
+    """The result of task(**options), for type checkers."""
+
+    @overload
+    def __call__(self, function: WithConnection[P], /) -> Task[P]:
+        ...
+
+    @overload
+    def __call__(self, function: WithSession[P], /) -> Task[P]:
+        ...
+
+    @overload
+    def __call__(self, function: Callable[P, Any], /) -> Task[P]:
+        ...
+
+
 @overload
-def task(function: "WithConnection[P]", /) -> Task[P]:
+def task(function: WithConnection[P], /) -> Task[P]:
     ...
 
 
 @overload
-def task(function: "WithSession[P]", /) -> Task[P]:
+def task(function: WithSession[P], /) -> Task[P]:
     ...
 
 
@@ -539,7 +550,7 @@ def task(function: Callable[P, Any], /) -> Task[P]:
 
 
 @overload
-def task(**options: Any) -> "Decorator":
+def task(**options: Any) -> Decorator:
     ...
 
 

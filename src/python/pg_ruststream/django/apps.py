@@ -10,7 +10,7 @@ from django.db import DEFAULT_DB_ALIAS, connection, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from ..api import definitions, schedules
+from ..api import applying, definitions, schedules
 from . import backend, databases, notices, rederive
 from .adapter import Django
 
@@ -60,7 +60,7 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
         return
     with transaction.atomic():
         # With its steps, apply would also name the kept crons, but with another remedy.
-        definitions.apply(Django(), with_steps=False)
+        applying.apply(Django(), with_steps=False)
         for step in definitions.steps.values():
             step(connection.connection)
         databases.stop_workers_for_tests()

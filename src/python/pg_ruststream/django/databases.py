@@ -10,7 +10,7 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from django.db import DatabaseError, connection, transaction
 
-from ..api import definitions
+from ..api import applying, definitions
 from ..api.extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
 from .adapter import Django
 from .operations import Derive
@@ -52,7 +52,7 @@ def install(plan: Any) -> None:
                 template = test.get("TEMPLATE") or "template1"
     extension = _needed_extension(plan)
     try:
-        definitions.apply(
+        applying.apply(
             Django(), extension=extension, with_steps=False, template=template
         )
     except MissingExtension as error:

@@ -13,7 +13,7 @@ from django.db import connection as wrapper
 from django.db import models, router
 from django.utils import timezone
 
-from ..api import definitions, tasks
+from ..api import applying, definitions, tasks
 from ..api.outcomes import Discard
 from ..api.tasks import Function
 from ..database.adapters import execute
@@ -183,7 +183,7 @@ def _follow(
         )
         key_types = {key_type, *(name for (name,) in old)}
         publisher = task.create_publisher(connection, key_type, condition)
-        definitions.call(
+        applying.call(
             connection,
             "on_change",
             table,
@@ -206,6 +206,6 @@ def _follow(
         if is_resized or (
             is_each and execute(connection, state, [task.name]) == [("broken",)]
         ):
-            definitions.call(connection, "refresh", task.name)
+            applying.call(connection, "refresh", task.name)
 
     definitions.steps[f"on_change {task.name}"] = define

@@ -5,7 +5,7 @@ from typing import Any
 from django.core.management.base import BaseCommand
 from django.db import connection, transaction
 
-from ....api import definitions
+from ....api import applying, definitions
 from ...adapter import Django
 from ...apps import prune
 
@@ -15,7 +15,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with transaction.atomic():
-            definitions.apply(Django(), with_steps=False)  # This waits for a migrate.
+            applying.apply(Django(), with_steps=False)  # This waits for a migrate.
             for name, step in definitions.steps.items():
                 if name.startswith("on_change "):
                     step(connection.connection, prunes=True)

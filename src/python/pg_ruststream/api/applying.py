@@ -1,0 +1,226 @@
+"""apply, which creates the objects of definitions.py in the database."""
+
+import re
+from importlib.resources import files
+from typing import Any
+
+import psycopg
+from psycopg import sql
+
+from ..database.adapters import check_url, execute
+from ..frameworks import adapt
+from ..logs import log
+from . import schedules
+from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE, queues, steps, table
+from .extension import create as create_extension
+from .tasks import tasks
+
+# See results.py.  The texts are JSON.  A claim returns its row as jsonb, which would
+# refuse some values of the type json, such as NUL.
+_ADD_RESULTS = f"""ALTER TABLE {TABLE}
+    ADD attempted_at timestamptz[], ADD errors text[], ADD return_value text"""
+
+# See execution/unknown.py.
+_ADD_FIRST_DUE = f"ALTER TABLE {TABLE} ADD first_due_at timestamptz"
+
+# The columns of create_queue, except group_name.  Each has the name of its role.
+_ROLES = """id partition_key priority retry_after attempt locked_until processed_at
+    outcome unique_key published_at headers payload""".split()
+
+
+def call(connection: Any, function: str, /, *values: Any, **named: Any) -> None:
+    """Call a function of the schema ruststream."""
+    arguments: list[sql.Composable] = [sql.Literal(value) for value in values]
+    for name, value in named.items():
+        arguments.append(sql.SQL("{} => {}").format(sql.Identifier(name), value))
+    query = sql.SQL("SELECT ruststream.{}({})")
+    execute(
+        connection,
+        query.format(sql.Identifier(function), sql.SQL(", ").join(arguments)),
+    )
+
+
+def install(connection: Any) -> None:
+    """Install or upgrade the plain SQL edition, unless the database has the extension."""
+    [(has_extension, is_installed)] = execute(
+        connection,
+        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream'),"
+        " to_regprocedure('ruststream.version()') IS NOT NULL",
+    )
+    if has_extension:
+        return
+    script = files("pg_ruststream").joinpath("ruststream.sql").read_text("utf-8")
+    if is_installed:
+        # The script waits for all running deliveries, so do not run it needlessly.
+        [(installed,)] = execute(connection, "SELECT ruststream.version()")
+        packaged = re.findall(r"installing .*?'(.*?)'", script)[0]
+        if _numbers(installed) >= _numbers(packaged):
+            return
+    execute(connection, script)
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def _create_table(connection: Any) -> None:
+    """Create the table of tasks unless it exists, and set its retention."""
+    is_new = execute(connection, "SELECT to_regclass(%s)", [TABLE]) == [(None,)]
+    shape = dict(form="lease", groups=True, partition_key=True, unique_key=True)
+    call(connection, "create_queue", TABLE, **shape, **table)
+    if is_new:
+        execute(connection, _ADD_RESULTS)
+        execute(connection, _ADD_FIRST_DUE)
+    elif "retention" in table:
+        # create_queue never shortens it, so code without the setting deletes no history.
+        roles = {f"{role}_column": role for role in _ROLES}
+        roles["group_column"] = "group_name"
+        # None neither gives nor removes the owner's consent to cascades.
+        call(connection, "attach_queue", TABLE, cascade=None, **roles, **table)
+
+
+def _refuse_takeover(connection: Any) -> None:
+    """Raise InsufficientPrivilege if apply would take the queues from the table's owner.
+
+    In the extension, the caller of subscribe becomes the owner, so the workers of the
+    former owner could no longer claim.
+    """
+    owners = execute(
+        connection,
+        "SELECT quote_ident(s.owner) FROM ruststream.subscriptions AS s"
+        " JOIN pg_class AS c ON c.oid = s.queue"
+        " WHERE c.oid = %s::regclass AND s.owner = pg_get_userbyid(c.relowner)"
+        " AND s.owner <> current_user"
+        " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') LIMIT 1",
+        [TABLE],
+    )
+    if owners:
+        [(owner,)] = owners
+        raise psycopg.errors.InsufficientPrivilege(
+            f"the queues belong to role {owner}: connect as that role, or, if you"
+            f" trust it, run SET ROLE {owner} first (in Django, the option assume_role)"
+        )
+
+
+def _check_coalescing(connection: Any) -> None:
+    """Raise ValueError unless the queues with coalescing have exactly the debounced tasks.
+
+    Coalescing would drop ordinary tasks, whose partition keys only ask for an order.
+    """
+    names = [name for name, settings in queues.items() if settings.get("coalescing")]
+    for task in tasks.values():
+        task.check_queue(has_coalescing=task.queue in names)
+    for name in names:
+        if any((each.get("workers_per_key") or 1) > 1 for each in queues.values()):
+            raise ValueError(
+                f"queue {name} has coalescing for debounced tasks, and all queues share"
+                " one table: omit workers_per_key"
+            )
+        if execute(
+            connection,
+            f"SELECT true FROM {TABLE} WHERE group_name = %s AND processed_at IS NULL"
+            " AND NOT payload ? 'debounce'"
+            f" AND NOT EXISTS (SELECT FROM {QUEUES} WHERE name = %s AND coalescing) LIMIT 1",
+            [name, name],
+        ):
+            raise ValueError(
+                f"queue {name} has ordinary open tasks, which coalescing could drop:"
+                " let them end first, or choose another queue"
+            )
+
+
+def _set_workers_per_key(connection: Any) -> None:
+    """Change the setting for all queues together, because they share one table."""
+    wanted = {name: queue.get("workers_per_key", 1) for name, queue in queues.items()}
+    if len(set(wanted.values())) > 1:
+        raise ValueError(f"give all queues the same workers_per_key, not {wanted}")
+    for name, number in execute(
+        connection,
+        "SELECT name, workers_per_key FROM ruststream.subscriptions"
+        " WHERE queue = %s::regclass",
+        [TABLE],
+    ):
+        if wanted.get(name, number) != number:
+            call(connection, "alter_subscription", name, workers_per_key=wanted[name])
+
+
+def _review_crons(connection: Any, prune: bool) -> None:
+    """Log or delete the schedules of cron that the loaded code lacks."""
+    for name in sorted(schedules.names(connection, is_cron=True)):
+        if f"cron {name}" in steps:
+            continue
+        if prune:
+            schedules.delete(connection, name, is_cron=True)
+            log.info("removed the cron %s", name)
+        else:
+            log.warning(
+                "kept the cron %s, which this code lacks. If no release has it,"
+                " run apply --prune with the modules of every service",
+                name,
+            )
+
+
+def apply(
+    database: Any = "",
+    *,
+    extension: bool | str = False,
+    prune: bool = False,
+    with_steps: bool = True,
+    template: str | None = None,
+) -> None:
+    """Create or update everything that the imported modules have defined.
+
+    The database is a URL, a connection, an Engine or an Adapter.  If a transaction is
+    open, the call is a part of it.  Repeated and concurrent calls are safe.  Without
+    steps, it only installs the schema and the queues.  In the extension, raise
+    InsufficientPrivilege if another role owns the queues and their table.
+
+    Log a warning for each cron that the database has and the modules lack, because it
+    may belong to another service or release.  With prune, delete it instead.
+
+    With extension, create the extension instead of the plain SQL edition, or raise
+    MissingExtension.  The value "ruststream_derive" also asks for that extension.  If
+    the database is a temporary copy, pass its template.
+    """
+    if isinstance(database, str):
+        check_url(database)
+        with psycopg.connect(database, autocommit=True) as connection:
+            return apply(
+                connection,
+                extension=extension,
+                prune=prune,
+                with_steps=with_steps,
+                template=template,
+            )
+    adapter = adapt(database)
+    with adapter.connection() as connection, adapter.transaction(connection):
+        execute(connection, "SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
+        if extension:
+            name = extension if isinstance(extension, str) else "ruststream"
+            create_extension(connection, name, template)
+        install(connection)
+        if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
+            execute(
+                connection,
+                f"CREATE SCHEMA {SCHEMA}; CREATE TABLE {QUEUES}"
+                " (name text PRIMARY KEY, coalescing boolean NOT NULL);"
+                f" GRANT SELECT ON {QUEUES} TO PUBLIC",
+            )
+        _create_table(connection)
+        _refuse_takeover(connection)
+        schedules.install(connection)
+        _check_coalescing(connection)
+        _set_workers_per_key(connection)
+        for name, settings in queues.items():
+            defaults = {"max_attempts": MAX_ATTEMPTS}
+            call(connection, "subscribe", name, TABLE, None, **defaults | settings)
+            execute(
+                connection,
+                f"INSERT INTO {QUEUES} (name, coalescing) VALUES (%s, %s)"
+                " ON CONFLICT (name) DO UPDATE SET coalescing = excluded.coalescing",
+                [name, bool(settings.get("coalescing"))],
+            )
+        if with_steps:
+            for step in steps.values():
+                step(connection)
+            _review_crons(connection, prune)
