@@ -78,6 +78,7 @@ nav:
       - Differences between the editions: docs/editions/editions.md
       - Recipes: examples/README.md
       - Security: SECURITY.md
+      - Known defects: docs/known-defects.md
       - Changes: CHANGELOG.md
   - Explanations:
       - Concepts: docs/queues/concepts.md
