@@ -22,4 +22,5 @@ FROM postgres:$PG_MAJOR-$DEBIAN AS server
 COPY --from=build /stage /
 COPY examples/demo/shop.sql /demo.sql
 COPY examples/demo/docker.sql /docker-entrypoint-initdb.d/demo.sql
-CMD ["postgres", "-c", "shared_preload_libraries=ruststream"]
+# With the default of 8 processes, two long schedules make all others wait.
+CMD ["postgres", "-c", "shared_preload_libraries=ruststream", "-c", "max_worker_processes=32"]

@@ -3,6 +3,9 @@
  *
  * In your own database, run only the first DO block.  It skips and names the jobs that might not run in a transaction,
  * such as VACUUM and CALL.  If you have set cron.timezone, also pass it as time_zone.
+ *
+ * Raise max_worker_processes first, for example to 32.  pg_cron opens a connection for each job, but a schedule needs a
+ * worker.  With the default of 8, two long runs can make all other schedules of their role wait.
  */
 
 -- These tables stand in for your application and for pg_cron.
