@@ -318,6 +318,27 @@ def test_the_documentation(db, python, tmp_path):
     db.until("(SELECT count(*) = 2 FROM invoice)")
 
 
+def test_the_readme(db, python, tmp_path):
+    """The task's row and its invoice are written by the same transaction."""
+    page = (Path(__file__).parents[2] / "README.md").read_text()
+    task, enqueue = re.search(r"```python\n(.*?)```", page, re.S)[1].split("\n\n")
+    module = f"import pg_ruststream\n{task}\n"
+    (tmp_path / "shop.py").write_text(module)
+    db.execute(re.search(r"CREATE TABLE invoice .*", page)[0])
+    db.execute("ALTER TABLE invoice ADD xid xid8 DEFAULT pg_current_xact_id()")
+    assert python("-m", "pg_ruststream", "apply", "shop").wait() == 0
+    db.execute(
+        """CREATE TABLE ended (xid xid8 DEFAULT pg_current_xact_id());
+        CREATE FUNCTION note_end() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO public.ended DEFAULT VALUES; RETURN NULL; END';
+        CREATE TRIGGER note_end AFTER UPDATE ON ruststream_tasks.task FOR EACH ROW
+            WHEN (NEW.outcome = 'completed') EXECUTE FUNCTION note_end()"""
+    )
+    exec(module + enqueue, {"__name__": "shop", "connection": db.connection})
+    python("-m", "pg_ruststream", "work", "shop")
+    db.until("(SELECT count(*) = 1 FROM invoice JOIN ended USING (xid))")
+
+
 def test_the_guide_to_webhooks(db, python, tmp_path):
     """A refused request is repeated with the same key."""
     page = (Path(__file__).parents[2] / "docs/queues/mail-and-webhooks.md").read_text()
