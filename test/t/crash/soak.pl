@@ -18,6 +18,10 @@ ok(IPC::Run::run([ python_with(), source_dir() . '/test/torture/soak.py', 24 ], 
 like(
 	$report,
 	qr/^\| $_ \| [1-9]\d* \| 0 \| 0 \| 0 \| 0 \|/m,
-	"$_: no task is lost, repeated or starved, and no row is wrong") for qw(shop outlet);
+	"$_: no task is lost, repeated or starved, and no row is wrong") for qw(shop outlet depot);
+like(
+	$report,
+	qr/^\| [1-9]\d* \| 0 \| [1-9]\d* \| [1-9]\d* \| 0 \|$/m,
+	'deployments, hangs and crashes cost innocent tasks no attempt, and the guilty tasks are dead');
 
 done_testing();
