@@ -4,7 +4,7 @@
  *	  The command line.  main.c lists the commands, their options and their help.
  *
  * Its files use only the library's public header, with two exceptions.  The files of
- * work_postgres.h call programs and URLs through client/handler, and serve/ reads queues through
+ * session_postgres.h call programs and URLs through client/handler, and serve/ reads queues through
  * client/catalog.
  *
  *-------------------------------------------------------------------------

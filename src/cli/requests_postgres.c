@@ -9,7 +9,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/work_postgres.h"
+#include "cli/requests_postgres.h"
+#include "cli/task_postgres.h"
 
 /* With a rate limit, a claim takes only the tasks that may begin within this time. */
 #define MAX_BURST (10 * RS_MILLISECOND)

@@ -5,7 +5,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/work_postgres.h"
+#include "cli/session_postgres.h"
 
 #include <poll.h>
 #include <unistd.h>

@@ -5,7 +5,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/work_postgres.h"
+#include "cli/task_postgres.h"
 
 #include <unistd.h>
 

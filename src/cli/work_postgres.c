@@ -12,7 +12,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/work_postgres.h"
+#include "cli/requests_postgres.h"
+#include "cli/task_postgres.h"
 
 #include <unistd.h>
 

@@ -1,23 +1,20 @@
 /*-------------------------------------------------------------------------
  *
- * work_postgres.h
- *	  A worker of the command line on PostgreSQL.
+ * session_postgres.h
+ *	  The state and the session of a worker of the command line on PostgreSQL.
  *
  * The functions are described where they are defined.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_WORK_POSTGRES_H
-#define RUSTSTREAM_WORK_POSTGRES_H
+#ifndef RUSTSTREAM_SESSION_POSTGRES_H
+#define RUSTSTREAM_SESSION_POSTGRES_H
 
 #include "cli/cli.h"
 #include "client/handler/handler.h"
 
 #include <jansson.h>
 #include <libpq-fe.h>
-
-/* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
-#define SETTLE_TRIES 30
 
 /* SQLSTATEs. */
 #define READ_ONLY "25006"
@@ -77,7 +74,6 @@ typedef struct worker
 	int64_t extended_at;
 } worker;
 
-/* session_postgres.c */
 extern const rs_listener notices;
 extern bool has_state(const worker *me, const char *state);
 extern bool run_sql(worker *me, const char *sql, const char *const *parameters);
@@ -85,21 +81,4 @@ extern PGresult *keep_result(worker *me);
 extern bool open_session(worker *me);
 extern bool load_settings(worker *me, const char *name);
 
-/* task_postgres.c */
-extern bool is_leased(const task *one);
-extern bool await_task(worker *me, const char *name);
-extern bool claim_tasks(worker *me, int most);
-extern bool decode_task(worker *me, task *one);
-extern bool run_for_task(worker *me, const task *one, const char *sql,
-						 const char *const *parameters);
-extern bool is_transient(const worker *me, const task *one);
-extern bool try_answer(worker *me, task *one);
-extern bool write_answer(worker *me, task *one);
-extern bool conclude_task(worker *me, task *one, bool is_settled);
-extern void release_task(worker *me, const task *one);
-extern void report_task(const worker *me, const task *one, const char *what, const char *why);
-
-/* requests_postgres.c */
-extern bool serve_url(worker *me);
-
-#endif /* RUSTSTREAM_WORK_POSTGRES_H */
+#endif /* RUSTSTREAM_SESSION_POSTGRES_H */
