@@ -275,6 +275,24 @@ sub slots
 	return;
 }
 
+# A locked row holds up the worker for longer than the leases and the timeouts of its other requests.
+sub held_up
+{
+	my $session = $mysql->session;
+	my $worker = work([qw(a b c)], 8, qw(--concurrency 3 --timeout 7s));
+	my %request = receive_all(3);
+	$session->do("START TRANSACTION; SELECT id FROM jobs WHERE id = 'a' FOR UPDATE");
+	answer($request{a}, 200);
+	becomes(sub { ask('SELECT COUNT(*) FROM jobs WHERE locked_until < UTC_TIMESTAMP()') },
+		3, "$name: leases expire while a settlement waits");
+	answer($request{b}, 200);
+	$session->do('COMMIT');
+	becomes(sub { ask('SELECT id FROM jobs') }, 'c', '.. but an answer that has arrived meanwhile counts');
+	answer($request{c}, 200);
+	like((finish($worker))[2], qr/delivered 3, of which 0 failed/, '.. and no request times out or is repeated');
+	return;
+}
+
 sub rate_limit
 {
 	ask("DELETE FROM jobs; INSERT INTO jobs (id) VALUES ('a'), ('b'), ('c')",
@@ -524,6 +542,7 @@ for (sort keys %ENGINE)
 	policies();
 	parallel();
 	slots();
+	held_up() if $name eq 'mysql';
 	rate_limit() if $name eq 'postgres';
 
 	if ($name ne 'postgres')

@@ -73,7 +73,7 @@ extern bool rs_http_check(const char *url, bool sends, rs_error *error);
 extern struct transfer *rs_http_start(void **connections, const rs_receiver *receiver,
 									  const ruststream_delivery *task, rs_answer *answer);
 extern void rs_http_advance(void *connections, int socket, int wait_ms);
-extern bool rs_http_is_answered(const struct transfer *one);
+extern bool rs_http_check_answer(struct transfer *one, int64_t now);
 extern void rs_http_end(void *connections, struct transfer *one);
 extern void rs_http_close(void *connections);
 

@@ -22,12 +22,18 @@
 #define MAX_SECRET 512
 #define DEFAULT_TIMEOUT_MS 30000
 
+/* Of the time between two checks of a request, at most this much counts against its timeout. */
+#define MAX_COUNTED_PAUSE RS_SECOND
+
 typedef struct transfer
 {
 	CURL *easy;
 	struct curl_slist *headers;
-	bool is_exhausted; /* a header is missing */
-	int64_t max_delay; /* as in rs_receiver */
+	bool is_exhausted;  /* a header is missing */
+	int64_t max_delay;  /* as in rs_receiver */
+	int64_t timeout;    /* in milliseconds */
+	int64_t waited;     /* the microseconds that count against it */
+	int64_t checked_at; /* monotonic */
 	bool has_custom_headers;
 	bool is_answered;
 	rs_answer *answer;
@@ -259,7 +265,6 @@ start(const rs_receiver *receiver, CURLM *connections, transfer *one,
 	  const ruststream_delivery *task)
 {
 	const char *body = task->payload != NULL ? task->payload : "";
-	int64_t timeout = receiver->timeout > 0 ? receiver->timeout : DEFAULT_TIMEOUT_MS;
 
 	one->easy = curl_easy_init();
 	if (one->easy == NULL)
@@ -270,7 +275,6 @@ start(const rs_receiver *receiver, CURLM *connections, transfer *one,
 	curl_easy_setopt(one->easy, CURLOPT_HTTPHEADER, one->headers);
 	curl_easy_setopt(one->easy, CURLOPT_POSTFIELDS, body);
 	curl_easy_setopt(one->easy, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t) task->payload_length);
-	curl_easy_setopt(one->easy, CURLOPT_TIMEOUT_MS, (long) timeout);
 	curl_easy_setopt(one->easy, CURLOPT_NOSIGNAL, 1L);
 	curl_easy_setopt(one->easy, CURLOPT_WRITEFUNCTION, keep_body);
 	curl_easy_setopt(one->easy, CURLOPT_WRITEDATA, one);
@@ -366,6 +370,8 @@ rs_http_start(void **connections, const rs_receiver *receiver, const ruststream_
 	one->answer = answer;
 	one->has_custom_headers = receiver->http_headers != NULL;
 	one->max_delay = receiver->max_delay;
+	one->timeout = receiver->timeout > 0 ? receiver->timeout : DEFAULT_TIMEOUT_MS;
+	one->checked_at = rs_monotonic();
 	if (start(receiver, *connections, one, task))
 		return one;
 	rs_http_end(*connections, one);
@@ -392,10 +398,25 @@ rs_http_advance(void *connections, int socket, int wait_ms)
 		read_response(ended->easy_handle, ended->data.result);
 }
 
+/*
+ * Return true if a request has its answer, which may be that it has timed out.
+ *
+ * A worker that waits for its database neither sends nor reads, which is not the receiver's fault.
+ * libcurl's own timeout would count that wait, and would discard the responses that have arrived.
+ */
 bool
-rs_http_is_answered(const transfer *one)
+rs_http_check_answer(transfer *one, int64_t now)
 {
-	return one->is_answered;
+	if (one->is_answered)
+		return true;
+	one->waited += MIN(now - one->checked_at, MAX_COUNTED_PAUSE);
+	one->checked_at = now;
+	if (one->waited / RS_MILLISECOND < one->timeout)
+		return false;
+	*one->answer = (rs_answer){.failed = true};
+	(void) snprintf(one->answer->reason, sizeof(one->answer->reason),
+					"the request failed: it timed out after %lld ms", (long long) one->timeout);
+	return true;
 }
 
 /* Free a request.  If it is still running, abort it. */

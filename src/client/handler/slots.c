@@ -74,7 +74,7 @@ finish_request(const rs_slots *slots, rs_slot *slot, int64_t now)
 {
 	if (slot->request != NULL)
 	{
-		if (!slot->must_end && !rs_http_is_answered(slot->request))
+		if (!slot->must_end && !rs_http_check_answer(slot->request, now))
 			return false;
 		rs_http_end(slots->connections, slot->request);
 		slot->request = NULL;
@@ -151,7 +151,6 @@ rs_run_slots(rs_slots *slots, const rs_engine *engine, void *arg)
 
 		if (!must_claim)
 			must_claim = engine->is_due(arg, &socket);
-		rs_http_advance(slots->connections, socket, must_claim ? 0 : WAIT_MS);
 		if (rs_monotonic() - extended_at >= interval)
 		{
 			extend_older(slots, engine, arg, rs_monotonic() - interval / 2);
@@ -159,7 +158,12 @@ rs_run_slots(rs_slots *slots, const rs_engine *engine, void *arg)
 			/* The engine also does its periodic work there, and repeats a failed claim. */
 			must_claim = true;
 		}
+		/* Read the answers right before the timeouts are checked. */
+		rs_http_advance(slots->connections, socket, must_claim ? 0 : WAIT_MS);
 		must_claim |= settle_finished(slots, engine, arg);
+		/* After a slow settlement, extend first, or the claim could take our own running tasks. */
+		if (rs_monotonic() - extended_at >= slots->lease / 2)
+			continue;
 		if (must_claim && slots->count > 0)
 			must_claim = engine->claim(arg);
 	}
