@@ -83,8 +83,9 @@ refuse-root:
 	@[ "$$(id -u)" != 0 ] || { echo 'PostgreSQL does not run as root. Run the tests as another user, or use script/test.' >&2; exit 1; }
 
 # Run the TAP tests in PROVE_TESTS on the installed extension.  Their paths are relative to the source tree.
-# By default, run those of the main run in test/runs.txt.
-PROVE_TESTS = $(call files,$(addprefix test/t/*/,$(filter %.pl,$(shell $(top)/test/select main))))
+# By default, run those of the main run in test/runs.txt, except those of the Python package, which need PyPI.
+PROVE_TESTS = $(filter-out test/t/languages/%, \
+	$(call files,$(addprefix test/t/*/,$(filter %.pl,$(shell $(top)/test/select main)))))
 .PHONY: prove_installcheck
 prove_installcheck: export PG_CONFIG := $(PG_CONFIG)
 prove_installcheck: export RUSTSTREAM_BUILD = $(CURDIR)

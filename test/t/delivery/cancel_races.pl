@@ -19,6 +19,7 @@ note "SEED=$seed";
 
 my $tasks = 60;
 my $node = new_node('cancel_races', conf => "log_statement = none\njit = off");
+need_failpoints($node);
 $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 
 my $schema = <<'SQL';

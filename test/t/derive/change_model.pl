@@ -32,6 +32,7 @@ client_min_messages = error
 plan_cache_mode = force_generic_plan
 jit = off
 CONF
+need_failpoints($node);
 $node->safe_psql('postgres', 'CREATE ROLE colleague; CREATE ROLE app LOGIN IN ROLE colleague');
 
 my $database = 'model';

@@ -25,6 +25,7 @@ client_min_messages = error
 lock_timeout = '$timeout'
 jit = off
 CONF
+need_failpoints($node);
 my ($session, @writers);
 
 sub connect_all

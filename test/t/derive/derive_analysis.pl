@@ -12,6 +12,7 @@ my $node = RuststreamNode->new('derive_analysis');
 $node->init;
 $node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'");
 $node->start;
+need_failpoints($node);
 
 sub answer { return $node->safe_psql('postgres', join ';', 'SET client_min_messages = error', @_); }
 

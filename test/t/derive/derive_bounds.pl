@@ -9,6 +9,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('derive_bounds', views => 1, conf => 'client_min_messages = error');
+need_failpoints($node);
 
 sub ask { return $node->safe_psql('postgres', $_[0]); }
 sub stat_of { return ask("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }

@@ -26,6 +26,7 @@ max_prepared_transactions = 1
 client_min_messages = error
 lock_timeout = '$PostgreSQL::Test::Utils::timeout_default s'
 CONF
+need_failpoints($node);
 my $admin = $node->open_session('postgres');
 $admin->do('CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
 my ($app, @writers) = map { $node->open_session('postgres', 'app') } 0 .. 2;

@@ -21,6 +21,7 @@ my $wanted_views = $ENV{DERIVE_VIEWS} || (long_run() ? 25 : 5);
 note "DERIVE_SEED=$first_seed";
 
 my $node = start_server('derive_deltas');
+need_failpoints($node);
 my $admin = $node->open_session('postgres');
 my @writers = map { $node->open_session('postgres', 'app') } 1 .. 3;
 

@@ -18,6 +18,7 @@ my $views = $ENV{DERIVE_VIEWS} || (long_run() ? 100 : 10);
 note "DERIVE_SEED=$first_seed";
 
 my $node = start_server('derive_generated');
+need_failpoints($node);
 run(create_tables());
 
 # The statements for the current view, and what the views have covered.

@@ -21,6 +21,7 @@ log_statement = none
 client_min_messages = error
 jit = off
 CONF
+need_failpoints($node);
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }

@@ -17,6 +17,7 @@ my $first_seed = $ENV{DERIVE_SEED} || 1 + int rand 1e9;
 note "DERIVE_SEED=$first_seed";
 
 my $node = start_server('derive_overhead');
+need_failpoints($node);
 $node->append_conf('postgresql.conf', <<'CONF');
 autovacuum = off
 full_page_writes = off

@@ -9,6 +9,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('derive_periodic', views => 1, conf => "client_min_messages = error\nruststream.max_workers = 4");
+need_failpoints($node);
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }

@@ -16,6 +16,7 @@ my $seed = $ENV{SHAPES_SEED} || 1 + int rand 1e9;
 note "SHAPES_SEED=$seed";
 
 my $node = start_server('derive_shapes');
+need_failpoints($node);
 run("SET TimeZone = 'UTC'",
 	"SET ruststream.clock = '2026-03-20 12:10'",
 	slurp_file(source_dir() . '/test/derive/shapes.sql'), <<'SQL');

@@ -27,6 +27,7 @@ client_min_messages = error
 jit = off
 cpu_tuple_cost = 1 # so that a refresh of these small tables goes through ranges
 CONF
+need_failpoints($node);
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }

@@ -23,6 +23,7 @@ log_statement = none
 client_min_messages = error
 jit = off
 CONF
+need_failpoints($node);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE SCHEMA app AUTHORIZATION app');
 my $session = $node->open_session('postgres', 'app');
 

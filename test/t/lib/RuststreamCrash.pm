@@ -36,8 +36,7 @@ autovacuum = off
 shared_buffers = 2MB
 include_if_exists = 'failpoint.conf'
 CONF
-	plan skip_all => 'this build has no failure points'
-	  if !$self->try_sql('SHOW ruststream.failpoint');
+	need_failpoints($self->{node});
 	return $self;
 }
 

@@ -18,7 +18,7 @@ use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty work_until
   plain_script poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle
-  age_plain_score);
+  age_plain_score need_failpoints);
 
 # Return the top directory of the source tree.
 sub source_dir
@@ -94,6 +94,16 @@ CONF
 	  if $option{extension} // 1;
 	$node->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive') if $option{views};
 	return $node;
+}
+
+# Skip the whole file on an ordinary build, which lacks ruststream.failpoint and the other settings for tests.
+sub need_failpoints
+{
+	my ($node) = @_;
+
+	plan skip_all => 'this build has no failure points'
+	  if !$node->safe_psql('postgres', "SELECT count(*) FROM pg_settings WHERE name = 'ruststream.failpoint'");
+	return;
 }
 
 # Repeat a query until it returns the expected value, by default 't'.  This is one test.  If it

@@ -9,6 +9,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('minor_version', conf => "autovacuum = off\nruststream.workers = off");
+need_failpoints($node);
 my $rows = 4000;
 
 $node->safe_psql('postgres', <<'SQL');
