@@ -4,6 +4,8 @@
 #
 # RUSTSTREAM_CFLAGS contains additional compiler flags, for example -Werror, or
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.
+#
+# with_derive=no builds, installs and tests only the queue.  Run "make clean" before you change it.
 EXTENSION = ruststream ruststream_derive
 MODULE_big = ruststream
 PGFILEDESC = "ruststream - makes any table a transactional task queue, and keeps derived data fresh"
@@ -25,7 +27,7 @@ DERIVE_SCRIPT = ruststream_derive--$(EXTVERSION).sql
 FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
 DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT) $(FROM_PLAIN_SCRIPT)
-EXTRA_CLEAN = $(PLAIN_SCRIPT) $(OBJS:.o=.d) test/precompiled/postgres.h.gch
+EXTRA_CLEAN = $(PLAIN_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_SCRIPT) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
 DATA = $(call files,src/sql/extension/ruststream--*.sql src/sql/view/ruststream_derive--*.sql)
 
@@ -33,7 +35,8 @@ BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/backend/*/*/
 CORE_SOURCES := $(call files,src/core/*.c)
 BACKEND_SOURCES := $(call files,$(BACKEND_DIRECTORIES:=/*.c))
 CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c)
-OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
+ALL_OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
+OBJS = $(filter-out src/backend/view/absent.o,$(ALL_OBJS))
 
 PG_CPPFLAGS = -I$(top)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
 PG_CFLAGS = -std=gnu11 $(RUSTSTREAM_WARNINGS) $(RUSTSTREAM_CFLAGS)
@@ -49,6 +52,16 @@ override ISOLATION := $(call views_last,test/isolation/specs,$(ISOLATION))
 ISOLATION_OPTS = --inputdir=$(top)/test/isolation --load-extension=ruststream
 ENCODING = UTF8
 NO_LOCALE = yes
+
+ifeq ($(with_derive),no)
+EXTENSION = ruststream
+OBJS = $(filter-out src/backend/view/%,$(ALL_OBJS)) src/backend/view/absent.o
+DATA := $(filter-out src/sql/view/%,$(DATA))
+DATA_built := $(filter-out $(DERIVE_SCRIPT),$(DATA_built))
+needing_views = $(basename $(notdir $(shell grep -rls 'CREATE EXTENSION .*ruststream_derive' $(top)/$(1))))
+override REGRESS := $(filter-out $(call needing_views,sql),$(REGRESS))
+override ISOLATION := $(filter-out $(call needing_views,test/isolation/specs),$(ISOLATION))
+endif
 
 # The tests log in as roles that they create, which a server with peer
 # authentication refuses.  So installcheck starts a server of its own, with the

@@ -12,7 +12,7 @@
 
 #include "backend/delivery/delivery.h"
 
-/* methods.c.  Register the methods and install the hooks.  Called by _PG_init. */
+/* methods.c or absent.c.  Register the methods and install the hooks.  Called by _PG_init. */
 extern void rs_view_init(void);
 
 /* deliver.c.  The methods "prepare", "run" and "recover". */
