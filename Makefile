@@ -85,7 +85,7 @@ endif
 
 # src/client/Makefile builds the client library and the command line.  These goals do not need
 # PGXS, so they also work on a machine without PostgreSQL.
-CLIENT_GOALS = client install-client uninstall-client clean-client deb pgxn plain print-plain
+CLIENT_GOALS = client install-client uninstall-client clean-client deb dist plain print-plain
 .PHONY: $(CLIENT_GOALS)
 ifneq ($(filter-out $(CLIENT_GOALS),$(or $(MAKECMDGOALS),all)),)
 include $(PGXS)
@@ -140,11 +140,15 @@ DIST = dist
 deb:
 	debian/build-packages $(DIST)
 
-# The archive of the last commit for PGXN.
-pgxn: pgxn_name = ruststream-$(shell sed -n 's/^    "version": "\(.*\)",/\1/p' META.json)
-pgxn:
+# The archives of the last commit: the one for PGXN, and Python's source archive and wheel.
+# PYTHON needs the modules build, setuptools and wheel.
+dist: PYTHON = python3
+dist: name = ruststream-$(shell sed -n 's/^    "version": "\(.*\)",/\1/p' $(top)/META.json)
+dist:
 	mkdir -p $(DIST)
-	git archive --format=zip --prefix=$(pgxn_name)/ -o $(DIST)/$(pgxn_name).zip HEAD
+	git -C $(top) archive --format=zip --prefix=$(name)/ -o $(abspath $(DIST))/$(name).zip HEAD
+	copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT && unzip -q $(DIST)/$(name).zip -d "$$copy" && \
+		MAKEFLAGS= $(PYTHON) -m build --no-isolation --outdir $(DIST) "$$copy/$(name)/src/python"
 
 # The compiler lists the headers of each object.  PGXS's autodepend would confuse files with the same base name.
 $(OBJS): %.o: %.c ruststream.control

@@ -212,6 +212,11 @@ want_release_tools() {
 	want_debian_tools
 	want git /usr/bin/git
 	want unzip /usr/bin/unzip
+	want twine /usr/bin/twine
+	want python3-build /usr/lib/python3/dist-packages/build/__init__.py
+	want python3-pip /usr/lib/python3/dist-packages/pip/__init__.py
+	want python3-setuptools /usr/lib/python3/dist-packages/setuptools/__init__.py
+	want python3-wheel /usr/lib/python3/dist-packages/wheel/__init__.py
 }
 
 # The packages for the web page of "ruststream serve", and a browser to test it.

@@ -1,4 +1,7 @@
-"""Take the version and the plain SQL edition from the repository.  This needs make."""
+"""Take the version and the plain SQL edition from the repository.  This needs make.
+
+A source archive contains both already.
+"""
 
 import re
 import subprocess
@@ -7,10 +10,17 @@ from pathlib import Path
 from setuptools import setup
 
 here = Path(__file__).resolve().parent
-top = here.parent.parent
-script = subprocess.check_output(
-    ["make", "-s", "--no-print-directory", "print-plain"], cwd=top
-)
-(here / "pg_ruststream" / "ruststream.sql").write_bytes(script)
-control = (top / "ruststream.control").read_text()
-setup(version=re.findall(r"default_version = '(.*)'", control)[0])
+archive_metadata = here / "PKG-INFO"
+if archive_metadata.exists():
+    version = re.findall(r"(?m)^Version: (.*)", archive_metadata.read_text("utf-8"))[0]
+else:
+    top = here.parent.parent
+    script = subprocess.check_output(
+        ["make", "-s", "--no-print-directory", "print-plain"], cwd=top
+    )
+    (here / "pg_ruststream" / "ruststream.sql").write_bytes(script)
+    control = (top / "ruststream.control").read_text()
+    version = re.findall(r"default_version = '(.*)'", control)[0]
+
+# In pyproject.toml, setuptools 77 and its predecessors want different forms of the licence.
+setup(version=version, license="PostgreSQL")
