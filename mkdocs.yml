@@ -73,6 +73,7 @@ nav:
       - Client reference: docs/editions/client-reference.md
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md
+      - Stability and updates: docs/operations/updating.md
       - Privileges: docs/operations/privileges.md
       - What ruststream does to the server: docs/operations/footprint.md
       - Differences between the editions: docs/editions/editions.md

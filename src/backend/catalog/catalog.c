@@ -42,9 +42,21 @@
 #include "utils/hsearch.h"
 #include "utils/inval.h"
 #include "utils/lsyscache.h"
+
+/*
+ * The library serves each version of both extensions from this one to its own, so that applications
+ * continue between the restart and ALTER EXTENSION.  CONTRIBUTING.md has the rules for a change.
+ */
+#define OLDEST_SERVED_VERSION "0.3"
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
+
+/*
+ * The library serves each version of both extensions from this one to its own, so that applications
+ * continue between the restart and ALTER EXTENSION.  CONTRIBUTING.md has the rules for a change.
+ */
+#define OLDEST_SERVED_VERSION "0.3"
 
 /* ------------------------------------------------------------ invalidation */
 
@@ -217,21 +229,68 @@ installed_version(const char *extension)
 	return version;
 }
 
-bool
-rs_has_library_version(const char *extension)
+/* Compare two versions by their numbers.  A missing number counts as 0, so "plain" is oldest. */
+static int
+compare_versions(const char *left, const char *right)
 {
-	return strcmp(installed_version(extension), RUSTSTREAM_VERSION) == 0;
+	for (int i = 0; i < 3; i++)
+	{
+		char *left_end;
+		char *right_end;
+		long a = strtol(left, &left_end, 10);
+		long b = strtol(right, &right_end, 10);
+
+		if (a != b)
+			return a < b ? -1 : 1;
+		left = *left_end == '.' ? left_end + 1 : left_end;
+		right = *right_end == '.' ? right_end + 1 : right_end;
+	}
+	return 0;
 }
 
-void
-rs_refuse_other_version(const char *extension)
+static bool
+is_newer_than_library(const char *version)
 {
+	return compare_versions(version, RUSTSTREAM_VERSION) > 0;
+}
+
+static void
+refuse_version(const char *extension)
+{
+	const char *version = installed_version(extension);
+
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 			errmsg("extension \"%s\" in this database does not match the version of its library",
 				   extension),
-			errdetail("The extension has version %s. The library has version %s.",
-					  installed_version(extension), RUSTSTREAM_VERSION),
-			errhint("Run ALTER EXTENSION %s UPDATE.", extension));
+			errdetail("The extension has version %s. The library serves versions %s to %s.",
+					  version, OLDEST_SERVED_VERSION, RUSTSTREAM_VERSION),
+			is_newer_than_library(version)
+				? errhint("Install version %s of the library, and restart the server.", version)
+				: errhint("Run ALTER EXTENSION %s UPDATE.", extension));
+}
+
+void
+rs_require_served_version(const char *extension)
+{
+	const char *version = installed_version(extension);
+
+	if (compare_versions(version, OLDEST_SERVED_VERSION) < 0 || is_newer_than_library(version))
+		refuse_version(extension);
+}
+
+/*
+ * Refuse an update beyond the library.  While an update script runs, pg_extension already
+ * has its target version.  That version may be too old to be served, if further scripts follow.
+ */
+PG_FUNCTION_INFO_V1(rs_sql_check_library);
+Datum
+rs_sql_check_library(PG_FUNCTION_ARGS)
+{
+	const char *extension = NameStr(*PG_GETARG_NAME(0));
+
+	if (is_newer_than_library(installed_version(extension)))
+		refuse_version(extension);
+	PG_RETURN_VOID();
 }
 
 /* The first column of each table is an integer or an OID. */
@@ -244,9 +303,9 @@ compare_keys(const ListCell *left, const ListCell *right)
 	return (a > b) - (a < b);
 }
 
-/* Find rows.  natts is the required number of columns; 0: any that an RsRow can hold. */
+/* Find rows.  A column that the installed version lacks is NULL. */
 static List *
-find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum key)
+find_rows(Oid catalog, AttrNumber column, RegProcedure equal, Datum key)
 {
 	List *rows = NIL;
 	Relation relation = table_open(catalog, AccessShareLock);
@@ -255,9 +314,8 @@ find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum k
 	SysScanDesc scan;
 	HeapTuple tuple;
 
-	if (RelationGetNumberOfAttributes(relation) > RS_MAX_NATTS ||
-		(natts > 0 && RelationGetNumberOfAttributes(relation) != natts))
-		rs_refuse_other_version("ruststream");
+	if (RelationGetNumberOfAttributes(relation) > RS_MAX_NATTS)
+		refuse_version("ruststream");
 	ScanKeyInit(&scan_key, column, BTEqualStrategyNumber, equal, key);
 	/*
 	 * The snapshot shows the newest committed rows and those of this transaction.  The scan does
@@ -283,12 +341,11 @@ List *
 rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key)
 {
 	static uint64 checked_generation = 0;
-	bool is_queue = catalog == rs_objects()->queue;
 
-	if (checked_generation != generation && !rs_has_library_version("ruststream"))
-		rs_refuse_other_version("ruststream");
+	if (checked_generation != generation)
+		rs_require_served_version("ruststream");
 	checked_generation = generation;
-	return find_rows(catalog, is_queue ? RS_QUEUE_NATTS : 0, column, equal, key);
+	return find_rows(catalog, column, equal, key);
 }
 
 RsRow *
@@ -330,7 +387,7 @@ rs_catalog_find_by_name(const char *table, AttrNumber column, RegProcedure equal
 	if (relation == NULL)
 		return NIL;
 	rs_watch_relation(catalog);
-	rows = find_rows(catalog, 0, column, equal, key);
+	rows = find_rows(catalog, column, equal, key);
 	table_close(relation, AccessShareLock);
 	return rows;
 }
@@ -502,7 +559,7 @@ find_function(const char *extension, const char *name, int count)
 	}
 	ReleaseSysCacheList(list);
 	if (!OidIsValid(function))
-		rs_refuse_other_version(extension);
+		refuse_version(extension);
 	return function;
 }
 

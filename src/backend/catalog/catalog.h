@@ -171,11 +171,8 @@ extern List *rs_catalog_find_by_name(const char *table, AttrNumber column, RegPr
 /* Return the first of these rows, or NULL. */
 extern RsRow *rs_only_row(List *rows);
 
-/* Return true if this extension of ours has the library's version. */
-extern bool rs_has_library_version(const char *extension);
-
-/* Raise the error 55000 for an extension that has another version. */
-extern void rs_refuse_other_version(const char *extension);
+/* Raise the error 55000 unless the library serves the installed version of this extension. */
+extern void rs_require_served_version(const char *extension);
 
 /*
  * Lock a table and its indexes without waiting.  Return InvalidOid on success, or else the table or

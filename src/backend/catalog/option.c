@@ -32,17 +32,20 @@ rs_option_column(const char *name)
 bool
 rs_option_is_set(const RsRow *row, const char *name)
 {
-	return !rs_row_isnull(row, rs_option_column(name));
+	AttrNumber column = get_attnum(rs_objects()->subscription, name);
+
+	/* Until ALTER EXTENSION, the table lacks the options that are new in this library. */
+	return column != InvalidAttrNumber && !rs_row_isnull(row, column);
 }
 
 /* Return the value of an option, or 0 if it is not set. */
 static Datum
 value_of(const RsRow *row, const char *name, Oid type)
 {
-	AttrNumber column = rs_option_column(name);
-
-	Assert(get_atttype(rs_objects()->subscription, column) == type);
-	return rs_row_isnull(row, column) ? (Datum) 0 : rs_row_get(row, column);
+	if (!rs_option_is_set(row, name))
+		return (Datum) 0;
+	Assert(get_atttype(rs_objects()->subscription, rs_option_column(name)) == type);
+	return rs_row_get(row, rs_option_column(name));
 }
 
 bool

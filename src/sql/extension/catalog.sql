@@ -86,3 +86,12 @@ CREATE OR REPLACE FUNCTION ruststream_internal.announce()
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_announce';
+
+/*
+ * check_library: raise an error if the loaded library is older than this extension.  Each update script begins with
+ * this call, because an update before the restart would stop the application.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.check_library(extension name)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_check_library';

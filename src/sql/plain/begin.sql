@@ -60,7 +60,6 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 SET client_min_messages = warning
 SET check_function_bodies = off
-SET lock_timeout FROM CURRENT
 AS $install$
 DECLARE
 	installed integer[]; -- the numbers of the version
@@ -70,10 +69,6 @@ DECLARE
 	old_objects pg_catalog.oid[] := '{}';
 	old_routines pg_catalog.tid[]; -- a routine gets a new TID in pg_proc when it is replaced
 	executors pg_catalog.text; -- the roles that may execute all routines
-	callers_timeout pg_catalog.text := current_setting('lock_timeout');
-	awaited pg_catalog.regclass := to_regclass('ruststream_internal.subscription');
-	views_first boolean := false;
-	locking pg_catalog.record;
 	command pg_catalog.text;
 BEGIN
 IF is_new THEN

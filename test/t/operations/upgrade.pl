@@ -1,10 +1,14 @@
 # The upgrade to an invented next version, and the move from the plain SQL edition.  Both must keep the tasks, and end
 # with the catalog of a new installation.  Both editions must also have the same interface.
+#
+# In the long run, an application with Python workers of the old version keeps running during the upgrade.
 use strict;
 use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use IPC::Run ();
+use PythonTest;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -98,7 +102,7 @@ my $script = slurp_file("$source/ruststream.sql");
 my $node = new_node('upgrade', extension => 0);
 my $stage_setting = $node->safe_psql('postgres',
 	"SELECT min(name) FROM pg_settings WHERE name IN ('extension_control_path', 'extension_destdir')");
-$node->safe_psql('postgres', "CREATE DATABASE $_") for qw(fresh early next);
+$node->safe_psql('postgres', "CREATE DATABASE $_") for qw(fresh plain next);
 $node->safe_psql('fresh', 'CREATE EXTENSION ruststream_derive CASCADE');
 my $fresh = $node->safe_psql('fresh', $members);
 cmp_ok(length $fresh, '>', 10_000, 'the query of the catalog returns something');
@@ -239,37 +243,114 @@ is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription = 'ind
 
 # ------------------------------------------------------------- the next version
 
-# Invent version 99, which has one more column in ruststream_internal.queue, and install it.
+# Invent version 99, and install its files.  It appends a column to three tables, and its library reads a new option.
 sub install_next_version
 {
+	my $columns = join '',
+	  map { "ALTER TABLE ruststream_internal.$_ ADD COLUMN invented integer;\n" } qw(queue subscription);
+	my $view_column = "ALTER TABLE ruststream_internal.source ADD COLUMN invented integer;\n";
+
 	edit("$source/$_.control", qr/default_version = \K'.*'/, "'99'") for qw(ruststream ruststream_derive);
-	append_to_file("$source/src/sql/view/ruststream_derive--$version--99.sql", '');
 	edit("$source/src/backend/catalog/catalog.h", qr/RS_QUEUE_NATTS = /, 'RS_QUEUE_NATTS = 1 + ');
-	append_to_file("$source/src/sql/shared/tables.sql",
-		"ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;\n");
-	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<'SQL');
-LOCK TABLE ruststream_internal.subscription, ruststream_internal.queue;
-ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;
-CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE PARALLEL SAFE AS $$ SELECT '99'::pg_catalog.text $$;
+	edit("$source/src/backend/catalog/load.c", qr/= row->version;\K/, '(void) rs_option_integer(row, "invented");');
+	edit("$source/src/sql/plain/upgrade.sql", qr/^(?=END IF;)/m, $columns);
+	append_to_file("$source/src/sql/extension/end.sql", $columns);
+	append_to_file("$source/src/sql/view/end.sql", $view_column);
+	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<"SQL");
+SELECT ruststream_internal.check_library('ruststream');
+SELECT ruststream_internal.lock_for_update();
+$columns
+CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE PARALLEL SAFE AS \$\$ SELECT '99'::pg_catalog.text \$\$;
 SQL
-	# To save time, compile only the file that compares the library with the tables.
+	append_to_file("$source/src/sql/view/ruststream_derive--$version--99.sql", <<"SQL");
+SELECT ruststream_internal.check_library('ruststream_derive');
+SELECT ruststream_internal.lock_for_update();
+$view_column
+SQL
+	# To save time, compile only the files that read the tables.
 	system_or_bail(
 		@make,
 		'--assume-old=ruststream.control',
 		'--assume-old=src/backend/catalog/catalog.h',
-		'--assume-new=src/backend/catalog/catalog.c', 'install');
+		'--assume-new=src/backend/catalog/catalog.c',
+		'install', 'plain');
 	return;
 }
 
-# Check that a database whose tables do not match the library takes task number $id, but does not deliver it.
-sub refuses
+my @databases = qw(postgres plain);
+my $application = PostgreSQL::Test::Utils::tempdir();
+my (@publishers, @workers);
+
+END
 {
-	my ($database, $id, $library) = @_;
-	$node->safe_psql($database, "INSERT INTO jobs (payload) VALUES ('$id')");
-	like(
-		($node->psql($database, "SELECT ruststream.publish('jobs', '0')"))[2],
-		qr/The library has version \Q$library\E\.\nHINT:  Run ALTER EXTENSION ruststream UPDATE/,
-		"$database: functions ask for the update");
+	local $?;
+	$_->kill_kill(grace => 1) for @publishers, @workers;
+}
+
+# Each purchase has a task for an SQL handler, and one for Python.  The publisher ends at its first error, or after
+# the restart has closed its connection.
+append_to_file("$application/shop.py", <<'PYTHON');
+import pg_ruststream
+
+@pg_ruststream.task
+def invoice(connection, purchase):
+    connection.execute("INSERT INTO invoice VALUES (%s)", [purchase])
+PYTHON
+append_to_file("$application/buy.py", <<'PYTHON');
+import os, psycopg, shop, time
+
+connection = psycopg.connect(os.environ["DATABASE_URL"])
+try:
+    while connection.execute("TABLE is_open").fetchone():
+        [id] = connection.execute("SELECT nextval('purchase_id_seq')").fetchone()
+        steps = [
+            lambda: connection.execute("INSERT INTO purchase VALUES (%s)", [id]),
+            lambda: connection.execute("SELECT ruststream.publish('jobs', to_jsonb(%s::int))", [id]),
+            lambda: shop.invoice.enqueue(connection, purchase=id),
+        ]
+        # Applications lock our tables in any order.
+        for step in steps if id % 2 else reversed(steps):
+            step()
+        connection.commit()
+        time.sleep(0.05)
+except psycopg.OperationalError:
+    if not connection.broken:
+        raise
+PYTHON
+
+sub start_python
+{
+	my ($database, $log, @arguments) = @_;
+	local @ENV{qw(DATABASE_URL PYTHONPATH)} = ($node->connstr($database), $application);
+
+	return IPC::Run::start([ python_with(), @arguments ], '<', '/dev/null', '>>', "$application/$log", '2>&1');
+}
+
+sub start_publishers
+{
+	push @publishers, map { start_python($_, 'publishers.log', qw(-m buy)) } @databases if long_run();
+	return;
+}
+
+# Check that new purchases reach the handlers and the derived table.
+sub application_works
+{
+	my ($when) = @_;
+
+	for my $database (@databases)
+	{
+		my $id = $node->safe_psql($database, "SELECT nextval('purchase_id_seq')");
+		my @results = ('handled', $database eq 'plain' ? () : 'derived', long_run() ? 'invoice' : ());
+
+		$node->safe_psql($database,
+			"INSERT INTO purchase VALUES ($id, false); SELECT ruststream.publish('jobs', '$id')");
+		$node->safe_psql($database, work_until("SELECT true FROM handled WHERE id = $id")) if $database eq 'plain';
+		wait_for(
+			$node,
+			'SELECT ' . join(' AND ', map { "EXISTS (SELECT FROM $_ WHERE id >= $id)" } @results),
+			"$database: the application works $when",
+			't', $database);
+	}
 	return;
 }
 
@@ -287,50 +368,78 @@ SKIP:
 	$node->safe_psql('postgres', "DROP DATABASE $_ WITH (FORCE)") for qw(fresh from_plain);
 	$node->restart;
 
-	# The database "postgres" follows docs/installing.md.  "early" is updated before the restart.
-	my $handled = q{SELECT string_agg(task::text, ',' ORDER BY task) FROM handled};
-	for my $database (qw(postgres early))
+	$node->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive CASCADE');
+	$node->safe_psql('plain', $script);
+	for my $database (@databases)
 	{
 		$node->safe_psql($database, <<'SQL');
-CREATE EXTENSION ruststream_derive CASCADE;
-CREATE TABLE handled (task jsonb);
-CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
-	'INSERT INTO handled VALUES (task); SELECT pg_advisory_xact_lock_shared(1)';
+CREATE TABLE is_open AS SELECT true;
+CREATE TABLE purchase (id serial PRIMARY KEY, has_invoice boolean DEFAULT true);
+CREATE TABLE handled (id int);
+CREATE TABLE invoice (id int);
+CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS 'INSERT INTO handled VALUES (task::int)';
 SELECT ruststream.create_queue('jobs', retention => '0');
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
-SELECT ruststream.publish('jobs', '1');
 SQL
-		wait_for($node, $handled, "$database: a worker delivers before the upgrade", '1', $database);
+		next unless long_run();
+		start_python($database, 'workers.log', qw(-m pg_ruststream apply shop))->finish or die 'apply has failed';
+		# The restart can lose the answer to a claim, whose task then waits for its lease.
+		$node->safe_psql($database,
+			"SELECT ruststream.alter_subscription(subscription, lease => '15 s') FROM ruststream.status WHERE subscription <> 'jobs'"
+		);
+		push @workers, start_python($database, 'workers.log', qw(-m pg_ruststream work shop --concurrency 2));
 	}
+	$node->safe_psql('postgres',
+		"CREATE MATERIALIZED VIEW derived AS TABLE purchase; SELECT ruststream.derive('derived')");
 
 	install_next_version();
-	$node->safe_psql('postgres', "SELECT ruststream.publish('jobs', '2')");
-	wait_for($node, $handled, 'the running server continues with the old library', '1,2');
-	$node->safe_psql('early', 'ALTER EXTENSION ruststream UPDATE');
-	refuses('early', 2, $version);
-
-	# The restart interrupts the handler of task 3, and task 4 waits behind it.
-	my $gate = $node->background_psql('postgres');
-	$gate->query_safe(q{SELECT pg_advisory_lock(1); INSERT INTO jobs (payload) VALUES ('3'), ('4')});
-	poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'")
-	  or die 'no handler is running';
-	$node->restart;
-	eval { $gate->quit };
-	wait_for($node, $handled, 'early: workers deliver the waiting task after the restart', '1,2', 'early');
-	refuses('postgres', 5, '99');
-
-	$node->safe_psql('postgres', 'ALTER EXTENSION ruststream UPDATE');
-	wait_for($node, $handled, 'after the update, workers deliver each waiting task once', '1,2,3,4,5');
-	my $derive =
-	  q{CREATE MATERIALIZED VIEW IF NOT EXISTS total AS SELECT count(*) FROM handled; SELECT ruststream.derive('total')};
+	start_publishers();
 	like(
-		($node->psql('postgres', $derive))[2],
-		qr/HINT:  Run ALTER EXTENSION ruststream_derive UPDATE/,
-		'views ask for their own update');
-	is($node->safe_psql('postgres', "ALTER EXTENSION ruststream_derive UPDATE; $derive"), 'total',
-		'they work after it');
-	is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'),
-		'0', 'the upgrade causes no failed attempt');
+		($node->psql('postgres', "ALTER EXTENSION $_ UPDATE"))[2],
+		qr/The library serves versions \S+ to \Q$version\E\.\nHINT: .* restart the server/,
+		"$_ refuses the update before the restart") for qw(ruststream ruststream_derive);
+	application_works('with the new files');
+
+	$node->restart;
+	my $restarted = -s $node->logfile;
+	start_publishers();
+	application_works('after the restart');
+
+	# This transaction locks our tables in the opposite order of the supervisor.
+	my ($updater, $buyer) = map { $node->open_session('postgres') } 1 .. 2;
+	$buyer->do('BEGIN; TABLE ruststream_internal.queue');
+	$updater->do('ALTER EXTENSION ruststream UPDATE', { pg_async => DBD::Pg::PG_ASYNC() });
+	wait_until($node, "SELECT $buyer->{pg_pid} = ANY (pg_blocking_pids($updater->{pg_pid}))");
+	ok(eval { $buyer->do('TABLE ruststream_internal.subscription; COMMIT'); $updater->pg_result; 1 },
+		'the update does not deadlock with an open transaction')
+	  or diag($@);
+	$_->disconnect for $updater, $buyer;
+	$node->safe_psql('plain', slurp_file("$source/ruststream.sql"));
+	application_works('after the update of the queue');
+	$node->safe_psql('postgres', 'ALTER EXTENSION ruststream_derive UPDATE');
+	application_works('after the update of the views');
+
+	$node->safe_psql($_, 'DELETE FROM is_open') for @databases;
+	$_->finish for splice @publishers;
+	is(slurp_file("$application/publishers.log"), '', 'only the restart fails a call of a publisher') if long_run();
+	$node->safe_psql('plain', "CALL ruststream.drain('jobs')");
+	my $purchases = 'ARRAY(SELECT id FROM purchase ORDER BY 1)';
+	for my $database (@databases)
+	{
+		wait_for($node, <<"SQL", "$database: each task has had its effect once", 't|t', $database);
+SELECT ARRAY(TABLE handled ORDER BY 1) = $purchases,
+	ARRAY(TABLE invoice ORDER BY 1) = ARRAY(SELECT id FROM purchase WHERE has_invoice ORDER BY 1)
+SQL
+		is($node->safe_psql($database, 'SELECT ruststream.version()'),
+			'99', "$database: the schema has the new version");
+	}
+	wait_for($node, "SELECT ARRAY(SELECT id FROM derived ORDER BY 1) = $purchases", 'the view has missed no change');
+	# A worker waits for some locks only briefly, and then tries again.
+	my @errors =
+	  grep { !/lock timeout|could not obtain lock/ } slurp_file($node->logfile, $restarted) =~ /(?:ERROR|WARNING): .*/g;
+	is(join("\n", @errors), '', 'no statement of a worker fails after the restart');
+	$_->kill_kill for splice @workers;
+
 	$node->safe_psql('next', 'CREATE EXTENSION ruststream_derive CASCADE');
 	is( $node->safe_psql('postgres', $members),
 		$node->safe_psql('next', $members),

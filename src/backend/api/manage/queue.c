@@ -143,7 +143,7 @@ rs_queue_record(const RsRow *row)
 	TupleDesc descriptor = lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects()->queue), -1);
 	RsRow copy = *row; /* before PostgreSQL 17, heap_form_tuple takes no constant arrays */
 
-	Assert(descriptor->natts >= RS_QUEUE_NATTS && descriptor->natts <= (int) lengthof(copy.nulls));
+	Assert(descriptor->natts <= (int) lengthof(copy.nulls));
 	/* A later version of the extension may have appended columns. */
 	for (int i = RS_QUEUE_NATTS; i < descriptor->natts; i++)
 		copy.nulls[i] = true;

@@ -59,8 +59,7 @@ void
 rs_require_views(void)
 {
 	require_any_version();
-	if (!rs_has_library_version(RS_VIEW_EXTENSION))
-		rs_refuse_other_version(RS_VIEW_EXTENSION);
+	rs_require_served_version(RS_VIEW_EXTENSION);
 }
 
 NullableDatum
