@@ -30,6 +30,7 @@ SELECT id, outcome, unique_key, headers -> 'a' AS a, headers -> 'ruststream-reas
 -- Of the ended tasks, only a dead one can be cancelled.
 SELECT id, ruststream.cancel('jobs', id) FROM generate_series(1, 4) AS id;
 SELECT ruststream.cancel('jobs', NULL);
+SELECT ruststream.cancel(NULL, 1);
 SELECT ruststream.cancel('jobs', 'one');
 SELECT ruststream.cancel('done', 1);
 

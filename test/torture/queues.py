@@ -224,9 +224,10 @@ ruststream.crash_restart_delay = 0
 		self.repeat(self.cancel_handler, 0.3)
 
 	def cancel_handler(self):
-		"""Cancel a running task, or the run of the schedule or of a view."""
+		"""Cancel a running task, or the run of the schedule."""
 		if cursor := self.attempt("""INSERT INTO cancelled SELECT subscription, substring(id, '^[0-9]+$')::bigint
-			FROM (SELECT * FROM ruststream.running_delivery ORDER BY random() LIMIT 1) AS d WHERE ruststream.cancel(queue::regclass, id)"""):
+			FROM (SELECT * FROM ruststream.running_delivery WHERE queue IS NOT NULL ORDER BY random() LIMIT 1) AS d
+			WHERE ruststream.cancel(queue::regclass, id)"""):
 			self.events[CANCELLED_HANDLER] += cursor.rowcount
 
 	def install(self):

@@ -82,6 +82,11 @@ static const char *const statements[QUESTION_COUNT] = {
 	[DO_REDRIVE] = rs_postgres_redrive_sql,
 };
 
+/* The statement of DO_CANCEL for derive and on_change, which have runs instead of tasks. */
+static const char interrupt_run_sql[] =
+	"SELECT jsonb_build_object('cancelled', bool_or(pg_cancel_backend(d.pid)) IS TRUE)"
+	" FROM ruststream.running_delivery AS d WHERE d.subscription = $1 AND d.id = $2";
+
 /*
  * Return the result of the statement that was sent, which may take the given seconds.  If the
  * server is silent for connect_timeout longer, shut the connection down, so that the statement
@@ -335,6 +340,8 @@ query_with_access(postgres *me, question asked, const char *const values[])
 		return access;
 	if (asked == DO_VERIFY)
 		answer = verify(me, checked);
+	else if (asked == DO_CANCEL && text_of(access, "queue") == NULL)
+		answer = query(me, interrupt_run_sql, checked);
 	else if ((asked == DO_CANCEL || asked == DO_REDRIVE) && !use_roles_path(me))
 		answer = error_of(me, NULL);
 	else

@@ -135,10 +135,10 @@ SELECT ruststream.on_change('done', 'hang', retry_delay => '1 h', key_query => '
 SQL
 wait_for($node, q{SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'}, 'a run hangs');
 app(q{CREATE OR REPLACE FUNCTION hang(id bigint) RETURNS void LANGUAGE sql AS ''});
-is(admin(q{SET ROLE pg_monitor; SELECT ruststream.cancel(NULL, '1')}), 'f', 'another role cannot cancel it');
-is(app(q{SELECT ruststream.cancel(queue, id) FROM ruststream.running_delivery WHERE subscription = 'hang'}),
-	't', 'its owner can, although it has no queue');
-wait_for($node, q{SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'hang'}, 'the run fails');
+like(messages(q{SELECT ruststream.cancel(NULL, '1')}), qr/22004: .*pg_cancel_backend/s, 'cancel needs a queue');
+is(app(q{SELECT pg_cancel_backend(pid) FROM ruststream.running_delivery WHERE subscription = 'hang'}),
+	't', 'the owner can interrupt the run as the hint says');
+wait_for($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'}, 'the run ends');
 app(q{SELECT ruststream.unsubscribe('hang')});
 
 # ------------------------------------------------------ another version of them

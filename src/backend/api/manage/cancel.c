@@ -93,25 +93,6 @@ subscriptions_of_queue(Oid queue, bool needs_one)
 	return result;
 }
 
-/* Return the subscriptions without a queue whose runs the current user may cancel. */
-static List *
-subscriptions_with_runs(void)
-{
-	List *result = NIL;
-	ListCell *cell;
-
-	foreach (cell, rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_ID, F_INT4NE,
-								   Int32GetDatum(0)))
-	{
-		const RsRow *row = lfirst(cell);
-
-		if (rs_subscription_has_runs(row) &&
-			has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
-			result = lappend_int(result, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
-	}
-	return result;
-}
-
 /* Interrupt the handler of this slot's process if it has our task. */
 static bool
 interrupt_slot(const Cancel *cancel, RsSlot *slot)
@@ -157,14 +138,11 @@ interrupt_handler(const Cancel *cancel)
 	return rs_call_on_nodes(list_make1_oid(cancel->queue.relid), call, /* needs_one */ true) > 0;
 }
 
-/* Interrupt the run of a schedule or of a view. */
+/* Interrupt the run of a schedule. */
 static bool
 interrupt_run(Cancel *cancel)
 {
-	if (OidIsValid(cancel->queue.relid))
-		cancel->subscriptions = subscriptions_of_queue(cancel->queue.relid, /* needs_one */ true);
-	else
-		cancel->subscriptions = subscriptions_with_runs();
+	cancel->subscriptions = subscriptions_of_queue(cancel->queue.relid, /* needs_one */ true);
 	if (rs_shared == NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("runs cannot be cancelled on this server"),
@@ -385,10 +363,14 @@ rs_sql_cancel(PG_FUNCTION_ARGS)
 	const rs_table *table = &cancel.queue.table;
 	bool is_ended;
 
+	if (PG_ARGISNULL(0))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("queue must not be null"),
+				errhint("Name the task's queue. To interrupt a run of derive or on_change, pass "
+						"its pid in ruststream.running_delivery to pg_cancel_backend."));
 	if (PG_ARGISNULL(1))
 		PG_RETURN_NULL();
 	cancel.id = rs_datum_text(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1));
-	if (PG_ARGISNULL(0) || relid == rs_objects()->schedule)
+	if (relid == rs_objects()->schedule)
 		PG_RETURN_BOOL(interrupt_run(&cancel));
 
 	open_queue(&cancel, relid);
