@@ -148,7 +148,7 @@ typedef struct RsSubscription
 	bool paused;
 	bool copied; /* it was copied from another database, and does not deliver until resumed */
 	int workers;
-	bool coalescing;           /* deliver the due rows of a partition key in one run */
+	bool coalescing;           /* deliver the due rows of a partition key as one task */
 	int rate_limit;            /* how many deliveries may begin per rate_period; 0: no limit */
 	int64 rate_period;         /* microseconds */
 	bool fair;                 /* partition keys are served in round robin */

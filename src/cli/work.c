@@ -67,7 +67,8 @@ work_once(work_thread *me)
 {
 	ruststream *db;
 	ruststream_worker *worker = NULL;
-	ruststream_run how = option_flag(me->asked, "drain") ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER;
+	ruststream_work_mode how =
+		option_flag(me->asked, "drain") ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER;
 	ruststream_code code;
 
 #ifdef RS_WITH_POSTGRES

@@ -531,12 +531,12 @@ RUSTSTREAM_API ruststream_code ruststream_worker_needs_transaction(ruststream_wo
  */
 RUSTSTREAM_API ruststream_code ruststream_worker_step(ruststream_worker *worker, bool *delivered);
 
-typedef enum ruststream_run
+typedef enum ruststream_work_mode
 {
 	RUSTSTREAM_FOREVER, /* until the worker is stopped, even if connections are lost or the
 						   subscription is broken */
 	RUSTSTREAM_DRAIN    /* until nothing is due, except rows in a long or repeated backoff */
-} ruststream_run;
+} ruststream_work_mode;
 
 /*
  * Deliver rows or batches one after the other.  Return RUSTSTREAM_OK when the worker was stopped,
@@ -544,7 +544,8 @@ typedef enum ruststream_run
  * ruststream_worker_step.  With RUSTSTREAM_FOREVER, the worker reports errors as notices, and tries
  * again.
  */
-RUSTSTREAM_API ruststream_code ruststream_worker_run(ruststream_worker *worker, ruststream_run how);
+RUSTSTREAM_API ruststream_code ruststream_worker_run(ruststream_worker *worker,
+													 ruststream_work_mode how);
 
 /* Stop the worker after the running handler.  May be called from any thread or signal handler. */
 RUSTSTREAM_API void ruststream_worker_stop(ruststream_worker *worker);

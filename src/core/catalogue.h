@@ -31,7 +31,7 @@ typedef struct rs_catalogue_entry
 	 * If true, the operation exists for every table with rs_table.coalescing, whatever its form.
 	 * For other tables, the form's bit must be set in "forms", so a mask of 0 excludes them all.
 	 */
-	bool of_runs;
+	bool of_bundles;
 } rs_catalogue_entry;
 
 /* The order of the search for rows that can be claimed. */

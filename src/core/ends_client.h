@@ -44,9 +44,9 @@
 	"[unique_key:, {unique_key} = NULL]][!keeps_ended:DELETE FROM {table}] WHERE {id} = :id"
 /* clang-format on */
 
-/* With coalescing, the newest row of a run replaces the others (client/delivery/coalesce.c). */
+/* With coalescing, the newest row of a bundle replaces the others (client/delivery/coalesce.c). */
 /* clang-format off */
-#define RUN_COLUMNS                                                                                \
+#define BUNDLE_COLUMNS                                                                                \
 	"ruststream_row.{id}, [!priority:NULL]"                                                        \
 	"[priority:FIRST_VALUE(ruststream_row.{priority}) OVER (ORDER BY ruststream_row.{priority})]"
 #define END_REPLACED                                                                               \

@@ -58,9 +58,9 @@ typedef struct rs_settlement
 	bool lacks_retry_after; /* a delay was requested, but there is no retry_after column */
 	bool lacks_dead_letter; /* error: dead_letter was returned, but no destination is set */
 	bool cannot_snooze;     /* error: snooze was returned, but there is no retry_after column */
-	bool hands_back;        /* only undo the claim, and leave the older rows of a run unchanged */
-	bool delay_is_given;    /* use the handler's delay, not the backoff */
-	const rs_step *steps;   /* the steps after the handler, ended by RS_STEP_END */
+	bool hands_back;      /* only undo the claim, and leave the older rows of a bundle unchanged */
+	bool delay_is_given;  /* use the handler's delay, not the backoff */
+	const rs_step *steps; /* the steps after the handler, ended by RS_STEP_END */
 } rs_settlement;
 
 /*

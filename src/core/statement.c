@@ -22,7 +22,7 @@ fits_form(const rs_catalogue_entry *entry, const rs_table *table)
 	if ((entry->forms & RS_IN_FORM(rs_table_form(table))) != 0 ||
 		(entry->any_form & RS_WITH_ORDERING(rs_table_ordering(table))) != 0)
 		return true;
-	if (entry->of_runs)
+	if (entry->of_bundles)
 		return table->coalescing;
 	return entry->forms == 0;
 }
@@ -95,7 +95,7 @@ variant_for(const rs_catalogue *from, rs_operation operation, const rs_table *ta
 static bool
 is_claim(rs_operation operation)
 {
-	return operation >= RS_OP_CLAIM_ROW && operation <= RS_OP_CLAIM_RUN_PAYLOAD;
+	return operation >= RS_OP_CLAIM_ROW && operation <= RS_OP_CLAIM_BUNDLE_PAYLOAD;
 }
 
 /* The largest number of pieces of a statement, including those that a lease adds. */
@@ -188,7 +188,7 @@ index_has_role(rs_dialect dialect, const rs_table *table, rs_index index, rs_rol
 		case RS_ROLE_PRIORITY:
 		case RS_ROLE_RETRY_AFTER:
 		case RS_ROLE_ID:
-			/* SQLite and MySQL use the ordering group index only to list a coalesced run. */
+			/* SQLite and MySQL use the ordering group index only to list a coalesced bundle. */
 			return index == RS_INDEX_CLAIM || is_postgresql;
 		default:
 			return false;

@@ -15,7 +15,7 @@
  * in order.  A comment that starts with ".." describes a variant of the operation before it.
  *
  * The "cursor" is the position of the last ended row.  A "candidate" is a due row that a worker has
- * found but not yet claimed.  A "run" is the due rows of one partition key, coalesced into one
+ * found but not yet claimed.  A "bundle" is the due rows of one partition key, coalesced into one
  * handler call.
  */
 #define RS_OPERATIONS(X)                                                                           \
@@ -31,12 +31,12 @@
 	/* Claim each row of :ids that is the first of all rows of its key in :partition_keys. */      \
 	X(RS_OP_CLAIM_HEADS_ROW, "claim_heads_row")                                                    \
 	X(RS_OP_CLAIM_HEADS_PAYLOAD, "claim_heads_payload")                                            \
-	/* Claim the newest row of a run, which has :id. */                                            \
-	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
-	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
-	/* Lock a run: return its largest id, its other ids, and its most urgent priority. */          \
-	X(RS_OP_LOCK_RUN, "lock_run")                                                                  \
-	X(RS_OP_RUN_BLOCKER, "run_blocker")       /* the row that a key's next run waits for */        \
+	/* Claim the newest row of a bundle, which has :id. */                                         \
+	X(RS_OP_CLAIM_BUNDLE_ROW, "claim_bundle_row")                                                  \
+	X(RS_OP_CLAIM_BUNDLE_PAYLOAD, "claim_bundle_payload")                                          \
+	/* Lock a bundle: return its largest id, its other ids, and its most urgent priority. */       \
+	X(RS_OP_LOCK_BUNDLE, "lock_bundle")                                                            \
+	X(RS_OP_BUNDLE_BLOCKER, "bundle_blocker") /* the row that a key's bundle waits for */          \
 	X(RS_OP_END_REPLACED, "end_replaced")     /* end the rows that the newest replaces */          \
 	X(RS_OP_PROMOTE_NEWEST, "promote_newest") /* make the newest due, with :priority */            \
 	/* the heads of up to :limit ordering groups, with their due times */                          \
@@ -84,8 +84,8 @@
 	X(RS_OP_UNCOUNT, "uncount")     /* advisory lock form: take back the attempt of a claim */     \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
 	X(RS_OP_MOVE_GROUP, "move_group")                                                              \
-	X(RS_OP_LIST_RUN, "list_run") /* client: the ids of a row's run */                             \
-	X(RS_OP_EXTEND, "extend")     /* extend a lease that is still held */                          \
+	X(RS_OP_LIST_BUNDLE, "list_bundle") /* client: the ids of a row's bundle */                    \
+	X(RS_OP_EXTEND, "extend")           /* extend a lease that is still held */                    \
 	/* find the leases of an ordering group that a claim must revoke */                            \
 	X(RS_OP_EXPIRED, "expired")                                                                    \
 	X(RS_OP_REVOKE, "revoke") /* .. and clear them */                                              \
@@ -104,7 +104,7 @@
 	X(RS_OP_COUNT_DEAD, "count_dead")       /* client: count these rows, to a limit */             \
 	X(RS_OP_LIST_ATTEMPTS, "list_attempts") /* client: the next tasks and their attempts */        \
 	X(RS_OP_PRUNE_OUTCOME, "prune_outcome") /* client: find expired rows, and delete one */        \
-	X(RS_OP_LOCK_LISTED, "lock_listed")     /* MySQL: lock a row of a listed run */                \
+	X(RS_OP_LOCK_LISTED, "lock_listed")     /* MySQL: lock a row of a listed bundle */             \
 	X(RS_OP_UNREADABLE, "unreadable")       /* SQLite: find a row whose retry_after is no time */  \
 	/* The statements of claims on MySQL and MariaDB (statement_mysql.c). */                       \
 	X(RS_OP_CLAIM_COME_DUE, "claim_come_due") /* the due rows of one priority */                   \

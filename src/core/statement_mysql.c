@@ -207,7 +207,7 @@
 	"SELECT ruststream_row.{id}, [advisory_lock:{key}][!advisory_lock:{partition}],"               \
 	" [partition_key:CONCAT(ruststream_row.{partition_key})][!partition_key:NULL]" ROWS READ_GROUP \
 		UNPROCESSED range UNLEASED NOT_SKIPPED KEY_NOT_RUNNING                                     \
-	"[coalescing: AND {may_start_run}]" order " LIMIT :limit"
+	"[coalescing: AND {may_start_bundle}]" order " LIMIT :limit"
 
 /*
  * Find the first row in an index range that has the same partition key as row :id.  Keys are
@@ -224,20 +224,20 @@
 	" CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                      \
 	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" order " LIMIT 1"
 
-#define JOINS_RUN                                                                                  \
+#define JOINS_BUNDLE                                                                               \
 	" AND (ruststream_row.{retry_after} <= {retry_after:now} OR ruststream_row.{attempt} > 1)"
-#define LIST_RUN                                                                                   \
-	"SELECT " RUN_COLUMNS " FROM {table} AS ruststream_chosen"                                     \
+#define LIST_BUNDLE                                                                                \
+	"SELECT " BUNDLE_COLUMNS " FROM {table} AS ruststream_chosen"                                  \
 	" STRAIGHT_JOIN {table} AS ruststream_row" WHERE                                               \
 	" ruststream_chosen.{id} = :id" READ_GROUP UNPROCESSED                                         \
 	" AND ruststream_row.{partition_key} = ruststream_chosen.{partition_key}"                      \
 	" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                  \
-	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" JOINS_RUN BY_ID
+	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" JOINS_BUNDLE BY_ID
 
 /* Lock a listed row.  Since it was listed, a task of another key may have taken its id. */
-#define LOCK_IN_RUN                                                                                \
-	" FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED JOINS_RUN " AND " PARTITION  \
-	" COLLATE utf8mb4_bin = :key FOR UPDATE SKIP LOCKED"
+#define LOCK_IN_BUNDLE                                                                             \
+	" FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED JOINS_BUNDLE                 \
+	" AND " PARTITION " COLLATE utf8mb4_bin = :key FOR UPDATE SKIP LOCKED"
 
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define UNKEYED (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
@@ -366,14 +366,15 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
 	 * that wait for a retry.  The session must lock the key before it takes its snapshot.
 	 */
-	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
-	[RS_OP_LOCK_LISTED] = {.statements = {"SELECT 1" LOCK_IN_RUN}, .of_runs = true},
+	[RS_OP_LIST_BUNDLE] = {.statements = {LIST_BUNDLE}, .of_bundles = true},
+	[RS_OP_LOCK_LISTED] = {.statements = {"SELECT 1" LOCK_IN_BUNDLE}, .of_bundles = true},
 
-	/* Lock the newest row of a run, and return it like a claim. */
-	[RS_OP_CLAIM_RUN_ROW] = {.statements = {"SELECT " CLAIMED LOCK_IN_RUN}, .of_runs = true},
+	/* Lock the newest row of a bundle, and return it like a claim. */
+	[RS_OP_CLAIM_BUNDLE_ROW] = {.statements = {"SELECT " CLAIMED LOCK_IN_BUNDLE},
+								.of_bundles = true},
 
-	[RS_OP_END_REPLACED] = {.statements = {END_REPLACED}, .of_runs = true},
-	[RS_OP_PROMOTE_NEWEST] = {.statements = {PROMOTE_NEWEST}, .of_runs = true},
+	[RS_OP_END_REPLACED] = {.statements = {END_REPLACED}, .of_bundles = true},
+	[RS_OP_PROMOTE_NEWEST] = {.statements = {PROMOTE_NEWEST}, .of_bundles = true},
 
 	/*
 	 * UPDATE `db`.`table`

@@ -86,28 +86,28 @@
 
 /* The parts of the statements for coalescing. */
 /* clang-format off */
-#define OF_RUN " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_QUARANTINED
+#define OF_BUNDLE " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_QUARANTINED
 #define WAITS_FOR_ATTEMPT(comparison)                                                              \
 	"[attempt:" WHERE " ruststream_row.{attempt} " comparison "]"                                  \
 	"[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now]"
-#define RUN_BLOCKER                                                                                \
+#define BUNDLE_BLOCKER                                                                                \
 	"COALESCE([locked_until:" OF_ORDERING_GROUP_LEASE("{id}", "") ", ](SELECT ruststream_row.{id}" \
-	OF_RUN WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.=) 2") CLAIM_ORDER " LIMIT 1))"
-#define RUN_ROWS                                                                                   \
+	OF_BUNDLE WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.=) 2") CLAIM_ORDER " LIMIT 1))"
+#define BUNDLE_ROWS                                                                                   \
 	"SELECT ruststream_row.{id} AS id,"                                                            \
-	" [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8 AS priority" OF_RUN
-#define LOCK_RUN                                                                                   \
-	"WITH rs_due AS MATERIALIZED (" RUN_ROWS DUE " AND " RUN_BLOCKER " IS NULL" LOCK_ROWS "),"     \
-	" rs_waiting AS (" RUN_ROWS WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.>) 1")                      \
+	" [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8 AS priority" OF_BUNDLE
+#define LOCK_BUNDLE                                                                                   \
+	"WITH rs_due AS MATERIALIZED (" BUNDLE_ROWS DUE " AND " BUNDLE_BLOCKER " IS NULL" LOCK_ROWS "),"     \
+	" rs_waiting AS (" BUNDLE_ROWS WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.>) 1")                      \
 	" AND EXISTS (SELECT FROM rs_due)" LOCK_ROWS "),"                                              \
-	" rs_run AS MATERIALIZED (TABLE rs_due UNION ALL TABLE rs_waiting)"                            \
+	" rs_bundle AS MATERIALIZED (TABLE rs_due UNION ALL TABLE rs_waiting)"                            \
 	" SELECT ruststream_row.{id},"                                                                 \
-	" ARRAY(SELECT id FROM rs_run WHERE id OPERATOR(pg_catalog.<>) ruststream_row.{id}),"          \
-	" (SELECT pg_catalog.min(priority) FROM rs_run),"                                              \
+	" ARRAY(SELECT id FROM rs_bundle WHERE id OPERATOR(pg_catalog.<>) ruststream_row.{id}),"          \
+	" (SELECT pg_catalog.min(priority) FROM rs_bundle),"                                              \
 	" (SELECT id FROM rs_due ORDER BY 1 DESC LIMIT 1)"                                             \
 	" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"        \
-	" (SELECT id FROM rs_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED
-#define CLAIM_RUN(carried)                                                                         \
+	" (SELECT id FROM rs_bundle ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED
+#define CLAIM_BUNDLE(carried)                                                                         \
 	"SELECT " CLAIMED(carried) ROW_TID " FROM {table} AS ruststream_row{}" THIS_ROW LOCK_ROWS
 /* clang-format on */
 
@@ -245,23 +245,23 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * SELECT COALESCE((.. the id of the key's leased row ..),
 	 *     (.. the id of a row of the key that waits for attempt 2 ..))
 	 */
-	[RS_OP_RUN_BLOCKER] = {.statements = {"SELECT " RUN_BLOCKER},
-						   .forms = CLAIMING,
-						   .ordering = KEYS},
+	[RS_OP_BUNDLE_BLOCKER] = {.statements = {"SELECT " BUNDLE_BLOCKER},
+							  .forms = CLAIMING,
+							  .ordering = KEYS},
 
 	/*
 	 * WITH rs_due AS MATERIALIZED (
 	 *     .. the due rows of the key, unless it has a blocker .. FOR UPDATE SKIP LOCKED),
 	 * rs_waiting AS (.. its rows that wait for a retry, if one is due .. FOR UPDATE SKIP LOCKED),
-	 * rs_run AS MATERIALIZED (.. both ..)
+	 * rs_bundle AS MATERIALIZED (.. both ..)
 	 * SELECT ruststream_row."id", ARRAY(.. the other ids ..), (.. the most urgent priority ..)
 	 * FROM "schema"."table" AS ruststream_row
-	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the largest id of the run ..)
+	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the largest id of the bundle ..)
 	 *     AND .. the worker does not skip it ..
 	 *
 	 * MATERIALIZED keeps the planner from looking for the largest id in the id's index.
 	 */
-	[RS_OP_LOCK_RUN] = {.statements = {LOCK_RUN}, .forms = CLAIMING, .ordering = KEYS},
+	[RS_OP_LOCK_BUNDLE] = {.statements = {LOCK_BUNDLE}, .forms = CLAIMING, .ordering = KEYS},
 
 	/*
 	 * The UPDATE of RS_OP_END or a DELETE, for the rows in :ids that are open tasks of the key, and
@@ -295,13 +295,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/* clang-format on */
 
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
-	[RS_OP_CLAIM_RUN_ROW] = {.statements = {CLAIM_RUN("ruststream_row")},
-							 .forms = CLAIMING,
-							 .ordering = KEYS},
-	[RS_OP_CLAIM_RUN_PAYLOAD] = {.statements = {CLAIM_RUN("ruststream_row.{payload}")},
-								 .needs = RS_ROLE_PAYLOAD,
-								 .forms = CLAIMING,
-								 .ordering = KEYS},
+	[RS_OP_CLAIM_BUNDLE_ROW] = {.statements = {CLAIM_BUNDLE("ruststream_row")},
+								.forms = CLAIMING,
+								.ordering = KEYS},
+	[RS_OP_CLAIM_BUNDLE_PAYLOAD] = {.statements = {CLAIM_BUNDLE("ruststream_row.{payload}")},
+									.needs = RS_ROLE_PAYLOAD,
+									.forms = CLAIMING,
+									.ordering = KEYS},
 
 	/* search_postgresql.c has these statements. */
 	[RS_OP_ORDERING_GROUPS] = {.statements = {""}, .ordering = FIFO | KEYS},

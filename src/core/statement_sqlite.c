@@ -174,7 +174,7 @@
 /* Find the first claimable row in an index range. */
 #define FIND(range)                                                                                \
 	"(SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED range    \
-		UNLEASED KEY_NOT_RUNNING NOT_SKIPPED "[coalescing: AND {may_start_run}]" CLAIM_ORDER       \
+		UNLEASED KEY_NOT_RUNNING NOT_SKIPPED "[coalescing: AND {may_start_bundle}]" CLAIM_ORDER    \
 	" LIMIT 1)"
 
 /* Find the first row of :partition_key in an index range, even if that key is locked. */
@@ -240,8 +240,8 @@
 #define TAKE_HEAD WHERE " (ruststream_row.{partition_key} IS NULL OR ruststream_row.{id} = "
 #define TAKE_END "[attempt: RETURNING " CLAIMED("{bare}") "]"
 
-#define LIST_RUN                                                                                   \
-	"SELECT " RUN_COLUMNS " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE           \
+#define LIST_BUNDLE                                                                                \
+	"SELECT " BUNDLE_COLUMNS " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE        \
 	" ruststream_row.{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"     \
 	" AND ({due ruststream_row} <= {due:now} OR ruststream_row.{attempt} > 1)"                     \
 	" ORDER BY +ruststream_row.{id}"
@@ -298,7 +298,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * Only one process may serve a database's advisory lock queues (driver/sqlite/claim.c).  So no
 	 * other process can take the candidate's key, and one candidate is enough.
 	 */
-	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_runs = true},
+	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_bundles = true},
 
 	/* The same for many candidates.  This statement also reads rows that are not due. */
 	[RS_OP_MORE_CANDIDATES] =
@@ -312,13 +312,13 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
 	 * that wait for a retry.  The unary + keeps SQLite from reading the whole table in id order.
 	 */
-	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
+	[RS_OP_LIST_BUNDLE] = {.statements = {LIST_BUNDLE}, .of_bundles = true},
 
-	/* Lease the newest row of a run.  sqlite_before_lease supplies the UPDATE before ":id". */
-	[RS_OP_CLAIM_RUN_ROW] = {.statements = {":id"}, .of_runs = true},
+	/* Lease the newest row of a bundle.  sqlite_before_lease supplies the UPDATE before ":id". */
+	[RS_OP_CLAIM_BUNDLE_ROW] = {.statements = {":id"}, .of_bundles = true},
 
-	[RS_OP_END_REPLACED] = {.statements = {END_REPLACED}, .of_runs = true},
-	[RS_OP_PROMOTE_NEWEST] = {.statements = {PROMOTE_NEWEST}, .of_runs = true},
+	[RS_OP_END_REPLACED] = {.statements = {END_REPLACED}, .of_bundles = true},
+	[RS_OP_PROMOTE_NEWEST] = {.statements = {PROMOTE_NEWEST}, .of_bundles = true},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "attempt" = max(ifnull("attempt", 1), 1) + 1

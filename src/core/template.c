@@ -314,7 +314,7 @@ put_index_name(rendering *out, const char *purpose, const rs_role *roles, int co
  * keeps failing runs once per retry_delay.  The CASE keeps the planner from reading all delayed
  * rows in the claim's index, instead of the rows of the key.
  */
-#define MAY_START_RUN                                                                              \
+#define MAY_START_BUNDLE                                                                           \
 	"(SELECT 1 FROM {table} AS ruststream_failed"                                                  \
 	" WHERE ruststream_failed.{partition_key} = ruststream_row.{partition_key}"                    \
 	"[group: AND ruststream_failed.{group} = :group]"                                              \
@@ -441,8 +441,8 @@ put_placeholder(rendering *out, const char *placeholder)
 		put_key(out);
 	else if (is_word(placeholder, length, "partition"))
 		put_partition(out);
-	else if (is_word(placeholder, length, "may_start_run"))
-		put_template(out, MAY_START_RUN);
+	else if (is_word(placeholder, length, "may_start_bundle"))
+		put_template(out, MAY_START_BUNDLE);
 	else if (is_word(placeholder, length, "index"))
 		put_force_index(out);
 	else if (is_word(placeholder, length, "last_counted"))

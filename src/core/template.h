@@ -11,7 +11,7 @@
  *	{key}				the advisory key of the row with the alias ruststream_row
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key
- *	{may_start_run}		SQLite, MySQL: false while the row's key waits for a first retry
+ *	{may_start_bundle}		SQLite, MySQL: false while the row's key waits for a first retry
  *	{due}, {due alias}	SQLite, MySQL: the value by which retry_after is compared and sorted
  *	{due:now}			a time parameter, for a comparison with {due}
  *	{locked_until:now}	a time parameter, in the form of the column with this role

@@ -54,7 +54,7 @@ on_each_engine
 	is($sql->('SELECT name FROM ruststream_queue WHERE `cascade` = 1'), 'jobs', 'a repetition keeps --cascade');
 
 	$sql->(must('create-queue', $url, qw(half --print)) =~ s/;.*//sr);
-	like($create->('half'), qr/^0.*created the index/, 'a repetition completes an interrupted run');
+	like($create->('half'), qr/^0.*created the index/, 'a repetition completes an interrupted one');
 
 	like($create->(qw(jobs --groups)), qr/^4.*exists without a column "group_name"/, 'a missing column is refused');
 	like($create->('ordered'), qr/^4.*exists with a column "group_name"/, '.. and so is that of an omitted option');

@@ -5,7 +5,7 @@
  *
  * A cancel must hit only the running handler, never the settlement, the next delivery or another
  * process.  So the timer is armed only during the handler's call.  ruststream.cancel marks the
- * call in the worker's RsSlot.run, which fails if the call is over, and then sends SIGINT.  If a
+ * call in the worker's RsSlot.call, which fails if the call is over, and then sends SIGINT.  If a
  * marked call ends before the signal arrives, the worker waits for it.  If the handler's language
  * has taken over SIGINT, the handler finishes, but still counts as cancelled.
  *
@@ -50,14 +50,14 @@ static volatile sig_atomic_t session_cancelled = false;
 /* The error that is being raised stands for the cancel of a task. */
 static bool task_was_interrupted = false;
 
-static uint32 last_run = 0;
-static TimeoutId run_timeout = MAX_TIMEOUTS;
+static uint32 last_call = 0;
+static TimeoutId call_timeout = MAX_TIMEOUTS;
 static struct sigaction session_action;
 
 /* ------------------------------------------------------------ in signal handlers */
 
 static void
-cancel_run(CancelReason by)
+cancel_call(CancelReason by)
 {
 	/* If no cancel is pending, an earlier cancel of the session has been processed. */
 	if (!QueryCancelPending)
@@ -70,21 +70,21 @@ cancel_run(CancelReason by)
 }
 
 static void
-run_timed_out(void)
+call_timed_out(void)
 {
-	cancel_run(CANCELLED_BY_TIMEOUT);
+	cancel_call(CANCELLED_BY_TIMEOUT);
 }
 
 static void
-run_signalled(int signal_number, siginfo_t *info, void *context)
+call_signalled(int signal_number, siginfo_t *info, void *context)
 {
 	int save_errno = errno;
 
 	if (rs_my_slot != NULL && !signal_seen &&
-		(pg_atomic_read_u32(&rs_my_slot->run) & RS_RUN_CANCELLED) != 0)
+		(pg_atomic_read_u32(&rs_my_slot->call) & RS_CALL_CANCELLED) != 0)
 	{
 		signal_seen = true;
-		cancel_run(CANCELLED_BY_REQUEST);
+		cancel_call(CANCELLED_BY_REQUEST);
 	}
 	else
 	{
@@ -102,14 +102,14 @@ run_signalled(int signal_number, siginfo_t *info, void *context)
 static void
 take_signal(struct sigaction *previous)
 {
-	struct sigaction action = {.sa_sigaction = run_signalled, .sa_flags = SA_RESTART | SA_SIGINFO};
+	struct sigaction action = {.sa_sigaction = call_signalled, .sa_flags = SA_RESTART | SA_SIGINFO};
 
 	sigemptyset(&action.sa_mask);
 	sigaction(SIGINT, &action, previous);
 }
 
 static void
-enter_run(const RsSubscription *subscription)
+enter_call(const RsSubscription *subscription)
 {
 	cancel_reason = NOT_CANCELLED;
 	signal_seen = false;
@@ -118,17 +118,17 @@ enter_run(const RsSubscription *subscription)
 
 	if (rs_my_slot != NULL)
 	{
-		last_run += RS_RUN_STEP;
-		if (last_run == 0)
-			last_run = RS_RUN_STEP;
+		last_call += RS_CALL_STEP;
+		if (last_call == 0)
+			last_call = RS_CALL_STEP;
 		/* This is a full barrier, so a process that sees the number also sees the row. */
-		(void) pg_atomic_exchange_u32(&rs_my_slot->run, last_run);
+		(void) pg_atomic_exchange_u32(&rs_my_slot->call, last_call);
 	}
 	if (subscription->timeout > 0)
 	{
-		if (run_timeout == MAX_TIMEOUTS)
-			run_timeout = RegisterTimeout(USER_TIMEOUT, run_timed_out);
-		enable_timeout_at(run_timeout, GetCurrentTimestamp() + subscription->timeout);
+		if (call_timeout == MAX_TIMEOUTS)
+			call_timeout = RegisterTimeout(USER_TIMEOUT, call_timed_out);
+		enable_timeout_at(call_timeout, GetCurrentTimestamp() + subscription->timeout);
 	}
 }
 
@@ -150,17 +150,17 @@ receive_cancel(void)
 
 /* End the call.  No cancel of it can hit later steps. */
 static void
-leave_run(const RsSubscription *subscription)
+leave_call(const RsSubscription *subscription)
 {
 	if (subscription->timeout > 0)
-		disable_timeout(run_timeout, false);
+		disable_timeout(call_timeout, false);
 	if (rs_my_slot != NULL)
 	{
-		uint32 run = pg_atomic_fetch_or_u32(&rs_my_slot->run, RS_RUN_OVER);
+		uint32 call = pg_atomic_fetch_or_u32(&rs_my_slot->call, RS_CALL_OVER);
 
-		if ((run & RS_RUN_CANCELLED) != 0 && !signal_seen)
+		if ((call & RS_CALL_CANCELLED) != 0 && !signal_seen)
 			receive_cancel();
-		pg_atomic_write_u32(&rs_my_slot->run, 0);
+		pg_atomic_write_u32(&rs_my_slot->call, 0);
 	}
 	sigaction(SIGINT, &session_action, NULL);
 	rs_signals_suspect();
@@ -229,14 +229,14 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 	MemoryContext context = CurrentMemoryContext;
 	ErrorData *error;
 
-	enter_run(subscription);
+	enter_call(subscription);
 	PG_TRY();
 	{
 		call(arg);
 	}
 	PG_CATCH();
 	{
-		leave_run(subscription);
+		leave_call(subscription);
 		if (geterrcode() == ERRCODE_QUERY_CANCELED && session_cancelled && rs_is_citus_deadlock())
 		{
 			MemoryContextSwitchTo(context);
@@ -255,7 +255,7 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 		ReThrowError(error);
 	}
 	PG_END_TRY();
-	leave_run(subscription);
+	leave_call(subscription);
 
 	/* The handler has caught the cancel, or has finished at the same moment. */
 	if (cancel_reason != NOT_CANCELLED)

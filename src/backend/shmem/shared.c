@@ -216,7 +216,7 @@ shmem_startup(void)
 		{
 			RsSlot *slot = &rs_shared->slot[i];
 
-			pg_atomic_init_u32(&slot->run, 0);
+			pg_atomic_init_u32(&slot->call, 0);
 			pg_atomic_init_u32(&slot->idle, 0);
 			pg_atomic_init_u64(&slot->next_check_at, 0);
 			pg_atomic_init_u64(&slot->busy_since, 0);

@@ -127,13 +127,13 @@ typedef struct RsEntry
 } RsEntry;
 
 /*
- * Flags in RsSlot.run, which describes one call of the handler.  They say that the call
+ * Flags in RsSlot.call, which describes one call of the handler.  They say that the call
  * was cancelled, or that it is over and can no longer be cancelled.  The other bits are the number
  * of the call, which is never 0.
  */
-#define RS_RUN_CANCELLED 1u
-#define RS_RUN_OVER 2u
-#define RS_RUN_STEP 4u
+#define RS_CALL_CANCELLED 1u
+#define RS_CALL_OVER 2u
+#define RS_CALL_STEP 4u
 
 /* The size of RsSlot.helper.  If a delivery has more helpers, their crashes are not counted. */
 #define RS_MAX_HELPERS 16
@@ -175,7 +175,7 @@ typedef struct RsSlot
 	 * clears the number before changing that description.  Other processes cancel the call by
 	 * compare and exchange, while they hold RsShared.lock.
 	 */
-	pg_atomic_uint32 run;
+	pg_atomic_uint32 call;
 
 	pg_atomic_uint32 idle;          /* 1: set the latch of this worker when a row arrives */
 	pg_atomic_uint64 next_check_at; /* when the idle worker checks its subscriptions again */

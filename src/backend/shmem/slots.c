@@ -304,7 +304,7 @@ slot_exit(int code, Datum arg)
 		return;
 
 	/* The process may exit while a handler is running. */
-	pg_atomic_write_u32(&rs_my_slot->run, 0);
+	pg_atomic_write_u32(&rs_my_slot->call, 0);
 	pg_atomic_write_u32(&rs_my_slot->idle, 0);
 	rs_my_slot->delivering = false;
 	rs_entry_leave(&rs_my_slot->entry, my_slot_cookie);

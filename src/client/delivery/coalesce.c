@@ -3,7 +3,7 @@
  * coalesce.c
  *	  Replace the rows of a partition key by the newest one, during a claim.
  *
- * A "run" is the rows of one key that are due or wait for a retry.  The claim ends all of them
+ * A "bundle" is the rows of one key that are due or wait for a retry.  The claim ends all of them
  * except the newest, which is then an ordinary task.  So settlements and cancel know nothing of
  * runs.
  *
@@ -17,31 +17,31 @@
 #include <jansson.h>
 #include <string.h>
 
-/* The columns of RS_OP_LIST_RUN. */
+/* The columns of RS_OP_LIST_BUNDLE. */
 enum
 {
-	RUN_ID,
-	RUN_PRIORITY /* the most urgent one of the whole run */
+	BUNDLE_ID,
+	BUNDLE_PRIORITY /* the most urgent one of the whole bundle */
 };
 
 /* Lock the listed rows.  Remove those from the list that another session has locked or changed. */
 static bool
-lock_run(rs_binding *with, rs_rows *run)
+lock_bundle(rs_binding *with, rs_rows *bundle)
 {
 	int locked = 0;
 
 	/* SQLite has locked the whole database. */
 	if (rs_count_statements(with, RS_OP_LOCK_LISTED) == 0)
 		return true;
-	for (int i = 0; i < run->count; i++)
+	for (int i = 0; i < bundle->count; i++)
 	{
-		with->value[RS_PARAM_ID] = run->row[i][RUN_ID];
+		with->value[RS_PARAM_ID] = bundle->row[i][BUNDLE_ID];
 		if (!rs_run(with, RS_OP_LOCK_LISTED, NULL))
 			return false;
 		if (with->session->found > 0)
-			run->row[locked++] = run->row[i];
+			bundle->row[locked++] = bundle->row[i];
 	}
-	run->count = locked;
+	bundle->count = locked;
 	return true;
 }
 
@@ -58,18 +58,18 @@ end_replaced(rs_binding with)
 	return rs_run(&with, RS_OP_END_REPLACED, NULL);
 }
 
-/* End the older rows of a run.  The found row comes last, so that it remains after a failure. */
+/* End the older rows of a bundle.  The found row comes last, so that it remains after a failure. */
 static bool
-end_older_rows(rs_binding with, const rs_rows *run, const rs_value *found_id)
+end_older_rows(rs_binding with, const rs_rows *bundle, const rs_value *found_id)
 {
-	const char *found_text = rs_text_of_id(run->arena, found_id);
+	const char *found_text = rs_text_of_id(bundle->arena, found_id);
 	bool ends_found = false;
 
-	for (int i = 0; i < run->count - 1; i++)
+	for (int i = 0; i < bundle->count - 1; i++)
 	{
-		const char *text = rs_text_of_id(run->arena, &run->row[i][RUN_ID]);
+		const char *text = rs_text_of_id(bundle->arena, &bundle->row[i][BUNDLE_ID]);
 
-		with.value[RS_PARAM_ID] = run->row[i][RUN_ID];
+		with.value[RS_PARAM_ID] = bundle->row[i][BUNDLE_ID];
 		if (text != NULL && found_text != NULL && strcmp(text, found_text) == 0)
 			ends_found = true;
 		else if (!end_replaced(with))
@@ -89,24 +89,24 @@ is_refusal(rs_session *session)
 }
 
 /*
- * End all rows of a locked run except the newest, which becomes due and gets their priority.
+ * End all rows of a locked bundle except the newest, which becomes due and gets their priority.
  * Change *id from the found row to the newest one, unless the table refuses to end a row.
  */
 static bool
-replace_older_rows(rs_binding *with, const rs_rows *run, rs_value *id)
+replace_older_rows(rs_binding *with, const rs_rows *bundle, rs_value *id)
 {
-	const rs_value *newest = run->row[run->count - 1];
+	const rs_value *newest = bundle->row[bundle->count - 1];
 	json_t *headers = json_pack("{ss+}", "ruststream-reason", "replaced by task ",
-								rs_text_of_id(run->arena, &newest[RUN_ID]));
+								rs_text_of_id(bundle->arena, &newest[BUNDLE_ID]));
 
 	/* JSON cannot name an id that is not valid UTF-8. */
-	if (headers != NULL && !rs_bind_headers(with, run->arena, headers))
+	if (headers != NULL && !rs_bind_headers(with, bundle->arena, headers))
 		return false;
-	if (!end_older_rows(*with, run, id))
+	if (!end_older_rows(*with, bundle, id))
 		return is_refusal(with->session);
-	*id = newest[RUN_ID];
-	with->value[RS_PARAM_ID] = newest[RUN_ID];
-	with->value[RS_PARAM_PRIORITY] = newest[RUN_PRIORITY];
+	*id = newest[BUNDLE_ID];
+	with->value[RS_PARAM_ID] = newest[BUNDLE_ID];
+	with->value[RS_PARAM_PRIORITY] = newest[BUNDLE_PRIORITY];
 	if (!rs_run(with, RS_OP_PROMOTE_NEWEST, NULL))
 		return false;
 
@@ -120,21 +120,21 @@ replace_older_rows(rs_binding *with, const rs_rows *run, rs_value *id)
 }
 
 /*
- * Claim the newest row of the found row's run, and return it in place of the found row.  A row
- * without a key has no run.  Return no row if another session has just locked the newest one.
+ * Claim the newest row of the found row's bundle, and return it in place of the found row.  A row
+ * without a key has no bundle.  Return no row if another session has just locked the newest one.
  */
 bool
 rs_coalesce(rs_binding *with, rs_rows *found)
 {
 	rs_value id = found->row[0][RS_CLAIMED_ID];
-	rs_rows run = {.arena = found->arena};
+	rs_rows bundle = {.arena = found->arena};
 
 	with->value[RS_PARAM_ID] = id;
-	if (!rs_run(with, RS_OP_LIST_RUN, &run) || !lock_run(with, &run))
+	if (!rs_run(with, RS_OP_LIST_BUNDLE, &bundle) || !lock_bundle(with, &bundle))
 		return false;
-	if (run.count > 1 && !replace_older_rows(with, &run, &id))
+	if (bundle.count > 1 && !replace_older_rows(with, &bundle, &id))
 		return false;
 	found->count = 0;
 	with->value[RS_PARAM_ID] = id;
-	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);
+	return rs_run(with, RS_OP_CLAIM_BUNDLE_ROW, found);
 }

@@ -219,7 +219,7 @@ unregister(rs_session *session, void *arg)
 
 /* Write the counters once per second, and report every few seconds that the worker is running. */
 static void
-report_if_due(ruststream_worker *worker, ruststream_run how)
+report_if_due(ruststream_worker *worker, ruststream_work_mode how)
 {
 	int64_t now = rs_monotonic();
 
@@ -552,7 +552,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 }
 
 ruststream_code
-ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
+ruststream_worker_run(ruststream_worker *worker, ruststream_work_mode how)
 {
 	rs_progress progress = RS_PROGRESS_NOTHING;
 	int64_t may_wait = RS_DRAIN_WAIT;

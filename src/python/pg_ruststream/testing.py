@@ -38,17 +38,17 @@ def run_pending(connection: Any, *, raise_errors: bool = True) -> int:
     number of tasks that succeeded.  If a task has failed for good, raise its error at
     the end, unless raise_errors is false.
     """
-    return run_blocking(_Run(Blocking(adapt(connection))).run(raise_errors))
+    return run_blocking(_Drain(Blocking(adapt(connection))).run(raise_errors))
 
 
 async def run_pending_async(connection: Any, *, raise_errors: bool = True) -> int:
     """Do the same as run_pending, for async handlers."""
     if isinstance(connection, psycopg.AsyncConnection):
-        return await _Run(AsyncGiven(connection)).run(raise_errors)
-    return await _Run(adapt(connection).for_async()).run(raise_errors)
+        return await _Drain(AsyncGiven(connection)).run(raise_errors)
+    return await _Drain(adapt(connection).for_async()).run(raise_errors)
 
 
-class _Run:
+class _Drain:
     """One call of run_pending, which delivers one task at a time."""
 
     def __init__(self, adapter: AsyncAdapter) -> None:

@@ -203,7 +203,7 @@ BEGIN
 					AND q.{priority} >= r.first_priority AND q.{retry_after} >= r.first_due
 					AND (q.{ordering_group}, q.{priority}, q.{retry_after}) <= (
 						ordering_group, r.last_priority, r.last_due)
-				{run_order} LIMIT 1;]]
+				{key_order} LIMIT 1;]]
 		END IF;
 		IF FOUND THEN
 			last_due := r.last_due;

@@ -165,7 +165,8 @@ BEGIN
 END $$;
 
 -- Run a time slice: deliver until nothing is due, or until the given time.  Raise the state's error, if any.
-CREATE OR REPLACE PROCEDURE ruststream_internal.run(INOUT state ruststream_internal.state, until pg_catalog.timestamptz)
+CREATE OR REPLACE PROCEDURE ruststream_internal.run_slice(INOUT state ruststream_internal.state,
+	until pg_catalog.timestamptz)
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -303,7 +304,7 @@ BEGIN
 	-- A drain must also deliver the rows that its caller has just given a past due time.
 	PERFORM ruststream_internal.delete_floor(state.subscription_id);
 	LOOP
-		CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
+		CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		IF state.cycle_times OPERATOR(pg_catalog.>=) 5 THEN
 			RAISE NOTICE USING ERRCODE = '01R01', MESSAGE = 'drain ends because the due rows keep being delayed',
 				HINT = 'Call ruststream.drain again to try them now.';
@@ -443,7 +444,7 @@ BEGIN
 			END IF;
 			state := states[pg_catalog.array_position(ids, id)];
 			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
-			CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+			CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
 			states[pg_catalog.array_position(ids, id)] := state;
 			wakes_at := LEAST(wakes_at, state.limited_until);
 			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered

@@ -97,21 +97,21 @@ subscriptions_of_queue(Oid queue, bool needs_one)
 static bool
 interrupt_slot(const Cancel *cancel, RsSlot *slot)
 {
-	uint32 run = pg_atomic_read_u32(&slot->run);
+	uint32 call = pg_atomic_read_u32(&slot->call);
 
 	Assert(LWLockHeldByMe(rs_shared->lock));
 
 	if (slot == rs_my_slot || slot->entry.cookie == 0 || slot->entry.pid == 0 ||
-		slot->entry.database != MyDatabaseId || slot->queue != cancel->queue.relid || run == 0 ||
-		(run & (RS_RUN_CANCELLED | RS_RUN_OVER)) != 0 ||
+		slot->entry.database != MyDatabaseId || slot->queue != cancel->queue.relid || call == 0 ||
+		(call & (RS_CALL_CANCELLED | RS_CALL_OVER)) != 0 ||
 		!list_member_int(cancel->subscriptions, slot->subscription))
 		return false;
-	/* If the exchange below succeeds, the run has not changed, so the slot's id belongs to it. */
+	/* If the exchange below succeeds, the call has not changed, so the slot's id belongs to it. */
 	pg_read_barrier();
 	if (slot->id_hash != rs_id_hash(cancel->id) ||
 		strncmp(slot->id, cancel->id, strnlen(slot->id, RS_ID_BYTES)) != 0 ||
 		(cancel->spares_batches && slot->rows > 1) ||
-		!pg_atomic_compare_exchange_u32(&slot->run, &run, run | RS_RUN_CANCELLED))
+		!pg_atomic_compare_exchange_u32(&slot->call, &call, call | RS_CALL_CANCELLED))
 		return false;
 	return kill(slot->entry.pid, SIGINT) == 0;
 }

@@ -78,7 +78,7 @@ inspect(RsSubscription *subscription, void *arg)
 	if (task->ordering_group_text != NULL)
 	{
 		rs_operation find_first =
-			subscription->coalescing ? RS_OP_RUN_BLOCKER : RS_OP_ORDERING_GROUP_FIRST;
+			subscription->coalescing ? RS_OP_BUNDLE_BLOCKER : RS_OP_ORDERING_GROUP_FIRST;
 		bool isnull;
 
 		rs_value_set(&values, rs_ordering_group_parameter(&subscription->queue.table),

@@ -9,7 +9,7 @@
  * later gets its own delivery, even if its id is smaller.
  *
  * A new row begins at attempt 1, so a stream of new rows would defeat the backoff of a failing key.
- * Therefore no run begins while a row of the key waits for its first retry.
+ * Therefore no delivery begins while a row of the key waits for its first retry.
  *
  * If a constraint or a trigger refuses the replacement, the claim ends no row and takes the newest
  * due one.  So the refused row later fails its own settlement, and other keys are not affected.
@@ -31,12 +31,12 @@
 #include "utils/lsyscache.h"
 
 /* The locked rows of a partition key. */
-typedef struct Run
+typedef struct Bundle
 {
 	RsEngine *engine;
 	RsClaimedRow newest;
 	Datum newest_due_id;
-} Run;
+} Bundle;
 
 /* Return the headers that a replaced row gets, as the text of an object. */
 static Datum
@@ -69,19 +69,19 @@ rs_replace_older_rows(RsEngine *engine, const RsClaimedRow *newest)
 }
 
 static bool
-replace_in_run(void *arg)
+replace_in_bundle(void *arg)
 {
-	Run *run = arg;
+	Bundle *bundle = arg;
 
-	rs_replace_older_rows(run->engine, &run->newest);
+	rs_replace_older_rows(bundle->engine, &bundle->newest);
 	return true;
 }
 
 /* Replace the older rows.  Return false, with no row changed, if the table refuses that. */
 static bool
-try_to_replace(Run *run)
+try_to_replace(Bundle *bundle)
 {
-	ErrorData *error = rs_in_subtransaction(replace_in_run, run);
+	ErrorData *error = rs_in_subtransaction(replace_in_bundle, bundle);
 
 	if (error == NULL)
 		return true;
@@ -91,12 +91,12 @@ try_to_replace(Run *run)
 	return false;
 }
 
-/* Lock the rows of a run, and describe it.  Return false if there is no run. */
+/* Lock the rows of a bundle, and describe it.  Return false if there is no bundle. */
 static bool
-lock_run(RsEngine *engine, const RsValues *values, Run *run)
+lock_bundle(RsEngine *engine, const RsValues *values, Bundle *bundle)
 {
 	Oid id_type = engine->subscription->queue.type[RS_ROLE_ID];
-	bool is_found = rs_query(engine->plans, RS_OP_LOCK_RUN, values) > 0;
+	bool is_found = rs_query(engine->plans, RS_OP_LOCK_BUNDLE, values) > 0;
 
 	if (is_found)
 	{
@@ -104,9 +104,9 @@ lock_run(RsEngine *engine, const RsValues *values, Run *run)
 		Datum older = rs_fetch_required(0, 2, get_array_type(id_type));
 		bool isnull;
 
-		run->engine = engine;
-		run->newest_due_id = rs_fetch_required(0, 4, id_type);
-		run->newest = (RsClaimedRow){
+		bundle->engine = engine;
+		bundle->newest_due_id = rs_fetch_required(0, 4, id_type);
+		bundle->newest = (RsClaimedRow){
 			.id = rs_fetch_required(0, 1, id_type),
 			.priority = DatumGetInt64(rs_fetch(0, 3, INT8OID, &isnull)),
 			.has_ordering_group = true,
@@ -120,25 +120,25 @@ lock_run(RsEngine *engine, const RsValues *values, Run *run)
 }
 
 bool
-rs_claim_run(const RsClaim *claim, const RsValues *values, RsDelivery *newest)
+rs_claim_bundle(const RsClaim *claim, const RsValues *values, RsDelivery *newest)
 {
 	RsEngine *engine = claim->engine;
-	Run run;
+	Bundle bundle;
 	RsClaimedRow row;
 	RsValues of_newest;
 
-	if (!lock_run(engine, values, &run))
+	if (!lock_bundle(engine, values, &bundle))
 		return false;
-	row = run.newest;
+	row = bundle.newest;
 	/* A trial claim is rolled back, so it saves these writes. */
-	if (!claim->only_peeks && row.replaced != 0 && !try_to_replace(&run))
-		row = (RsClaimedRow){.id = run.newest_due_id};
+	if (!claim->only_peeks && row.replaced != 0 && !try_to_replace(&bundle))
+		row = (RsClaimedRow){.id = bundle.newest_due_id};
 
-	/* Read the clock again, so that a large run does not use up the lease. */
+	/* Read the clock again, so that a large bundle does not use up the lease. */
 	rs_claim_values(engine, 1, &of_newest);
 	rs_value_set(&of_newest, RS_PARAM_ID, row.id);
-	if (rs_query_claim(engine, RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD, &of_newest, newest) ==
-		0)
+	if (rs_query_claim(engine, RS_OP_CLAIM_BUNDLE_ROW, RS_OP_CLAIM_BUNDLE_PAYLOAD, &of_newest,
+					   newest) == 0)
 		return false;
 	newest->row.replaced = row.replaced;
 	return true;

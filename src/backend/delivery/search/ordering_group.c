@@ -337,7 +337,8 @@ try_keyless_rows(Search *search)
 }
 
 /*
- * Claim the head or the run of an ordering group, or find its candidate.  Return true on success.
+ * Claim the head or the bundle of an ordering group, or find its candidate.  Return true on
+ * success.
  */
 static bool
 query_head(const Search *search, const RsValues *values, RsDelivery *head)
@@ -351,7 +352,7 @@ query_head(const Search *search, const RsValues *values, RsDelivery *head)
 		return rs_query_candidates(engine, RS_OP_ORDERING_GROUP_CANDIDATE, values, head) > 0;
 	}
 	if (engine->subscription->coalescing)
-		return rs_claim_run(search->claim, values, head);
+		return rs_claim_bundle(search->claim, values, head);
 	return rs_query_claim(engine, RS_OP_CLAIM_ORDERING_GROUP_ROW,
 						  RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, values, head) > 0;
 }
@@ -719,7 +720,7 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 	if (claim->engine->subscription->fair)
 		tries_heads = !IsolationUsesXactSnapshot();
 
-	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
+	/* A bundle is more than its head, and a claim with leases must first revoke expired ones. */
 	if (tries_heads && !claim->engine->subscription->coalescing &&
 		claim->engine->form->locks_rows && !may_overlap(claim->engine))
 		take_heads(search, candidates, count);

@@ -244,7 +244,7 @@ extern bool rs_ordering_group_is_lost(RsEngine *engine, const RsDelivery *delive
  * Claim the newest row of the partition key in "values", and end the rows that it replaces.  The
  * caller holds the key's group lock.  Return false if the key has no row to take.
  */
-extern bool rs_claim_run(const RsClaim *claim, const RsValues *values, RsDelivery *newest);
+extern bool rs_claim_bundle(const RsClaim *claim, const RsValues *values, RsDelivery *newest);
 
 /* End the rows in newest->replaced, if there are any.  The caller has locked the newest row. */
 extern void rs_replace_older_rows(RsEngine *engine, const RsClaimedRow *newest);

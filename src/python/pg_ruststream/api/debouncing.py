@@ -1,4 +1,4 @@
-"""Let equal calls of a task share one run.
+"""Let equal calls of a task share one delivery.
 
 Each call inserts a row, because a waiting twin could run before the caller commits.
 Equal calls have one partition key in a queue with coalescing, so a claim ends all their

@@ -263,7 +263,7 @@ def _read(id: str) -> Any:
     """Return the stored TaskResult, or raise TaskResultDoesNotExist."""
     row = _read_row(id)
     payload, enqueued_at = json.loads(row["payload"]), row["published_at"]
-    # A replaced task has not failed.  It shares the run of its successor.
+    # A replaced task has not failed.  It shares the delivery of its successor.
     while "debounce" in payload and (newer := debouncing.successor(row)):
         row = _read_row(newer)
     task = _import(payload["task"])
