@@ -214,7 +214,8 @@ read_with_checksum(RsTextForm *form, const char *text)
 
 	if (strncmp(text, psprintf(CHECKSUM_FORMAT, checksum(value, form->type)), CHECKSUM_LENGTH) != 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_TEXT_REPRESENTATION),
-				errmsg("a value of type %s has no exact text", format_type_be(form->type)),
+				errmsg("a value of type %s cannot be converted to text without loss",
+					   format_type_be(form->type)),
 				errhint("Pass its parts separately, or its original text."));
 	return value;
 }

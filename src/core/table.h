@@ -20,8 +20,8 @@
 	X(RS_OK, "", "")                                                                               \
 	X(RS_PROBLEM_NO_ID, "a queue needs an id column",                                              \
 	  "Name the column that identifies a row, for example id_column => 'id'.")                     \
-	X(RS_PROBLEM_COLUMN_TWICE, "column \"%s\" has two roles",                                      \
-	  "Use a different column for each role.")                                                     \
+	X(RS_PROBLEM_COLUMN_TWICE, "column \"%s\" cannot have two purposes",                           \
+	  "Use a different column for each purpose.")                                                  \
 	X(RS_PROBLEM_TWO_FORMS, "a queue cannot have both a lease column and a lock key",              \
 	  "Omit locked_until_column for the advisory lock form, or lock_key for the lease form.")      \
 	X(RS_PROBLEM_OUTCOME_WITHOUT_PROCESSED_AT, "an outcome column needs a processed_at column",    \

@@ -194,7 +194,7 @@ like(
 	qr/^unreachable\|t\|1\|node \Q$names[1]\E: it is down/,
 	'status names a node that is down');
 my (undef, undef, $warning) = $coordinator->psql('postgres', 'TABLE ruststream.failure');
-like($warning, qr/WARNING: +ruststream.failure lacks node \Q$names[1]\E/, 'the other views warn');
+like($warning, qr/WARNING: +ruststream.failure omits the rows of node \Q$names[1]\E/, 'the other views warn');
 like(
 	error_of($coordinator, q{SELECT ruststream.why('jobs', '0')}),
 	qr/^08006 .*\Q$names[1]\E/s,

@@ -108,7 +108,7 @@ for my $name (sort keys %ENGINE)
 		$sql->('INSERT INTO jobs (id) VALUES (1), (2)');
 		like(
 			(run('work', $url, '--drain'))[2],
-			qr/rows left in their backoff: 2$/m,
+			qr/tasks that still wait for a retry: 2$/m,
 			"$name: a drain does not wait for a long backoff");
 
 		$prepare->([], qw(--retry-delay 1h --poll-interval 20ms));

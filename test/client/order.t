@@ -122,7 +122,10 @@ on_each_engine
 	$usual->(@lease);
 	$subscribe->($says->('retry_after', 'TRUE'));
 	$sql->('INSERT INTO jobs (urgency) VALUES (0), (0), (1)');
-	like($drain->(), qr/rows left in their backoff: 3\n.*delivered 15,/, 'a drain leaves each row after five delays');
+	like(
+		$drain->(),
+		qr/tasks that still wait for a retry: 3\n.*delivered 15,/,
+		'a drain leaves each row after five delays');
 	# SQLite claims the rows of a batch one by one, which is too slow for this.
 	if (long_run() && $server)
 	{
@@ -131,7 +134,7 @@ on_each_engine
 		$sql->('INSERT INTO jobs (urgency) SELECT 0 FROM seq_1_to_51 AS a, seq_1_to_100 AS b');
 		like(
 			$drain->(),
-			qr/rows left in their backoff: \d+ or more/,
+			qr/tasks that still wait for a retry: \d+ or more/,
 			'.. and leaves many rows together, so that its list has room');
 	}
 

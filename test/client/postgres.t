@@ -180,7 +180,7 @@ shows('SELECT count(*), max(attempt) FROM jobs',
 	'1|3', 'a worker for one subscription runs new rows while a row waits for its backoff');
 stop($worker);
 my $with_notices = $url . ($url =~ /\?/ ? '&' : '?') . 'options=-cclient_min_messages%3Dnotice';
-my $left = qr/\A[^\n]*rows left in their backoff: 1\n\z/;
+my $left = qr/\A[^\n]*tasks that still wait for a retry: 1\n\z/;
 app("SELECT ruststream.publish('jobs', '1') FROM generate_series(1, 4)",
 	"UPDATE jobs SET priority = 1 WHERE payload = '-1'");
 exits(0, $left, 'work', $with_notices, '--drain');

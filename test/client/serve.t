@@ -267,7 +267,7 @@ is_deeply(
 is(ids(text => $_) . ids(id => $_), '', "$_ is only a text") for '%', '_', q{') OR true --}, '\\', '%1$s', '9' x 30;
 like(
 	(ask('GET', "${place}api/tasks?name=jobs&choice=$_"))[1]{error},
-	qr/choice of tasks is invalid/,
+	qr/task filter is invalid/,
 	'an invalid choice is refused'
 ) for '', choice(), choice(state => "'"), choice(state => 'dead', skip => -1), choice(text => []);
 is_deeply([ map { $_->{id} } @{ (ask('GET', "${place}api/failures?name=jobs&id=6"))[1]{failures} } ],

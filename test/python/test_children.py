@@ -437,7 +437,7 @@ def test_a_kill_in_a_commit_that_succeeds_is_no_failure(db, app):
     os.kill(int(app.notes()[0]), signal.SIGKILL)
     app.until_gone(*app.notes())
     db.execute("SELECT pg_advisory_unlock(1)")
-    app.until_log("had ended when its process did")
+    app.until_log("had already ended when its process exited")
     assert (db.done(), db.failures()) == ([1], [])
     assert "failed" not in app.log()
 

@@ -484,7 +484,7 @@ void
 rs_refuse_copied(const char *name)
 {
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			errmsg("subscription \"%s\" waits for resume", name),
+			errmsg("subscription \"%s\" must be resumed first", name),
 			errdetail("It was made in another database, of which this is a copy."),
 			errhint("Run SELECT ruststream.resume() to start all your copied subscriptions here."));
 }

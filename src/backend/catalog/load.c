@@ -346,7 +346,8 @@ bind_policy(const RsRow *row, RsSubscription *subscription)
 	policy->max_attempts = rs_option_integer(row, "max_attempts");
 	if (policy->max_attempts > 0 && !policy->has_dead_letter)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("max_attempts needs a place for dead tasks"), errhint(RS_DEAD_LETTER_HINT));
+				errmsg("max_attempts needs an outcome column or a dead_letter"),
+				errhint(RS_DEAD_LETTER_HINT));
 	if (policy->max_attempts > 0 && table->column[RS_ROLE_ATTEMPT] == NULL)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_attempts needs a queue that counts attempts"),

@@ -48,7 +48,7 @@ rs_require_same(bool is_same, const char *name)
 {
 	if (!is_same)
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
-				errmsg("the name %s has changed its meaning", name),
+				errmsg("the name %s now refers to another object", name),
 				errdetail("An object or its schema was renamed or replaced during the statement."),
 				errhint("Repeat the transaction."));
 }

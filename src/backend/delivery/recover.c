@@ -167,8 +167,7 @@ loss(const RsDelivery *delivery)
 	if (key != NULL && rs_lock_set_is_held(&delivery->lock.set))
 	{
 		message = "the handler has ended its own row, or changed its key or attempt";
-		hint = "Leave the row to the ack, because the advisory lock form cannot tell this from a "
-			   "cancel.";
+		hint = "Return an outcome instead. With advisory locks, such a change looks like a cancel.";
 	}
 	else if (key != NULL)
 	{

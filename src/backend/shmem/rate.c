@@ -109,7 +109,7 @@ rs_rate_reserve(const RsSubscription *subscription, int slots)
 		return 0;
 	if (rs_shared == NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("subscription \"%s\" cannot keep its rate_limit", subscription->name),
+				errmsg("subscription \"%s\" cannot enforce its rate_limit", subscription->name),
 				errdetail("Sessions count their deliveries in shared memory."),
 				errhint("Add ruststream to shared_preload_libraries and restart the server."));
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);

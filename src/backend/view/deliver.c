@@ -62,8 +62,8 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 		rs_crashes_reset(subscription->id, first_key);
 	if (was_fatal)
 		ereport(ERROR, errcode(ERRCODE_CRASH_SHUTDOWN),
-				errmsg("the function has ended its process"),
-				errdetail("The server's log says how the process ended."));
+				errmsg("the function has crashed its worker"),
+				errdetail("The server's log has the cause of the crash."));
 	rs_run_handler(subscription, write_and_check, &(Write){write, arg});
 	rs_stats_ran(shown.claimed_at);
 }

@@ -50,7 +50,7 @@ SELECT CASE
 		THEN (SELECT jsonb_build_object('refused', true,
 				'error', format('a superuser cannot list or act on these tasks, because %s belongs to %s',
 					u.object, u.owner),
-				'hint', 'Give that to a superuser, or subscribe and connect as an ordinary role.')
+				'hint', 'Make a superuser its owner, or subscribe and connect as an ordinary role.')
 			FROM untrusted AS u)
 	ELSE jsonb_build_object('allowed', true, 'queue', s.queue::oid::text) END
 FROM ruststream_internal.visible_subscription AS s

@@ -108,7 +108,7 @@ source_tasks(source *from, const char *name, const char *text)
 	if (json_unpack(given, "{s?s, s?s, s?s, s?s, s?i}", "state", &chosen.state, "id", &chosen.id,
 					"text", &chosen.text, "error", &chosen.error, "skip", &chosen.skip) != 0 ||
 		!is_valid(&chosen))
-		answer = source_error("the choice of tasks is invalid", "Choose a state, an id or a text.");
+		answer = source_error("the task filter is invalid", "Choose a state, an id or a text.");
 	else if (chosen.error != NULL)
 		answer = read_same_error(from, name, &chosen);
 	else

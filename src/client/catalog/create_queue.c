@@ -72,7 +72,7 @@ describe(rs_session *session, rs_plan *plan, const ruststream_new_queue *given)
 						 "fifo needs groups");
 	if ((form == RS_FORM_ADVISORY_LOCK) != (given->lock_key != NULL))
 		return rs_refuse(session, "Give both, as in --form advisory_lock --lock-key 'jobs-{id}'.",
-						 "the advisory_lock form and a lock key need each other");
+						 "the advisory_lock form needs a lock key, and only that form has one");
 
 	plan->queue = (ruststream_queue){
 		.table = given->name,

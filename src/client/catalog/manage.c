@@ -31,7 +31,7 @@ check_finished_rows(rs_session *session, const ruststream_queue *queue)
 		return rs_refuse(session,
 						 "Use --processed-at COLUMN to keep them and write the time into that "
 						 "column, or --delete-finished to delete them.",
-						 "the description does not say what happens to finished rows");
+						 "a queue needs processed_at or delete_finished");
 	return true;
 }
 
@@ -169,7 +169,7 @@ rs_attach(ruststream *handle, rs_plan *plan)
 	rs_session *session = handle->session;
 
 	if (plan->queue.table == NULL || plan->queue.table[0] == '\0')
-		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the description has no table name");
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the queue has no table name");
 	if (!rs_bind_queue(session, plan))
 		return false;
 	rs_normalize_isolation(plan);

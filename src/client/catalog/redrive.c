@@ -68,9 +68,10 @@ move_along(redriving *work, rs_binding *with, const rs_value *route)
 	if (work->group != NULL && strcmp(work->group, route[ROUTE_GROUP].text) != 0)
 		return true;
 	if (is_ambiguous && work->plan.queue.headers_column == NULL)
-		return rs_refuse(with->session, "Name the group to which the tasks return.",
-						 "dead-letter group \"%s\" is shared, and no headers name the origins",
-						 route[ROUTE_DEAD_GROUP].text);
+		return rs_refuse(
+			with->session, "Name the group to which the tasks return.",
+			"dead-letter group \"%s\" is shared, and no header names a task's original group",
+			route[ROUTE_DEAD_GROUP].text);
 	with->value[RS_PARAM_GROUP] = route[ROUTE_GROUP];
 	with->value[RS_PARAM_DEAD_GROUP] = route[ROUTE_DEAD_GROUP];
 	with->value[RS_PARAM_ORIGIN] = is_ambiguous ? RS_VALUE_NULL : route[ROUTE_GROUP];
@@ -90,7 +91,7 @@ move_back(rs_session *session, void *arg)
 		return false;
 	if (routes.count == 0 && plan->queue.outcome_column == NULL)
 		return rs_refuse(session, "Attach it with --outcome, or subscribe with --dead-letter.",
-						 "queue \"%s\" has no place for dead tasks", plan->table.name);
+						 "queue \"%s\" does not keep dead tasks", plan->table.name);
 	if (work->id != NULL)
 	{
 		if (!rs_bind_task(&with, work->id))

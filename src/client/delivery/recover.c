@@ -260,10 +260,10 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 					"The row was free after the connection was lost, and another claim took it.",
 					"the row's lock was lost before the delivery was settled%s%s", because, before);
 	else if (rs_holds_keys(row))
-		rs_fail_row(
-			row, RS_STATE_LEASE_LOST,
-			"Unless you cancel a running task, leave its end, key and attempt to the worker.",
-			"the row was ended or changed, though key \"%.200s\" was locked", row->keys[0]);
+		rs_fail_row(row, RS_STATE_LEASE_LOST,
+					"Do not finish or delete a running task's row, or change its key or attempt. "
+					"Cancel the task instead.",
+					"the row was ended or changed, though key \"%.200s\" was locked", row->keys[0]);
 	else
 		rs_fail_row(
 			row, RS_STATE_LEASE_LOST, "A handler must not release keys that it has not taken.",

@@ -492,8 +492,9 @@ step(ruststream_worker *worker, int64_t may_wait)
 	if (progress == RS_PROGRESS_SKIPPED && worker->drains && worker->slots.count == 0 &&
 		!rs_drain_waits(&worker->skipped, now + may_wait))
 	{
-		rs_notice(&worker->handle->notices, "subscription \"%s\": rows left in their backoff: %d%s",
-				  worker->name, worker->skipped.listed.count,
+		rs_notice(&worker->handle->notices,
+				  "subscription \"%s\": tasks that still wait for a retry: %d%s", worker->name,
+				  worker->skipped.listed.count,
 				  worker->skipped.lower_bound.kind != RS_NULL ? " or more" : "");
 		return RS_PROGRESS_NOTHING;
 	}

@@ -443,7 +443,7 @@ BEGIN
 			d.status := 'settle_error';
 			d.error := ROW('55R01', 'the handler has ended its own row, or changed its key or attempt',
 				(d.error).detail,
-				'Leave the row to the ack, because the advisory lock form cannot tell this from a cancel.', NULL);
+				'Return an outcome instead. With advisory locks, such a change looks like a cancel.', NULL);
 		END IF;
 		d := ruststream_internal.settle_apart(state, s, queue, d, is_external => false);
 		IF d.status <> 'release' THEN

@@ -265,7 +265,8 @@ DECLARE
 	problem pg_catalog.text[] := CASE
 		WHEN queue.id_column IS NULL THEN ARRAY['a queue needs an id column', 'Name it in id_column.']
 		WHEN twice IS NOT NULL
-			THEN ARRAY[format('column "%s" cannot have two roles', twice), 'Name another column for one of them.']
+			THEN ARRAY[format('column "%s" cannot have two purposes', twice),
+				'Use a different column for each purpose.']
 		WHEN queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL
 			THEN ARRAY['a queue cannot have both a lease column and a lock key',
 				'Leave out locked_until_column or lock_key.']
@@ -334,7 +335,7 @@ AS $$
 BEGIN
 	RAISE unique_violation USING
 		MESSAGE = format('two rows of table %s have the same id', queue),
-		DETAIL = 'A settlement could end the wrong one.',
+		DETAIL = 'A worker could mark the wrong row as finished.',
 		HINT = format('Find the id with SELECT %I FROM %s GROUP BY 1 HAVING count(*) > 1, '
 			'and give one of the rows another id.',
 			(ruststream_internal.queue_of(queue)).id_column, queue);

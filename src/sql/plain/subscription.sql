@@ -174,7 +174,7 @@ BEGIN
 			CASE s.on_error WHEN 'dead_letter' THEN 'on_error' ELSE 'on_decode_error' END);
 		hint := 'Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group.';
 	ELSIF s.max_attempts IS NOT NULL AND NOT has_dead_letter THEN
-		problem := 'max_attempts needs a place for dead tasks';
+		problem := 'max_attempts needs an outcome column or a dead_letter';
 		hint := 'Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group.';
 	ELSIF s.max_attempts IS NOT NULL AND queue.attempt_column IS NULL THEN
 		problem := 'max_attempts needs a queue that counts attempts';

@@ -218,7 +218,7 @@ AS $$
 BEGIN
 	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('subscription "%s" waits for resume', s.name),
+			MESSAGE = format('subscription "%s" must be resumed first', s.name),
 			DETAIL = 'It was made in another database, of which this is a copy.',
 			HINT = 'Run SELECT ruststream.resume() to start all your copied subscriptions here.';
 	END IF;
@@ -284,7 +284,7 @@ DECLARE
 BEGIN
 	IF listed > 0 OR (cursor.lower_bound).id IS NOT NULL THEN
 		RAISE NOTICE USING ERRCODE = '01R01',
-			MESSAGE = format('subscription "%s": rows left in their backoff: %s%s', subscription, listed,
+			MESSAGE = format('subscription "%s": tasks that still wait for a retry: %s%s', subscription, listed,
 				CASE WHEN (cursor.lower_bound).id IS NOT NULL THEN ' or more' END),
 			HINT = 'Call ruststream.drain again to try them now.';
 	END IF;
@@ -306,7 +306,8 @@ BEGIN
 	LOOP
 		CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		IF state.cycle_times OPERATOR(pg_catalog.>=) 5 THEN
-			RAISE NOTICE USING ERRCODE = '01R01', MESSAGE = 'drain ends because the due rows keep being delayed',
+			RAISE NOTICE USING ERRCODE = '01R01',
+				MESSAGE = 'drain stops because the due tasks keep being postponed',
 				HINT = 'Call ruststream.drain again to try them now.';
 			RETURN;
 		END IF;

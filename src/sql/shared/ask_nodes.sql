@@ -135,7 +135,7 @@ BEGIN
 	LOOP
 		IF answer.entries IS NULL THEN
 			RAISE WARNING USING ERRCODE = answer.code,
-				MESSAGE = format('ruststream.%s lacks node %s: %s', view, answer.node, answer.message),
+				MESSAGE = format('ruststream.%s omits the rows of node %s: %s', view, answer.node, answer.message),
 				HINT = 'Look up the affected subscriptions in ruststream.status.';
 		END IF;
 		RETURN QUERY

@@ -145,7 +145,7 @@ CREATE TABLE ruststream_internal.failure_history (
 );
 CREATE INDEX failure_history_subscription ON ruststream_internal.failure_history (subscription_id, id);
 
-COMMENT ON TABLE ruststream_internal.queue IS 'the attached queues and the roles of their columns';
+COMMENT ON TABLE ruststream_internal.queue IS 'the attached queues and the purposes of their columns';
 COMMENT ON TABLE ruststream_internal.subscription IS 'the subscriptions and their settings';
 COMMENT ON TABLE ruststream.schedule IS 'the schedules; read them in ruststream.schedules';
 COMMENT ON TABLE ruststream_internal.schedule_run IS 'the last runs; read them in ruststream.schedule_runs';

@@ -181,7 +181,8 @@ FROM ruststream_internal.visible_subscription AS s
 					r.successor, s.queue)]
 			WHEN k.explanation IS NOT NULL THEN ARRAY['locked', k.explanation]
 			WHEN b.waits >= 3 THEN
-				ARRAY['locked', 'its runs keep backing off from another session that holds a lock (see pg_locks)']
+				ARRAY['locked',
+					'its runs keep failing to get a lock that another session holds (see pg_locks)']
 			WHEN b.is_stopped THEN
 				ARRAY['failing', 'a run that cannot be split has failed, so the result stays as it was '
 					|| '(fix what last_error says, then resume)']

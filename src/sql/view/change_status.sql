@@ -290,7 +290,7 @@ BEGIN
 		ELSE ARRAY['ready', format('Key %s waits among the %s, behind about %s rows and keys.', key,
 			CASE WHEN hit.lane IN ('new', 'live') THEN 'live changes'
 				WHEN hit.lane = 'bulk' THEN 'keys of large changes'
-				ELSE 'keys that runs have put back' END, hit.ahead)]
+				ELSE 'keys that earlier runs have postponed' END, hit.ahead)]
 	END;
 END $$;
 

@@ -73,7 +73,7 @@ BEGIN
 			RAISE feature_not_supported USING
 				MESSAGE = format('%s cannot be consistent if it reads both target %s and %s',
 					d.target, below.target, other),
-				DETAIL = 'A transaction reaches them at different times.',
+				DETAIL = 'They show the changes of a transaction at different times.',
 				HINT = format('Read the sources of %s instead, or derive %s without consistent.',
 					below.target, d.target);
 		ELSIF NOT below.consistent THEN
@@ -162,7 +162,7 @@ BEGIN
 					'Add a column of type timestamptz, and attach the table with processed_at_column.'),
 				(2, w.written IS NOT NULL,
 					format('has column "%s" from its view, so deliveries cannot write it', w.written),
-					'Attach the table with an extra column for that role.'),
+					'Attach the table with an extra column for that purpose.'),
 				(3, r.repeats AND q.lock_key IS NOT NULL,
 					'cannot be a queue with advisory locks, because a delivery would not notice a reset',
 					'Attach the table with locked_until_column instead of lock_key.'),

@@ -101,7 +101,7 @@ BEGIN
 				HINT = 'Use a permanent table, which other sessions can see.';
 		ELSIF t.relpersistence = 'u' AND t.relkind = 'r' THEN
 			RAISE wrong_object_type USING MESSAGE = format('table %s is unlogged', t.label),
-				DETAIL = 'A crash would remove its rows unrecorded.',
+				DETAIL = 'A crash would empty it without firing a trigger.',
 				HINT = format('Run ALTER TABLE %s SET LOGGED.', t.label);
 		ELSIF (SELECT bool_or(pg_has_role(owner, s, 'MEMBER')) AND NOT bool_or(pg_has_role(t.relowner, s, 'MEMBER'))
 			FROM unnest(supers) AS s)

@@ -225,7 +225,7 @@ SQL
 	is(ends($name), $case->{ends}, "$name: the row was delivered $case->{ends} times");
 	is( sql("SELECT f.sqlstate, f.message, f.id = q.id::text FROM ruststream.failure AS f
 			LEFT JOIN $name AS q ON true WHERE f.subscription = '$name' AND f.sqlstate <> '55R01'"),
-		'57P02|the delivery has ended its process too often|t',
+		'57P02|the task has crashed its worker too often|t',
 		"$name: the failure is recorded");
 }
 

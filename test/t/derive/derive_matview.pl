@@ -185,7 +185,7 @@ for (1 .. $ENV{MODEL_ROUNDS} // 2)
 }
 
 # If a kill hits a write of a single key, that key counts as failed once.
-is(ask(q{SELECT message FROM ruststream.failure WHERE message <> 'the function has ended its process'}),
+is(ask(q{SELECT message FROM ruststream.failure WHERE message <> 'the function has crashed its worker'}),
 	'', 'no other run has failed');
 is( ask(q{SELECT count(*) FILTER (WHERE position('item'::bytea IN data) > 0) > 0, count(*) FILTER (WHERE position('single\000'::bytea IN data) > 0)
 	FROM pg_logical_slot_get_binary_changes('published', NULL, NULL, 'proto_version', '1', 'publication_names', 'everything')

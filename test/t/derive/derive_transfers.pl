@@ -181,7 +181,7 @@ sub crash
 my $wrong = mistakes();
 like(
 	ask("SELECT note FROM ruststream.sources WHERE subscription = 'split_richest' AND source = 'account'::regclass"),
-	qr/^A change leads to a part of the key/,
+	qr/^A change determines only a part of the key/,
 	'one table has partial keys');
 for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 10 : 2))
 {

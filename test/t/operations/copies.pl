@@ -99,7 +99,7 @@ sub resume_all
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	$on->psql($database, "CALL ruststream.drain('jobs')", extra_params => [ '-U', 'app' ], stderr => \$drain_error);
-	like($drain_error, qr/waits for resume/, "$what: drain is refused");
+	like($drain_error, qr/must be resumed first/, "$what: drain is refused");
 
 	sql($on, $database, "SELECT ruststream.resume('jobs')");
 	wait_for(

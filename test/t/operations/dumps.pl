@@ -212,7 +212,7 @@ my $stopped =
   q{SELECT string_agg(subscription || ' ' || state, ', ' ORDER BY subscription) FROM ruststream.status WHERE state IN ('copied', 'paused')};
 
 sql($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app STRATEGY file_copy');
-like(error_of('app', 'clone', $_), qr/"outside" waits for resume/, "in a copy, $_ asks for resume")
+like(error_of('app', 'clone', $_), qr/"outside" must be resumed first/, "in a copy, $_ asks for resume")
   foreach q{SELECT ruststream.claim('outside')}, q{CALL ruststream.wait('outside', '1 s')};
 sql('other', 'clone', 'SELECT ruststream.resume()');
 is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'),
@@ -318,7 +318,7 @@ like(
 sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');
 like(
 	error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}),
-	qr/waits for resume/,
+	qr/must be resumed first/,
 	'plain: in a copy, claim asks for resume');
 is( sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"),
 	'outside paused',

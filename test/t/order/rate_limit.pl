@@ -111,7 +111,7 @@ SQL
 
 	like(
 		error_of(
-			<<'SQL'), qr/rows left in their backoff: 1$/m, "$database: nor if the tasks are in a long backoff, or behind such a task");
+			<<'SQL'), qr/tasks that still wait for a retry: 1$/m, "$database: nor if the tasks are in a long backoff, or behind such a task");
 CREATE TABLE failing (id int PRIMARY KEY, lease timestamptz, key text DEFAULT 'a');
 CREATE INDEX ON failing (key, id);
 CREATE INDEX ON failing (key, lease) WHERE lease IS NOT NULL;

@@ -335,8 +335,8 @@ SELECT ruststream.publish('limited', '{}');
 SQL
 foreach my $case (
 	[ "CALL ruststream.drain('leased')", 'nothing extends its leases' ],
-	[ "CALL ruststream.drain('limited')", 'cannot keep its rate_limit' ],
-	[ "SELECT ruststream.claim('limited')", 'cannot keep its rate_limit' ],
+	[ "CALL ruststream.drain('limited')", 'cannot enforce its rate_limit' ],
+	[ "SELECT ruststream.claim('limited')", 'cannot enforce its rate_limit' ],
 	[ "SELECT ruststream.cancel('ruststream.schedule', 'nightly')", 'cannot be cancelled on this server' ])
 {
 	my ($statement, $message) = @$case;

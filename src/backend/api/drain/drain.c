@@ -385,7 +385,7 @@ report_rows_left(const RsEngine *engine)
 	if (count == 0)
 		return;
 	ereport(NOTICE, errcode(ERRCODE_ROWS_LEFT),
-			errmsg("subscription \"%s\": rows left in their backoff: %d%s",
+			errmsg("subscription \"%s\": tasks that still wait for a retry: %d%s",
 				   engine->subscription->name, count,
 				   engine->claims.backoff.failing.overflow.count > 0 ? " or more" : ""),
 			errhint("Call ruststream.drain again to try them now."));
@@ -395,7 +395,7 @@ static void
 report_delay_cycle(void)
 {
 	ereport(NOTICE, errcode(ERRCODE_ROWS_LEFT),
-			errmsg("drain ends because the due rows keep being delayed"),
+			errmsg("drain stops because the due tasks keep being postponed"),
 			errhint("Call ruststream.drain again to try them now."));
 }
 

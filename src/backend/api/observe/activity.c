@@ -109,12 +109,11 @@ typedef struct Health
 } Health;
 
 static const char *const hindrance_words[] = {
-	[RS_HINDRANCE_WORKER_FAILS] =
-		"its worker ended as soon as it had started: see the server's log",
+	[RS_HINDRANCE_WORKER_FAILS] = "its worker exited right after its start: see the server's log",
 	[RS_HINDRANCE_NO_HEARTBEAT] =
 		"waiting for a process for its heartbeat: raise max_worker_processes",
 	[RS_HINDRANCE_HEARTBEAT_FAILS] =
-		"its heartbeat ended as soon as it had started: see the server's log"};
+		"its heartbeat exited right after its start: see the server's log"};
 
 /*
  * Return the health of a subscription from its shared state, which may be NULL.  The caller holds

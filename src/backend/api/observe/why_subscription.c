@@ -221,8 +221,8 @@ rs_why_is_quarantined(RsWhy *why)
 				rs_datum_text(subscription->quarantined[i], subscription->queue.type[RS_ROLE_ID]),
 				why->task.id_text) == 0)
 			return answer(why,
-						  psprintf("Task %s was quarantined, because its deliveries kept ending "
-								   "their process, or it could not become a dead letter. First fix "
+						  psprintf("Task %s was quarantined, because it kept crashing its worker, "
+								   "or it could not become a dead letter. First fix "
 								   "the cause that ruststream.failure shows.",
 								   why->task.id_text),
 						  resume(why));

@@ -307,7 +307,7 @@ rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected)
 	if (rows > expected)
 		ereport(ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
 				errmsg("two rows of table %s have the same id", rs_relation_label(queue->relid)),
-				errdetail("A settlement could end the wrong one."),
+				errdetail("A worker could mark the wrong row as finished."),
 				errhint("Find the id with SELECT %s FROM %s GROUP BY 1 HAVING count(*) > 1, and "
 						"give one of the rows another id.",
 						quote_identifier(queue->table.column[RS_ROLE_ID]),

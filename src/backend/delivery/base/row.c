@@ -153,10 +153,10 @@ rs_fetch_required(int row, int column, Oid type)
 	Datum value = rs_fetch(row, column, type, &isnull);
 
 	if (isnull)
-		ereport(
-			ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-			errmsg("column \"%s\" of a claim is null", SPI_fname(SPI_tuptable->tupdesc, column)),
-			errhint("Give each row of the queue a value, and make the column NOT NULL."));
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("column \"%s\" of a claimed row is null",
+					   SPI_fname(SPI_tuptable->tupdesc, column)),
+				errhint("Give each row of the queue a value, and make the column NOT NULL."));
 	return value;
 }
 

@@ -70,8 +70,8 @@ ErrorData *
 rs_give_up_error(const RsDelivery *delivery)
 {
 	ErrorData *error = rs_make_error(delivery->engine, ERRCODE_CRASH_SHUTDOWN,
-									 "the delivery has ended its process too often",
-									 "The server's log says how the processes ended.", NULL);
+									 "the task has crashed its worker too often",
+									 "The server's log has the cause of each crash.", NULL);
 
 	if (delivery->is_quarantined)
 		describe_quarantine(delivery, error);

@@ -258,16 +258,16 @@ find_obstacle(const RsPart *level, Node *output, const Use *use)
 	ListCell *cell;
 
 	if (has_limit(query) && !RS_DEFECT("pass_limit") && varies(output, &(Peers){level, NIL, use}))
-		return "it is read below a LIMIT";
+		return "this source feeds a LIMIT";
 	if (query->distinctClause != NIL && !RS_DEFECT("pass_distinct") &&
 		varies(output, &(Peers){level, query->distinctClause, use}))
-		return "it is read below a DISTINCT whose columns do not determine column %s";
+		return "this source feeds a DISTINCT whose columns do not determine column %s";
 	foreach (cell, query->windowClause)
 		if (!RS_DEFECT("pass_window") &&
 			varies(output, &(Peers){level, lfirst_node(WindowClause, cell)->partitionClause, use}))
-			return "it is read below a window whose partition does not determine column %s";
+			return "this source feeds a window whose partition does not determine column %s";
 	if (query->groupClause != NIL && varies(output, &(Peers){level, query->groupClause, use}))
-		return "it is read below a GROUP BY whose equal values can differ in column %s";
+		return "this source feeds a GROUP BY whose equal values can differ in column %s";
 	return NULL;
 }
 
@@ -783,8 +783,9 @@ rs_trace_facts(const RsTree *tree, const RsPart *source, const RsTracedKey *key,
 	add_conditions(&search);
 	foreach (cell, facts->reasons)
 		if (lfirst(cell) == NULL)
-			lfirst(cell) = (char *) (search.obstacle ? search.obstacle
-													 : "no condition leads from it to column %s");
+			lfirst(cell) =
+				(char *) (search.obstacle ? search.obstacle
+										  : "no condition links this source to column %s");
 	return facts;
 }
 

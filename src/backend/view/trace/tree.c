@@ -71,7 +71,7 @@ find_sublinks(Node *node, SublinkSearch *search)
 	}
 	/* The arguments of such an aggregate are evaluated for the rows of another level. */
 	if (IsA(node, Aggref) && ((Aggref *) node)->agglevelsup > 0)
-		parent->opaque = "it is read by a subquery with an aggregate of an outer query";
+		parent->opaque = "this source is read by a subquery with an aggregate of an outer query";
 	return expression_tree_walker(node, find_sublinks, search);
 }
 
@@ -125,7 +125,7 @@ add_cte(RsTree *tree, RsPart *parent, RangeTblEntry *entry)
 		part = add_level(tree, parent, owner, (Query *) rs_copy_node(cte->ctequery));
 		part->cte = cte;
 		if (cte->cterecursive)
-			part->opaque = "it is read by a recursive CTE";
+			part->opaque = "this source is read by a recursive CTE";
 		return part;
 	}
 	return add_part(tree, parent, entry);

@@ -204,7 +204,7 @@ rs_mysql_check_primary(rs_session *base)
 		return rs_fail_as(base, RS_LOST);
 	if (base->number == 0)
 		return true;
-	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "25006", "Let the URL lead to the primary server.",
+	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "25006", "Name the primary server in the URL.",
 			 "the server is read-only");
 	return rs_fail_as(base, RS_LOST);
 }

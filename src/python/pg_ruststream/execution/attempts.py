@@ -225,7 +225,9 @@ class Attempt:
         if not handler.takes_connection:
             return await self.complete(handler.call(self.delivery))
         if not self.is_blocking and not handler.is_async:
-            raise TypeError("a def cannot use an async connection: call run_pending")
+            raise TypeError(
+                "a plain def cannot use an async connection: call run_pending"
+            )
         return await self.complete(handler.call(self.delivery, await self.begin()))
 
     async def complete(self, value: Any) -> Any:

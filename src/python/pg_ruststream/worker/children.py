@@ -370,7 +370,7 @@ class Children(Executor):
                     self.add_culprit(job)
                 self.finish(job, Ending.RELEASED)
             else:
-                log.warning("%s starts again, and keeps its attempt", job)
+                log.warning("%s starts again, and loses no attempt", job)
                 del self.child_of[job.number]
                 # A long task must not start again for each neighbour that hangs.
                 job.runs_alone = not child.knows_culprit or job.restarts > 0

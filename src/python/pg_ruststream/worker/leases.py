@@ -77,7 +77,11 @@ def log_completion(job: Job) -> None:
 
 def _log_loss(job: Job) -> None:
     if job.is_closing and (job.error or job.ending is Ending.RELEASED):
-        log.warning("%s had ended when its process did, after %.3f s", job, job.seconds)
+        log.warning(
+            "%s had already ended when its process exited, after %.3f s",
+            job,
+            job.seconds,
+        )
     else:
         log.warning(
             "%s was cancelled, or has lost its lease, after %.3f s", job, job.seconds
@@ -210,7 +214,9 @@ class Leases:
         lease.extend_at = time.monotonic() + lease.seconds / 6
         # The handler may have locked its row, which then needs no lease.
         if error.sqlstate != LOCKED:
-            self.session.log_error(f"cannot extend in {lease.subscription.name}", error)
+            self.session.log_error(
+                f"cannot extend leases of {lease.subscription.name}", error
+            )
 
     def ackable(self) -> list[Lease]:
         """Return the tasks that have succeeded without a transaction."""
@@ -264,7 +270,7 @@ class Leases:
             with self.session.transaction():
                 self.session.run(release(job.delivery, delay))
             if job.is_started:
-                text = "%s was handed back after %.3f s, and keeps its attempt"
+                text = "%s was handed back after %.3f s, and loses no attempt"
                 log.warning(text, job, job.seconds)
 
     def settle_unknown(self, job: Job, failure: Failure) -> None:
@@ -311,5 +317,5 @@ class Leases:
     def give_up(self, at: float) -> None:
         """Drop the outcomes whose leases end before a time, so that the worker can stop."""
         for lease in [each for each in self.finished if each.ends_at <= at]:
-            log.error("cannot settle %s before the end", lease.job)
+            log.error("exiting without saving the outcome of %s", lease.job)
             self.finished.remove(lease)

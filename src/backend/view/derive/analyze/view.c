@@ -41,7 +41,8 @@
 #include "utils/syscache.h"
 
 #define STORE_IT "Store that value in a table, and join it."
-#define NOT_CONSISTENT "Leave out consistent, because such a view has no one result for a snapshot."
+#define NOT_CONSISTENT                                                                             \
+	"Leave out consistent, because such a view can return different rows for the same data."
 
 /*
  * The built-in stable functions that read the session or the catalog.  The others read

@@ -201,7 +201,8 @@ report_skipped(const Verification *verification)
 	if (verification->awaits_periodic_refresh)
 		ereport(
 			NOTICE,
-			errmsg("differing rows that cannot be judged: " INT64_FORMAT, verification->skipped),
+			errmsg("differing rows that may only be waiting for a refresh: " INT64_FORMAT,
+				   verification->skipped),
 			errdetail("The clock or an input that cannot be watched may have changed any row. The "
 					  "next periodic refresh recomputes all keys."));
 	else if (verification->skipped > 0)

@@ -524,9 +524,10 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source, const Li
 					psprintf("Each change refreshes all keys, because %s.", source->reason),
 					rs_remedy_for_source(derived, source, trials));
 	else if (source->reason != NULL)
-		rs_cost_add(cost, RS_COST_KEYS,
-					psprintf("A change leads to a part of the key, because %s.", source->reason),
-					NULL);
+		rs_cost_add(
+			cost, RS_COST_KEYS,
+			psprintf("A change determines only a part of the key, because %s.", source->reason),
+			NULL);
 	return cost;
 }
 
