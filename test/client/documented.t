@@ -1,5 +1,5 @@
 # The examples of the README, and of the client's guide and reference, on each engine.
-# mysql.t runs the reference's procedure, second_job.t its trigger, and order.t its columns.
+# mysql.t runs the reference's procedure, second_job.t its trigger, order.t its columns, and http.t its webhooks.
 use strict;
 use warnings;
 use FindBin;
@@ -61,6 +61,18 @@ on_each_engine
 		my $command = documented($REFERENCE, qr/^(ruststream subscribe sqlite:app.db $name .*?[^\\])$/ms);
 		my ($status, $output) = $shell->($command =~ s/sqlite:app.db/\$url/r);
 		is($status, 0, "the reference subscribes $name") or diag($output);
+	}
+
+	like((run('publish', $url, 'hooks'))[2], qr/hint: Run create-queue/, 'the hint for a missing queue');
+	if ($server)
+	{
+		my @subscribe = ('subscribe', $url, qw(hooks hooks --url http://localhost/));
+		must('create-queue', $url, 'hooks');
+		my ($column) = (run(@subscribe))[2] =~ /--form lease.* such as (.*)\./ or die 'the hint names no column';
+		$sql->("ALTER TABLE hooks ADD $column");
+		must('create-queue', $url, qw(hooks --form lease));
+		is((run(@subscribe))[0], 0, 'the hint for a URL gives leases to an existing queue');
+		must('unsubscribe', $url, 'hooks');
 	}
 
 	# The column's collation differs from that of the connection, which must not spoil a comparison.

@@ -249,7 +249,8 @@ rs_load_queue(rs_session *session, rs_plan *plan, const char *name)
 		return false;
 	if (session->found > 0)
 		return true;
-	return rs_raise(session, RUSTSTREAM_NOT_FOUND, "", "Attach the table first.",
+	return rs_raise(session, RUSTSTREAM_NOT_FOUND, "",
+					"Run create-queue for a new table, or attach for an existing one.",
 					"table \"%s\" is not attached as a queue", name);
 }
 
