@@ -4,8 +4,12 @@
  * The call is a task that commits together with the order.  A worker outside the
  * server makes the call, so no transaction is open while the service answers:
  *
- *     export RUSTSTREAM_HTTP_SECRET=..
+ *     export RUSTSTREAM_HTTP_SECRET=whsec_$(openssl rand -base64 32)
  *     ruststream work postgres:///shop webhook --url https://example.com/orders --concurrency 20
+ *
+ * The worker signs each call with that secret.  If the service needs a token, put
+ * "Bearer TOKEN" into the variable RUSTSTREAM_HEADER_SHOP, and add the option
+ * --http-headers Authorization=RUSTSTREAM_HEADER_SHOP.
  *
  * If a call fails, the worker tries again after a growing delay.  A call can arrive
  * twice, for example after a crash, so the service should remember each Idempotency-Key.

@@ -6,6 +6,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use Digest::SHA qw(hmac_sha256);
+use File::Temp qw(tempdir);
 use IO::Select;
 use IO::Socket::INET;
 use MIME::Base64;
@@ -477,6 +478,28 @@ sub custom_headers
 	return;
 }
 
+# Run the reference's examples for this engine in one shell.  Each worker gets one task, and then ends.
+sub examples
+{
+	my $section = documented('editions/client-reference.md', qr/^## HTTP handlers\n(.*?)^## /ms);
+	my $other = $name eq 'postgres' ? 'SQLite' : 'PostgreSQL';
+	my $script = join "\n", grep { !/\A# $other/ } map { split /\n\n/ } $section =~ /^```sh\n(.*?)^```$/msg;
+	$script =~ s/^ruststream work (\S+)/ruststream publish $1 outbox 7; ruststream work $1 --drain/mg;
+	$script =~ s{sqlite:app.db|postgres://app@/shop}{'$engine->{url}'}g;
+	$script =~ s{https://example.com/orders}{$target}g;
+
+	my $place = tempdir(CLEANUP => 1);
+	symlink(program(), "$place/ruststream") or die "symlink: $!";
+	delete local $ENV{RUSTSTREAM_HTTP_SECRET};
+	open(my $shell, '-|', 'sh', '-ec', "cd '$place'; PATH=.:\$PATH; echo hush >shop.token\n$script") or die "sh: $!";
+	answer(receive(), 200);
+	answer(my $request = receive(), 200);
+	ok(close $shell, "$name: the reference's examples run");
+	is("@$request{qw(Authorization body)}", 'Bearer hush 7', '.. and the second one sends its header');
+	must('unsubscribe', $engine->{url}, 'webhook');
+	return;
+}
+
 sub refusals
 {
 	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
@@ -536,6 +559,7 @@ for (sort keys %ENGINE)
 		run('attach', $engine->{url}, qw(jobs --delete-finished --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
 	}
 	custom_headers();
+	examples();
 	requests();
 	responses();
 	snooze();
