@@ -24,10 +24,9 @@
 typedef struct sender
 {
 	worker *worker;
-	PGconn *waiter;        /* the second session, or NULL */
-	bool is_waiting;       /* its call is running */
-	bool must_wait;        /* the last claim has found nothing */
-	int64_t limited_until; /* monotonic: our last tasks have used up the rate limit until then */
+	PGconn *waiter;                                   /* the second session, or NULL */
+	bool is_waiting;                                  /* its call is running */
+	bool must_wait;                                   /* the last claim has found nothing */
 	ruststream_delivery *running[RS_MAX_CONCURRENCY]; /* for the heartbeat */
 } sender;
 
@@ -131,9 +130,11 @@ fill_slots(sender *self)
 	me->thread->is_serving = true;
 	me->thread->problem[0] = '\0';
 	me->slots.lease = me->lease;
-	self->must_wait = me->count == 0;
-	if (me->count > 0)
-		self->limited_until = me->claimed_at + me->count * me->rate_interval;
+	/*
+	 * A wait can lock a due row for a moment, and the empty claim would then end a drain.  With a
+	 * rate limit, is_throttled prevents that.
+	 */
+	self->must_wait = me->count == 0 && (!me->drains || me->rate_interval > 0);
 	for (int i = 0; is_done && i < me->count; i++)
 		is_done = start_request(me, &me->tasks[i]);
 	list_running(self);
@@ -332,25 +333,7 @@ is_interrupted(void *arg)
 	return stage == STAGE_INTERRUPTED;
 }
 
-/* Return true if the rate limit may be the reason why a claim at this time has found nothing. */
-static bool
-is_throttled(const sender *self, int64_t time)
-{
-	worker *me = self->worker;
-
-	/* A short wait is cheaper than counting the tasks. */
-	if (self->limited_until - time <= RS_SECOND)
-		return time < self->limited_until;
-	if (!run_sql(me,
-				 "SELECT FROM ruststream.status WHERE ready OPERATOR(pg_catalog.>) 0"
-				 " AND subscription OPERATOR(pg_catalog.=) " LISTED_NAME,
-				 PARAMETERS(me->thread->name)))
-		return true;
-	return PQntuples(me->result) > 0;
-}
-
-/* Send the subscription's tasks until the worker stops or its drain ends.  Return false on error.
- */
+/* Send tasks until the worker stops or its drain ends.  Return false on error. */
 bool
 serve_url(worker *me)
 {
@@ -360,15 +343,11 @@ serve_url(worker *me)
 
 	while (is_done && may_claim(me))
 	{
-		int64_t began = rs_monotonic();
-
 		is_done = fill_slots(&self);
 		if (me->slots.count > 0)
 			rs_run_slots(&me->slots, &engine, &self);
-		else if (!is_done || (me->drains && !is_throttled(&self, began)))
+		else if (!is_done || (me->drains && !is_throttled(me)))
 			break;
-		else if (me->drains)
-			is_done = run_sql(me, WAIT, PARAMETERS(me->thread->name));
 		else
 			is_done = await_task(me, me->thread->name);
 	}

@@ -71,6 +71,7 @@ typedef struct worker
 	task *tasks;
 	int count;
 	int64_t claimed_at;
+	int64_t limited_until; /* the rate limit can explain an empty claim until then */
 	int64_t extended_at;
 } worker;
 

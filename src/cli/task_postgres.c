@@ -25,7 +25,10 @@ begin(worker *me)
 				   NULL);
 }
 
-/* Wait until the worker stops, or until a claim may return a task or an error. */
+/*
+ * Wait until the worker stops, or until a claim may return a task or an error.  A drain waits only
+ * once, because another worker may take the last task.
+ */
 bool
 await_task(worker *me, const char *name)
 {
@@ -35,7 +38,8 @@ await_task(worker *me, const char *name)
 		if (!run_sql(me, "CALL ruststream.wait(ARRAY[$1], '1 s')", PARAMETERS(name)))
 			return false;
 		me->thread->problem[0] = '\0';
-	} while (stage == STAGE_RUNNING && strcmp(PQgetvalue(me->result, 0, 0), "{}") == 0);
+	} while (stage == STAGE_RUNNING && !me->drains &&
+			 strcmp(PQgetvalue(me->result, 0, 0), "{}") == 0);
 	return true;
 }
 
@@ -55,6 +59,9 @@ claim_tasks(worker *me, int most)
 		return false;
 	me->claimed_at = me->extended_at = rs_monotonic();
 	me->count = PQntuples(me->result);
+	/* Before our first claim, another worker may have used up the limit. */
+	if (me->count > 0 || me->limited_until == 0)
+		me->limited_until = me->claimed_at + MAX(me->count, 1) * me->rate_interval + RS_SECOND;
 	rs_arena_reset(&me->arena);
 	me->tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(task));
 	for (int i = 0; me->tasks != NULL && i < me->count; i++)
@@ -81,6 +88,22 @@ claim_tasks(worker *me, int most)
 		return true;
 	return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "", "Use a queue with form => 'lease'.",
 						RS_HTTP_NEEDS_LEASES);
+}
+
+/* Return true if a drain must go on after an empty claim, because of the rate limit. */
+bool
+is_throttled(worker *me)
+{
+	if (me->rate_interval == 0 || me->claimed_at >= me->limited_until)
+		return false;
+	/* After an error, the caller's next statement reports the cause. */
+	if (!run_sql(me,
+				 "SELECT FROM ruststream.status WHERE ready OPERATOR(pg_catalog.>) 0"
+				 " AND state OPERATOR(pg_catalog.<>) 'paused'"
+				 " AND subscription OPERATOR(pg_catalog.=) " LISTED_NAME,
+				 PARAMETERS(me->thread->name)))
+		return true;
+	return PQntuples(me->result) > 0;
 }
 
 /*

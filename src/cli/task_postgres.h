@@ -14,6 +14,7 @@
 #define SETTLE_TRIES 30
 
 extern bool is_leased(const task *one);
+extern bool is_throttled(worker *me);
 extern bool await_task(worker *me, const char *name);
 extern bool claim_tasks(worker *me, int most);
 extern bool decode_task(worker *me, task *one);

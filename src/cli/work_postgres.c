@@ -269,7 +269,7 @@ serve_program(worker *me, const char *name)
 		me->thread->is_serving = true;
 		if (me->count > 0)
 			is_done = deliver(me);
-		else if (me->drains)
+		else if (me->drains && !is_throttled(me))
 			break;
 		else
 			is_done = await_task(me, name);

@@ -304,6 +304,13 @@ sub rate_limit
 	ask("SELECT ruststream.alter_subscription('s', rate_period => '20 ms')");
 	is(answer_in_turn([200], [200]), 'b,c', '.. and a drain waits for it');
 	finish($worker);
+
+	ask("INSERT INTO jobs (id) VALUES ('d'), ('e'), ('f')",
+		"SELECT ruststream.alter_subscription('s', rate_period => '500 ms')");
+	becomes(sub { ask("SELECT id FROM ruststream.claim('s')") }, 'd', 'another worker uses up the limit');
+	run('work', $engine->{url}, qw(s --drain --exec true));
+	is(ask('SELECT id FROM jobs'), 'd', '.. and the drain of a program waits too');
+	ask('DELETE FROM jobs');
 	ask("SELECT ruststream.alter_subscription('s', reset => '{rate_limit, rate_period}')");
 	return;
 }
