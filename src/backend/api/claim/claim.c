@@ -818,6 +818,8 @@ rs_claim_poll(RsAwaited *awaited)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, /* settles */ false, &call);
 	awaited->is_due = has_due_row(engine, call.queue, &remaining);
+	if (!awaited->is_due)
+		rs_rest_count(&engine->prune_rest, 0);
 	awaited->must_prune = rs_prune_due_at(engine) <= now;
 	awaited->next_poll = Min(rs_next_poll(engine, &remaining), now + MAX_SLEEP);
 	end(&call);
