@@ -42,12 +42,6 @@
 #include "utils/hsearch.h"
 #include "utils/inval.h"
 #include "utils/lsyscache.h"
-
-/*
- * The library serves each version of both extensions from this one to its own, so that applications
- * continue between the restart and ALTER EXTENSION.  CONTRIBUTING.md has the rules for a change.
- */
-#define OLDEST_SERVED_VERSION "0.3"
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"

@@ -373,18 +373,6 @@ BEGIN
 	RETURN new;
 END $$;
 
--- Let the next searches begin at the start.  This is safe at any time.
-CREATE OR REPLACE FUNCTION ruststream_internal.delete_floor(subscription_id integer)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF ruststream_internal.recall(subscription_id, 'floor') IS NOT NULL THEN
-		PERFORM ruststream_internal.remember(subscription_id, 'floor', NULL);
-	END IF;
-END $$;
-
 /*
  * Create, renew or delete the memo, if that is due.  Return the pause until the next call.  The caller holds the lock
  * of the floor.  The settings make the memo's text readable for any session.
@@ -411,7 +399,7 @@ BEGIN
 		PERFORM ruststream_internal.remember(subscription_id, 'floor', memo::text);
 		RETURN survey_interval;
 	END IF;
-	PERFORM ruststream_internal.delete_floor(subscription_id);
+	PERFORM ruststream_internal.remember(subscription_id, 'floor', NULL);
 	RETURN '2 s';
 END $$;
 

@@ -302,7 +302,7 @@ BEGIN
 	CALL ruststream_internal.refuse_block('drain');
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	-- A drain must also deliver the rows that its caller has just given a past due time.
-	PERFORM ruststream_internal.delete_floor(state.subscription_id);
+	PERFORM ruststream_internal.remember(state.subscription_id, 'floor', NULL);
 	LOOP
 		CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		IF state.cycle_times OPERATOR(pg_catalog.>=) 5 THEN
