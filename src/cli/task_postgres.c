@@ -96,9 +96,13 @@ is_throttled(worker *me)
 {
 	if (me->rate_interval == 0 || me->claimed_at >= me->limited_until)
 		return false;
-	/* After an error, the caller's next statement reports the cause. */
+	/*
+	 * "ready" is too low while the last heartbeat of a killed worker counts.  After an error, the
+	 * caller's next statement reports the cause.
+	 */
 	if (!run_sql(me,
-				 "SELECT FROM ruststream.status WHERE ready OPERATOR(pg_catalog.>) 0"
+				 "SELECT FROM ruststream.status"
+				 " WHERE (ready OPERATOR(pg_catalog.>) 0 OR oldest IS NOT NULL)"
 				 " AND state OPERATOR(pg_catalog.<>) 'paused'"
 				 " AND subscription OPERATOR(pg_catalog.=) " LISTED_NAME,
 				 PARAMETERS(me->thread->name)))
