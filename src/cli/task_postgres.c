@@ -97,14 +97,13 @@ is_throttled(worker *me)
 	if (me->rate_interval == 0 || me->claimed_at >= me->limited_until)
 		return false;
 	/*
-	 * "ready" is too low while the last heartbeat of a killed worker counts.  After an error, the
-	 * caller's next statement reports the cause.
+	 * status would subtract the running tasks, even those whose rows were deleted.  After an error,
+	 * the caller's next statement reports the cause.
 	 */
 	if (!run_sql(me,
-				 "SELECT FROM ruststream.status"
-				 " WHERE (ready OPERATOR(pg_catalog.>) 0 OR oldest IS NOT NULL)"
-				 " AND state OPERATOR(pg_catalog.<>) 'paused'"
-				 " AND subscription OPERATOR(pg_catalog.=) " LISTED_NAME,
+				 "SELECT FROM ruststream_internal.visible_subscription AS s,"
+				 " ruststream_internal.depth(s.id) AS d WHERE s.name OPERATOR(pg_catalog.=) $1"
+				 " AND NOT s.paused AND d.ready OPERATOR(pg_catalog.>) 0",
 				 PARAMETERS(me->thread->name)))
 		return true;
 	return PQntuples(me->result) > 0;
