@@ -21,7 +21,7 @@ BEGIN
 	INSERT INTO leased (partition_key, payload) SELECT partition_key, payload FROM keys ORDER BY id;
 	INSERT INTO fifo (group_name, payload) SELECT partition_key, payload FROM keys ORDER BY id;
 END $$;
-CREATE VIEW group_locks AS SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND pid = pg_backend_pid();
+CREATE VIEW group_locks AS SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 AND mode = 'ExclusiveLock' AND pid = pg_backend_pid();
 
 -- Claim three times from each queue.  A row of "keys" is a head if no earlier row has its key.
 CREATE VIEW claims AS

@@ -370,6 +370,11 @@ BEGIN
 		INTO new.expired_keys USING new.lease_floor;
 	new.full_survey_at := clock_timestamp() + make_interval(
 		secs => least(1 + (ruststream_internal.dead_entries_read(queue) - read_before) / entries_per_second, 45));
+	-- The first memo hides no task.  Count again for the second, because this scan has marked the entries that no
+	-- snapshot needs.
+	IF old.scope IS NULL THEN
+		new.full_survey_at := now();
+	END IF;
 	RETURN new;
 END $$;
 

@@ -89,12 +89,12 @@ SQL
 			'BEGIN',
 			q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('ordering_group', 10)},
 			q{SELECT count(*) FROM ruststream.claim('ordering_group', 10)},
-			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'},
+			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 AND mode = 'ExclusiveLock'},
 			'ROLLBACK',
 			q{UPDATE app.ordering_group SET retry_after = 'infinity'},
 			'BEGIN',
 			q{SELECT count(*) FROM ruststream.claim('ordering_group')},
-			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}),
+			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 AND mode = 'ExclusiveLock'}),
 		"1,1\n0\n4\n0\n0",
 		'a claim takes the head of each group, and keeps only the group locks of the rows that it returns');
 

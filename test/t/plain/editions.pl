@@ -67,6 +67,10 @@ my @nodes = (
 $nodes[0]->safe_psql('template1', 'CREATE EXTENSION ruststream');
 $nodes[1]->safe_psql('template1', slurp_file(plain_script()));
 
+# The clock decides which claim surveys the floor, so surveys must not count for the blocks of a claim.
+my $without_surveys = q{CREATE OR REPLACE FUNCTION ruststream_internal.raise_floor(
+	subscription_id integer, queue regclass, scope bigint, is_poll boolean) RETURNS void LANGUAGE sql AS ''};
+
 # Reduce the output of psql to statements, rows and SQLSTATEs.  Keep the notices of the test's own functions.
 sub regress_results
 {
@@ -124,6 +128,7 @@ sub run_test
 	$input = with_owner($input, $owners{$file}) if $owners{$file} && $node->name eq 'plain';
 	$node->safe_psql('postgres', $_)
 	  for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression STRATEGY file_copy';
+	$node->safe_psql('regression', $without_surveys) if $file =~ /^plans/ && $node->name eq 'plain';
 	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ],
 		'<', \$input, '&>', \$output)
 	  or $output .= "\n@{[ $node->name ]} ended with status $?\n";
