@@ -72,7 +72,7 @@ def state(result):
 def deliver_once():
     """Run the due tasks, but let their retries wait."""
     query("SELECT ruststream.alter_subscription('default', retry_delay => '1 h')")
-    with patch("pg_ruststream.testing._Run.make_due"):
+    with patch("pg_ruststream.testing._Drain.make_due"):
         run_pending()
 
 

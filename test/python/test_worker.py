@@ -280,7 +280,8 @@ def test_reconnects_and_waits_on_one_connection(db, work, url):
         for _ in range(4):
             meet.enqueue(db.connection)
         db.until(EMPTY)
-    waiting = f"(SELECT count(*) {sessions} AND state = 'active' AND query ~ '^CALL')"
+    # With the plain edition, the session is idle between its short calls.
+    waiting = f"(SELECT count(*) {sessions} AND query ~ '^CALL ruststream.wait')"
     counts = []
 
     def has_samples():
