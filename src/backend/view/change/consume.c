@@ -318,9 +318,15 @@ consume_and_write(RsRun *run, void *arg)
 	if (!read_log(run, keys))
 		return;
 	find_keys(run, keys);
-	if (RS_DEFECT("write_in_new_snapshot") && !rs_may_split(run))
-		rs_scope_renew(&run->scope);
 	measured = measure(run, keys);
+	if (RS_DEFECT("write_in_new_snapshot") && !rs_may_split(run))
+	{
+		/* Let writers commit.  A write of the whole view would hide the defect from its test. */
+		pg_usleep(10000);
+		rs_scope_renew(&run->scope);
+		measured.whole_time = 0;
+		measured.fallback_has_failed = true;
+	}
 	if (carry_out(run, keys, rs_choose_strategy(&measured)))
 		return;
 	/* Choose again without the whole view.  The other strategies find the key that fails. */
