@@ -91,12 +91,13 @@ def test_only_the_task_that_crashes_its_worker_becomes_dead(db, worker, concurre
     enqueue(db, 1, 3)
     enqueue(db, 0, 0)
     enqueue(db, 4, 20)
-    # The later tasks cannot finish before a crash.
+    # The later tasks cannot finish before the first crash.
     db.execute("SELECT pg_advisory_lock(n) FROM generate_series(4, 20) AS n")
     for _ in range(2):
         assert worker("--concurrency", concurrency).wait(PATIENCE) == -9
         db.until(lambda: not db.tasks("id", "locked_until > now()"))
-    db.execute("SELECT pg_advisory_unlock_all()")
+        # The last attempts run one at a time in any order, so none of them may wait.
+        db.execute("SELECT pg_advisory_unlock_all()")
     worker()
     db.until(EMPTY)
     assert db.done() == list(range(1, 21))
