@@ -9,9 +9,6 @@
  *		row lock form	BEGIN, claim, SAVEPOINT, the handler's writes, settle, COMMIT
  *		lease form		claim; BEGIN, the handler's writes, settle, COMMIT
  *
- * Each session keeps an engine for every subscription that it has claimed from, so that
- * statements stay prepared.
- *
  * Unlike the delivery loop (see give_up.c), claim never gives up a row whose worker keeps
  * crashing.  It cannot tell which of a worker's parallel tasks caused a crash.  A high attempt does
  * not prove a crash either, because a dead letter keeps its attempt in its new group.  And a move
@@ -23,6 +20,7 @@
 #include "postgres.h"
 
 #include "backend/api/claim/claim.h"
+#include "backend/api/claim/claim_call.h"
 #include "backend/api/claim/claim_row.h"
 #include "backend/api/claim/claim_settle.h"
 #include "backend/api/claim/claimed.h"
@@ -33,15 +31,11 @@
 #include "backend/shmem/shared.h"
 #include "backend/shmem/shmem.h"
 
-#include "access/relation.h"
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"
-#include "commands/trigger.h"
 #include "executor/executor.h"
 #include "funcapi.h"
 #include "miscadmin.h"
-#include "storage/lmgr.h"
-#include "utils/acl.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/memutils.h"
@@ -53,89 +47,10 @@ PG_FUNCTION_INFO_V1(rs_sql_ack_many);
 PG_FUNCTION_INFO_V1(rs_sql_extend);
 PG_FUNCTION_INFO_V1(rs_sql_release);
 
-/* ------------------------------------------------------------------- the engines */
+/* ---------------------------------------------------------------------- claiming */
 
-/* The caller controls the transactions, so there is nothing to begin, commit or clean here. */
-static const RsSession own_session = {.trace_level = NOTICE};
-
-static List *engines = NIL; /* in TopMemoryContext */
-
-static RsEngine *
-get_engine(int32 id)
-{
-	MemoryContext save;
-	RsEngine *engine;
-	ListCell *cell;
-
-	foreach (cell, engines)
-	{
-		engine = lfirst(cell);
-		if (engine->subscription_id == id)
-			return engine;
-	}
-	save = MemoryContextSwitchTo(TopMemoryContext);
-	engine = palloc(sizeof(RsEngine));
-	rs_engine_init(engine, &own_session, id, TopMemoryContext);
-	engines = lappend(engines, engine);
-	MemoryContextSwitchTo(save);
-	return engine;
-}
-
-/*
- * Load the engine's subscription if it has changed.  The queue is locked, so it cannot change
- * again.
- */
-static void
-load(RsEngine *engine)
-{
-	const RsSubscription *known = engine->subscription;
-	uint64 generation;
-	RsSubscription *loaded;
-
-	if (known != NULL && !rs_engine_is_outdated(engine))
-		return;
-	generation = rs_catalog_generation();
-	/* After an error, keep the known subscription, because it describes the claimed rows. */
-	loaded = rs_subscription_load(engine->subscription_id, /* missing_ok */ false, engine->context);
-	if (known != NULL && rs_claimed_count(engine) > 0 &&
-		(!rs_queue_has_same_columns(&known->queue) ||
-		 memcmp(known->queue.attnum, loaded->queue.attnum, sizeof(known->queue.attnum)) != 0))
-	{
-		MemoryContextDelete(loaded->context);
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("the queue of subscription \"%s\" was altered after a claim in this "
-					   "transaction",
-					   known->name),
-				errhint("ROLLBACK, and claim again."));
-	}
-	rs_engine_forget_subscription(engine);
-	engine->generation = generation;
-	rs_engine_take_subscription(engine, loaded);
-	/* A claim returns whole rows, even if the subscription has a handler that takes the payload. */
-	engine->subscription->handler.input = RS_INPUT_ROW;
-	/* A settlement names no leaf, so it must use the whole queue. */
-	engine->subscription->claims_whole = true;
-}
-
-/*
- * Refuse queues and isolation levels with which a claim would not be safe.
- *
- * A claim must take its snapshot after it has taken the lock of an ordering group, and a
- * settlement must see that a lease was extended.  So both need READ COMMITTED.
- */
-static void
-check_queue(const RsSubscription *subscription)
-{
-	const rs_table *table = &subscription->queue.table;
-
-	rs_subscription_check_claimable(subscription);
-	if (IsolationUsesXactSnapshot() &&
-		(rs_table_form(table) == RS_FORM_LEASE || rs_table_ordering(table) != RS_ORDERING_NONE))
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("rows of queue %s can only be claimed at read committed",
-					   rs_relation_label(subscription->queue.relid)),
-				errhint("Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED."));
-}
+/* The most unsettled rows of a subscription in one transaction.  Later claims skip them by id. */
+#define MAX_CLAIMED 999
 
 /* Refuse a transaction below the queue's level, because its handlers may rely on that level. */
 static void
@@ -153,130 +68,6 @@ check_declared_level(const RsQueue *queue)
 				errhint("Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the "
 						"worker's connections."));
 }
-
-static RsRow *
-find_subscription(const char *name)
-{
-	RsRow *row = rs_subscription_row_of(name);
-
-	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("must be a member of the owner of subscription \"%s\"", name),
-				errhint("Use a role that is a member of %s.", rs_subscription_owner_name(row)));
-	rs_require_queue(row);
-	if (rs_subscription_is_copied(row))
-		rs_refuse_copied(name);
-	return row;
-}
-
-/* Return true if the write of a lease may defer a trigger.  A row lock is no write. */
-static bool
-lease_may_defer(const RsEngine *engine)
-{
-	return rs_has_leases(engine) && rs_write_may_defer(engine->subscription->queue.relid);
-}
-
-/* The state that begin leaves for end. */
-typedef struct Call
-{
-	RsIdentity caller;
-
-	/*
-	 * We read rows by the columns that the engine has loaded.  Our lock does not keep a cast or a
-	 * trigger in this session from changing them, but the server refuses to alter an open table.
-	 */
-	Relation queue;
-} Call;
-
-/*
- * Begin one of the functions below: connect to SPI and become the subscription's owner.  The next
- * call for this subscription resets the memory context.
- */
-static RsEngine *
-begin(const char *name, bool settles, Call *call)
-{
-	RsRow *row = find_subscription(name);
-	int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
-	RsEngine *engine;
-
-	/* A handler inside the server runs in a transaction that its worker controls. */
-	if (rs_is_delivering || rs_my_slot != NULL)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("rows cannot be claimed or settled by a handler inside the server"),
-				errhint("Publish a task to that subscription's queue instead."));
-	rs_claimed_enter();
-	engine = get_engine(id);
-	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
-	load(engine);
-	/* Another role may have taken over the subscription while we waited for the lock. */
-	if (!has_privs_of_role(GetUserId(), engine->subscription->owner))
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("must be a member of the owner of subscription \"%s\"", name),
-				errhint("Use a role that is a member of its new owner."));
-	call->queue = relation_open(engine->subscription->queue.relid, NoLock);
-	check_queue(engine->subscription);
-	rs_stats_served(id);
-
-	/* As inside the server, a handler's deferred triggers fire before its task ends. */
-	if (settles || (rs_must_confine(engine->subscription->owner) && lease_may_defer(engine)))
-		rs_fire_deferred_constraints();
-	SPI_connect();
-	rs_become_confined(engine->subscription->owner, &call->caller);
-	if (rs_claimed_count(engine) == 0)
-		MemoryContextReset(engine->claim_context);
-	MemoryContextReset(engine->delivery_context);
-	MemoryContextSwitchTo(engine->delivery_context);
-	return engine;
-}
-
-static void
-end(const Call *call)
-{
-	rs_become_again(&call->caller);
-	relation_close(call->queue, NoLock);
-	SPI_finish();
-	rs_claimed_leave();
-}
-
-/*
- * Defer all constraints, for the next handler.  The server restores their earlier modes only in a
- * rollback, after which the deferred triggers would fire again, and not as the queue's owner.
- */
-static void
-defer_constraints(void)
-{
-	ConstraintsSetStmt defer_all = {.type = T_ConstraintsSetStmt, .deferred = true};
-
-	AfterTriggerSetState(&defer_all);
-}
-
-/* Return true if the subscription is paused.  Then no row is due. */
-static bool
-is_paused(const char *name)
-{
-	const RsRow *row = find_subscription(name);
-
-	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
-}
-
-void
-rs_claim_prune(const char *name)
-{
-	Call call;
-
-	if (is_paused(name))
-		return;
-	PushActiveSnapshot(GetTransactionSnapshot());
-	if (rs_prune_within(begin(name, /* settles */ false, &call)))
-		defer_constraints();
-	end(&call);
-	PopActiveSnapshot();
-}
-
-/* ---------------------------------------------------------------------- claiming */
-
-/* The most unsettled rows of a subscription in one transaction.  Later claims skip them by id. */
-#define MAX_CLAIMED 999
 
 /* Claim rows that this transaction does not have yet, and return their number. */
 static int
@@ -330,9 +121,8 @@ may_have_rows(RsClaim *claim)
 	return rs_leaves_choose(engine, &claim->remaining);
 }
 
-/* Claim up to "limit" rows.  If the caller only peeks, the rows do not count for rate_limit. */
-static RsClaim
-claim_rows(RsEngine *engine, int limit, bool only_peeks)
+RsClaim
+rs_claim_for_caller(RsEngine *engine, int limit, bool only_peeks)
 {
 	const RsSubscription *subscription = engine->subscription;
 	int before = list_length(rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED));
@@ -398,7 +188,7 @@ Datum
 rs_sql_claim(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
-	Call call;
+	RsClaimCall call;
 	RsEngine *engine;
 	RsClaim claim;
 	bool has_written = TransactionIdIsValid(GetTopTransactionIdIfAny());
@@ -409,11 +199,11 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	/* Fail even if no row is due, so that a worker notices that its server was demoted. */
 	PreventCommandIfReadOnly("ruststream.claim()");
 	InitMaterializedSRF(fcinfo, 0);
-	if (is_paused(name))
+	if (rs_claim_is_paused(name))
 		return (Datum) 0;
-	engine = begin(name, /* settles */ false, &call);
+	engine = rs_claim_begin_call(name, /* settles */ false, &call);
 	check_declared_level(&engine->subscription->queue);
-	claim = claim_rows(engine, PG_GETARG_INT32(1), /* only_peeks */ false);
+	claim = rs_claim_for_caller(engine, PG_GETARG_INT32(1), /* only_peeks */ false);
 	refuse_duplicates(&claim);
 	rs_advance_round(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
@@ -426,7 +216,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		rs_claimant_add(engine->subscription, delivery);
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, delivery);
 	}
-	end(&call);
+	rs_claim_end_call(&call);
 	rs_rest_count(&engine->prune_rest, claim.count);
 	/* Prune only if no handler follows in this transaction, and it has no other work. */
 	if (!has_written && (claim.count == 0 || rs_has_leases(engine)) &&
@@ -542,7 +332,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
-	Call call;
+	RsClaimCall call;
 	RsEngine *engine;
 	Datum id;
 	bool result;
@@ -550,7 +340,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	if (PG_ARGISNULL(2))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "outcome"));
-	engine = begin(name, /* settles */ true, &call);
+	engine = rs_claim_begin_call(name, /* settles */ true, &call);
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
@@ -576,7 +366,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
 		result = has_ended(&delivery);
 	}
-	end(&call);
+	rs_claim_end_call(&call);
 
 	/*
 	 * Check deferred constraints now, while the worker can still undo the handler's writes and
@@ -585,7 +375,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	 */
 	rs_fire_deferred_constraints();
 	prune_after_settling(name, engine);
-	defer_constraints();
+	rs_claim_defer_constraints();
 	PG_RETURN_BOOL(result);
 }
 
@@ -636,13 +426,13 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	RsLeasedRow *rows = palloc0(sizeof(RsLeasedRow) * count);
 	int acked = 0;
 	bool has_written = TransactionIdIsValid(GetTopTransactionIdIfAny());
-	Call call;
+	RsClaimCall call;
 	RsEngine *engine;
 
 	if (texts_argument(fcinfo, 2, "leases", &leases) != count)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("ids and leases differ in length"), errhint("Pass one lease for each id."));
-	engine = begin(name, /* settles */ true, &call);
+	engine = rs_claim_begin_call(name, /* settles */ true, &call);
 	if (!rs_has_leases(engine))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("the rows of this queue have no lease"),
@@ -660,12 +450,12 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 		else
 			rs_refuse_cancelled(&engine->subscription->queue, rows[i].id);
 	}
-	end(&call);
+	rs_claim_end_call(&call);
 	rs_fire_deferred_constraints(); /* as in settle */
 	/* Prune here, because a claim does not prune in a transaction that has written acks. */
 	if (!has_written && rs_prune_due_at(engine) <= rs_steady_now())
 		rs_claim_prune(name);
-	defer_constraints();
+	rs_claim_defer_constraints();
 	PG_RETURN_ARRAYTYPE_P(construct_array(ids, acked, TEXTOID, -1, false, TYPALIGN_INT));
 }
 
@@ -688,8 +478,8 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
-	Call call;
-	RsEngine *engine = begin(name, /* settles */ false, &call);
+	RsClaimCall call;
+	RsEngine *engine = rs_claim_begin_call(name, /* settles */ false, &call);
 	const RsQueue *queue = &engine->subscription->queue;
 	Datum id;
 	TimestampTz token;
@@ -703,7 +493,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	rs_claimant_extend(engine->subscription, rs_datum_text(id, queue->type[RS_ROLE_ID]), token,
 					   until);
 	ForceSyncCommit();
-	end(&call);
+	rs_claim_end_call(&call);
 	PG_RETURN_DATUM(rs_lease_text(until));
 }
 
@@ -738,8 +528,8 @@ rs_sql_release(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
-	Call call;
-	RsEngine *engine = begin(name, /* settles */ false, &call);
+	RsClaimCall call;
+	RsEngine *engine = rs_claim_begin_call(name, /* settles */ false, &call);
 	const RsQueue *queue = &engine->subscription->queue;
 	TimestampTz token = required_lease(engine, fcinfo, 2);
 	RsDelivery delivery = {.engine = engine};
@@ -757,111 +547,6 @@ rs_sql_release(PG_FUNCTION_ARGS)
 	engine->claims.cursor.is_set = false;
 	/* Wake a worker even after a delay, because it may sleep until the end of the old lease. */
 	rs_wake_subscription_at_commit(queue->relid, engine->subscription_id);
-	end(&call);
+	rs_claim_end_call(&call);
 	PG_RETURN_VOID();
-}
-
-/* ----------------------------------------------------------------------- waiting */
-
-/* A waiting worker looks at least this often, because status misses it after a minute. */
-#define MAX_SLEEP (20 * USECS_PER_SEC)
-
-#define AFTER_COLLISION INT64CONST(50000) /* microseconds */
-
-/* No wake-up follows the release of a table's lock. */
-#define WHILE_LOCKED INT64CONST(100000)
-
-/* Return true if a claim would find a row.  Try a claim only if the index cannot tell. */
-static bool
-has_due_row(RsEngine *engine, Relation queue, RsRemainingRows *remaining)
-{
-	RsProbeResult result = rs_probe_queue(engine, queue, remaining);
-	RsClaim claim;
-
-	if (result == RS_PROBE_NONE)
-		return false;
-	if (result == RS_PROBE_CERTAIN)
-	{
-		remaining->limited_until = rs_rate_reserve(engine->subscription, 0);
-		return remaining->limited_until == 0;
-	}
-	claim = claim_rows(engine, 1, /* only_peeks */ true);
-	rs_note_due(&claim.remaining, remaining->next_due);
-	*remaining = claim.remaining;
-	return claim.count > 0;
-}
-
-void
-rs_claim_poll(RsAwaited *awaited)
-{
-	const char *name = awaited->name;
-	const RsRow *row = find_subscription(name);
-	Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
-	TimestampTz now = rs_steady_now();
-	RsRemainingRows remaining = {0};
-	Call call;
-	RsEngine *engine;
-
-	PreventCommandIfReadOnly("ruststream.wait()");
-	*awaited = (RsAwaited){.name = name, .next_poll = now + USECS_PER_SEC};
-	rs_listen(queue);
-	/* Read the row again, because a resume may have committed before we listened. */
-	if (DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) && is_paused(name))
-		return;
-	/* A locked table must delay neither the other subscriptions nor the timeout. */
-	if (OidIsValid(rs_try_lock_table(queue, RowExclusiveLock)))
-	{
-		rs_stats_served(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
-		awaited->next_poll = now + WHILE_LOCKED;
-		return;
-	}
-	PushActiveSnapshot(GetTransactionSnapshot());
-	engine = begin(name, /* settles */ false, &call);
-	awaited->is_due = has_due_row(engine, call.queue, &remaining);
-	if (!awaited->is_due)
-		rs_rest_count(&engine->prune_rest, 0);
-	awaited->must_prune = rs_prune_due_at(engine) <= now;
-	awaited->next_poll = Min(rs_next_poll(engine, &remaining), now + MAX_SLEEP);
-	end(&call);
-	PopActiveSnapshot();
-}
-
-void
-rs_claim_prune_failures(void)
-{
-	bool has_recorded = false;
-	ListCell *cell;
-
-	foreach (cell, engines)
-	{
-		RsEngine *engine = lfirst(cell);
-
-		has_recorded |= engine->has_recorded_failures;
-		engine->has_recorded_failures = false;
-	}
-	if (has_recorded)
-		rs_failure_prune();
-}
-
-TimestampTz
-rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining)
-{
-	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
-	TimestampTz skipped_until =
-		remaining->skipped_until != 0 ? remaining->skipped_until : rs_next_skipped(engine);
-
-	next = Min(next, rs_prune_due_at(engine));
-	if (remaining->limited_until != 0)
-		return Min(next, remaining->limited_until);
-	/*
-	 * The claim that had the key's group lock may have left a free permit, and no wake-up follows.
-	 */
-	if (remaining->was_blocked && engine->subscription->workers_per_key > 1 &&
-		rs_has_leases(engine))
-		next = Min(next, rs_steady_now() + AFTER_COLLISION);
-	if (remaining->next_due != 0)
-		next = Min(next, rs_steady_time(remaining->next_due));
-	if (skipped_until != 0)
-		next = Min(next, skipped_until);
-	return next;
 }

@@ -13,28 +13,7 @@
 
 #include "backend/delivery/delivery.h"
 
-/* A subscription for which ruststream.wait waits, and the result of its last poll. */
-typedef struct RsAwaited
-{
-	const char *name;
-	bool is_due;
-	bool must_prune;
-	TimestampTz next_poll; /* unless a publisher comes first */
-} RsAwaited;
-
-/*
- * Listen to the subscription's queue, and look for a due row.  That may claim the row, so the
- * caller must roll back.  Errors: those of claim.
- */
-extern void rs_claim_poll(RsAwaited *awaited);
-
-/* Delete expired rows in the current transaction, as the owner, if that is due. */
-extern void rs_claim_prune(const char *name);
-
-/* Delete old failures, because there may be no supervisor that does it. */
-extern void rs_claim_prune_failures(void);
-
-/* Return the time at which an engine that has found no row should claim again. */
-extern TimestampTz rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining);
+/* Claim up to "limit" rows.  If the caller only peeks, the rows do not count for rate_limit. */
+extern RsClaim rs_claim_for_caller(RsEngine *engine, int limit, bool only_peeks);
 
 #endif /* RUSTSTREAM_CLAIM_H */

@@ -11,7 +11,8 @@
  */
 #include "postgres.h"
 
-#include "backend/api/claim/claim.h"
+#include "backend/api/claim/claim_call.h"
+#include "backend/api/claim/wait_poll.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"

@@ -11,7 +11,7 @@
  */
 #include "postgres.h"
 
-#include "backend/api/claim/claim.h"
+#include "backend/api/claim/wait_poll.h"
 #include "backend/api/drain/drain.h"
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
