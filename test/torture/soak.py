@@ -377,7 +377,7 @@ class Soak:
 			self.processes.update(processes)
 			peak = max(peak, sum(private_kilobytes(pid) for pid, _ in processes))
 		starts = (len(self.processes) - known) * 60 / self.interval
-		python = sum(private_kilobytes(pid) for worker in self.python_workers for pid in family_of(worker))
+		python = sum(proportional_kilobytes(pid) for worker in self.python_workers for pid in family_of(worker))
 		self.backlogs += [database.smallest_backlog() for database in self.databases]
 		self.resources.append([peak / 1024, python / 1024, sum(database.size() for database in self.databases) / 2**20, starts])
 		self.latencies.append([])
@@ -437,13 +437,23 @@ class Soak:
 		return is_right and not growing
 
 
-def private_kilobytes(pid):
-	"""Return the private memory of a process, or 0 if it has exited."""
+def read_kilobytes(pid, file, field):
+	"""Return a size from a file in /proc, or 0 if the process has exited."""
 	try:
-		found = re.search(r'RssAnon:\s*(\d+)', Path(f'/proc/{pid}/status').read_text())
+		found = re.search(rf'{field}:\s*(\d+)', Path(f'/proc/{pid}/{file}').read_text())
 	except OSError:
 		return 0
 	return int(found[1]) if found else 0
+
+
+def private_kilobytes(pid):
+	"""Return the memory of a process, without files and shared memory."""
+	return read_kilobytes(pid, 'status', 'RssAnon')
+
+
+def proportional_kilobytes(pid):
+	"""Return the same, but divide each page among the forks that still share it.  This is too slow for frequent samples."""
+	return read_kilobytes(pid, 'smaps_rollup', 'Pss_Anon')
 
 
 def print_table(head, rows):
