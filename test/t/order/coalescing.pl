@@ -180,4 +180,28 @@ wait_until_empty($node, 'locked');
 is(ask("$outcomes 'a'"), 'discarded discarded cancelled', 'no replaced row comes back after a cancel');
 is(ask("$outcomes 'refused'"), 'discarded discarded dead', 'or after a failed settlement');
 
+# A deferred foreign key refuses the end of task 1.  The handler relies on that key being deferred.
+ask('CREATE DATABASE plain');
+$node->safe_psql('plain', slurp_file(plain_script()));
+foreach my $database ('postgres', 'plain')
+{
+	foreach my $form ('row_lock', 'lease')
+	{
+		my $queue = "referenced_$form";
+		my (undef, $left) = $node->psql($database, <<"SQL");
+SELECT FROM ruststream.create_queue('$queue', '$form', partition_key => true, retention => '0');
+CREATE TABLE ${queue}_note (task bigint REFERENCES $queue INITIALLY DEFERRED);
+CREATE FUNCTION scribble(job $queue) RETURNS void LANGUAGE sql AS
+	'INSERT INTO ${queue}_note VALUES (0); DELETE FROM ${queue}_note WHERE task = 0';
+SELECT FROM ruststream.subscribe('$queue', '$queue', 'scribble', workers => 0, retry_delay => '1 h', coalescing => true);
+INSERT INTO $queue (partition_key) VALUES ('a'), ('a'), ('b'), ('b');
+INSERT INTO ${queue}_note VALUES (1);
+CALL ruststream.drain('$queue');
+SELECT id, attempt FROM $queue;
+SELECT id, sqlstate FROM ruststream.failure WHERE subscription = '$queue';
+SQL
+		is($left, "1|2\n1|23503", "$database, $form: a deferred constraint fails only the task that it refuses");
+	}
+}
+
 done_testing();
