@@ -252,6 +252,9 @@ DECLARE
 	ordering_group_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change pg_catalog.text := format('UPDATE %s SET ', label);
 	this_row pg_catalog.text := format(' WHERE %I = %L', queue.id_column, task.id);
+	-- Beside an old snapshot, the floor would hide a task that joins a subscription with a due time in the past.
+	new_due pg_catalog.text := CASE WHEN queue.locked_until_column IS NOT NULL AND queue.retry_after_column IS NOT NULL
+		THEN format(', %I = greatest(%1$I, clock_timestamp())', queue.retry_after_column) ELSE '' END;
 	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
 	failure pg_catalog.text;
 	left_by_work pg_catalog.jsonb;
@@ -266,7 +269,7 @@ BEGIN
 			locks_rows => queue.locked_until_column IS NULL AND queue.lock_key IS NULL,
 			reopening => change || concat_ws(', ', quote_ident(queue.processed_at_column) || ' = NULL',
 				quote_ident(queue.outcome_column) || ' = NULL', quote_ident(queue.attempt_column) || ' = 1')
-				|| this_row);
+				|| new_due || this_row);
 	ELSIF s.id IS NULL THEN
 		RETURN CASE
 			WHEN task.group_name IN (
@@ -289,7 +292,7 @@ BEGIN
 				change || quote_ident(queue.group_column) || ' = '
 					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name)))
 						FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation)
-					|| this_row]
+					|| new_due || this_row]
 			ELSE ARRAY['no_subscription',
 				format('No subscription reads %s. Write your function in place of "handler".',
 					coalesce('group ' || task.group_name, label)),
@@ -351,7 +354,7 @@ BEGIN
 					CASE WHEN s.queue <> 'ruststream.schedule'::regclass
 						THEN ' A delay, a snooze or a retry has set that time.' END)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
-				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
+				ELSE change || quote_ident(queue.retry_after_column) || ' = clock_timestamp()' || this_row END];
 	ELSIF key_cause IS NOT NULL THEN
 		RETURN key_cause;
 	ELSIF ruststream_internal.is_delivering(task.ordering_group_holder) THEN

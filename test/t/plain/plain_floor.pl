@@ -161,6 +161,15 @@ is(deliver('morgue', q{retry_after('1 h')}), $doomed, 'the consumer of a dead-le
 sql(q{SELECT ruststream.redrive('grouped')});
 is(deliver('grouped'), $doomed, 'a claim finds it after redrive');
 
+my $cancelled =
+  sql(q{INSERT INTO keyless (retry_after, processed_at, outcome) VALUES ('epoch', now(), 'cancelled') RETURNING id});
+sql(sql("SELECT remedy FROM ruststream.why('keyless', $cancelled)"));
+is(deliver('keyless'), $cancelled, 'a claim finds an old task that the remedy of why has reopened');
+sql('ALTER TABLE grouped ALTER group_name DROP NOT NULL');
+my $stray = sql(q{INSERT INTO grouped (retry_after, group_name) VALUES ('epoch', NULL) RETURNING id});
+sql(sql("SELECT remedy FROM ruststream.why('grouped', $stray)"));
+is(deliver('grouped'), $stray, 'or has given a group');
+
 my $rounded = publish('backlog', q{run_at => '2020-01-01 00:00:00.0004'});
 is(deliver('backlog'), $rounded, 'a claim finds a past run_at that the column has rounded');
 
