@@ -239,7 +239,8 @@ FROM ruststream_internal.visible_subscription AS s
 							WHEN n.no_workers IS DISTINCT FROM 'plain' THEN 'set timeout to limit it, or cancel it'
 							-- The plain edition has no timeout.  Its cancel interrupts nothing, and refuses schedules.
 							WHEN s.kind = 'schedule' THEN 'or interrupt its worker'
-							ELSE 'or interrupt its worker and cancel the task'
+							-- Without the pause, a worker would take the interrupted task again at once.
+							ELSE 'or pause, interrupt its worker, cancel the task, and resume'
 						END) END]
 			WHEN health.state = 'behind' THEN
 				ARRAY['behind', concat(health.wait, ': ask ruststream.why, or raise max_wait',

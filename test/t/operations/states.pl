@@ -120,6 +120,16 @@ sub test_stalled
 	shows('slow', qr/^stalled\|task 2 has waited.*task 1 has run longest.*max_wait.*timeout.*cancel/, 'a task hangs');
 	like(status('slow', 'monitor'), qr/^stalled\|a task has waited.*a task is still/,
 		"$edition: a monitor sees no ids");
+	if ($edition eq 'plain')
+	{
+		make('handled', 'lease');
+		add('handled', 2);
+		sql(q{CREATE FUNCTION idle(payload jsonb) RETURNS void LANGUAGE sql AS ''});
+		sql("SELECT ruststream.subscribe('handled', 'handled', 'idle', lease => '1 h')");
+		sql("UPDATE handled SET locked_until = now() + interval '1 h' WHERE id = 1");
+		pass_minutes(6);
+		shows('handled', qr/^stalled.*pause, interrupt its worker, cancel/, 'a SQL handler needs a pause');
+	}
 	settle('slow', 'ack()', 1);
 	shows('slow', qr/^behind\|task 3 has waited/, 'a completion is progress');
 	sql("SELECT ruststream.alter_subscription('slow', rate_limit => 1)");
