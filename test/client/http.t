@@ -276,18 +276,32 @@ sub slots
 	return;
 }
 
-# A locked row holds up the worker for longer than the leases and the timeouts of its other requests.
+sub locked_row
+{
+	my $session = $mysql->session;
+	my $worker = work([qw(a b c d)], 3600, qw(--concurrency 2 --timeout 1h));
+	my %request = receive_all(2);
+	$session->do("START TRANSACTION; SELECT id FROM jobs WHERE id = 'a' FOR UPDATE");
+	answer($request{$_}, 200) for qw(a b);
+	is(answer_in_turn([200], [200]), 'c,d', "$name: a locked row holds up no other slot");
+	becomes(sub { ask('SELECT id FROM jobs') }, 'a', '.. and no other settlement');
+	$session->do('COMMIT');
+	like((finish($worker))[2], qr/delivered 4, of which 0 failed/, '.. and its answer counts afterwards');
+	return;
+}
+
+# A locked table holds up the worker for longer than the leases and the timeouts of its other requests.
 sub held_up
 {
 	my $session = $mysql->session;
 	my $worker = work([qw(a b c)], 8, qw(--concurrency 3 --timeout 7s));
 	my %request = receive_all(3);
-	$session->do("START TRANSACTION; SELECT id FROM jobs WHERE id = 'a' FOR UPDATE");
+	$session->do('LOCK TABLES jobs READ');
 	answer($request{a}, 200);
 	becomes(sub { ask('SELECT COUNT(*) FROM jobs WHERE locked_until < UTC_TIMESTAMP()') },
 		3, "$name: leases expire while a settlement waits");
 	answer($request{b}, 200);
-	$session->do('COMMIT');
+	$session->do('UNLOCK TABLES');
 	becomes(sub { ask('SELECT id FROM jobs') }, 'c', '.. but an answer that has arrived meanwhile counts');
 	answer($request{c}, 200);
 	like((finish($worker))[2], qr/delivered 3, of which 0 failed/, '.. and no request times out or is repeated');
@@ -573,6 +587,7 @@ for (sort keys %ENGINE)
 	policies();
 	parallel();
 	slots();
+	locked_row() if $name eq 'mysql';
 	held_up() if $name eq 'mysql';
 	rate_limit() if $name eq 'postgres';
 

@@ -244,13 +244,39 @@ read_answer(rs_row *row)
 		rs_fail_row(row, "", NULL, "%s", row->answer.reason);
 }
 
-/* Settle all rows in one transaction.  On failure, *stage says how far it has got. */
+/*
+ * Begin a transaction, and lock the rows.  Move those to the front that no other session has
+ * locked, and reduce *count to their number.  An interrupted worker waits for its last rows.
+ */
+static bool
+begin_settling(ruststream_worker *worker, rs_slot **slots, int *count)
+{
+	int locked = 0;
+
+	if (worker->handle->session == NULL || !rs_begin(worker, RS_FOR_US))
+		return false;
+	for (int i = 0; i < *count; i++)
+	{
+		rs_slot *slot = slots[i];
+		rs_binding with = rs_binding_of_row(row_of(slot));
+		bool is_busy;
+
+		if (!try_lock(&with, &is_busy))
+			return false;
+		if (is_busy)
+			continue;
+		slots[i] = slots[locked];
+		slots[locked++] = slot;
+	}
+	if (locked > 0 || *count < worker->slots.count || !atomic_load(&worker->interrupts))
+		*count = locked;
+	return true;
+}
+
+/* Settle all rows in the open transaction.  Advance *stage when it reaches the commit. */
 static bool
 settle_together(ruststream_worker *worker, rs_slot **slots, int count, rs_stage *stage)
 {
-	*stage = RS_STAGE_SETTLE;
-	if (worker->handle->session == NULL || !rs_begin(worker, RS_FOR_US))
-		return false;
 	for (int i = 0; i < count; i++)
 	{
 		rs_row *row = row_of(slots[i]);
@@ -267,18 +293,23 @@ settle_together(ruststream_worker *worker, rs_slot **slots, int count, rs_stage 
 	return true;
 }
 
+/*
+ * A row that another session has locked keeps its slot, but its lease can expire.  So it gets no
+ * later settle_at: the loop must try it again before each claim, which could take the row.
+ */
 static void
 settle(void *arg, rs_slot **slots, int count)
 {
 	ruststream_worker *worker = ((sender *) arg)->worker;
-	rs_stage stage;
+	rs_stage stage = RS_STAGE_SETTLE;
+	bool has_begun = begin_settling(worker, slots, &count);
 
 	for (int i = 0; i < count; i++)
 	{
 		read_answer(row_of(slots[i]));
 		slots[i]->is_over = true;
 	}
-	if (settle_together(worker, slots, count, &stage))
+	if (has_begun && settle_together(worker, slots, count, &stage))
 		return;
 	/* If a migration is the cause, notice it before the next claim. */
 	worker->next_reload = worker->next_columns = 0;

@@ -113,7 +113,7 @@ typedef struct rs_engine
 	bool (*is_due)(void *arg, int *socket);
 	/* Keep the leases alive, and set must_end for the tasks that are cancelled or lost. */
 	void (*extend)(void *arg, rs_slot **slots, int count);
-	/* Settle the tasks, or release those without an answer.  Set is_over, or a later settle_at. */
+	/* Settle the tasks, or release those without an answer.  A task stays until is_over is set. */
 	void (*settle)(void *arg, rs_slot **slots, int count);
 	bool (*is_interrupted)(void *arg);
 } rs_engine;

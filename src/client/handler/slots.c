@@ -102,13 +102,14 @@ free_settled(rs_slots *slots)
 	slots->count = kept;
 }
 
-/* Settle the tasks whose requests have ended.  Return false if there are none. */
+/* Settle the tasks whose requests have ended.  Return true if that has freed a slot. */
 static bool
 settle_finished(rs_slots *slots, const rs_engine *engine, void *arg)
 {
 	rs_slot *finished[RS_MAX_CONCURRENCY];
 	bool is_interrupted = engine->is_interrupted(arg);
 	int64_t now = rs_monotonic();
+	int occupied = slots->count;
 	int count = 0;
 
 	for (int i = 0; i < slots->count; i++)
@@ -121,7 +122,7 @@ settle_finished(rs_slots *slots, const rs_engine *engine, void *arg)
 		return false;
 	engine->settle(arg, finished, count);
 	free_settled(slots);
-	return true;
+	return slots->count < occupied;
 }
 
 /* Extend the leases that were claimed before a time.  So a short request needs no extension. */
