@@ -235,6 +235,28 @@ sub cascades
 	return;
 }
 
+# MariaDB shows a foreign key to an account with privileges on its table, but hides the key's rule.
+sub hidden_cascade
+{
+	my $drain = sub { (run('work', $server->url('pruner'), '--drain'))[2] };
+
+	queue('lease', @KEEPS, qw(--retention 1ms));
+	subscribe('--handler', $EFFECT);
+	ask(q{CREATE DATABASE billing;
+		CREATE TABLE billing.invoice (id BIGINT, FOREIGN KEY (id) REFERENCES app.jobs (id) ON DELETE CASCADE);
+		INSERT INTO jobs (id, ended, outcome) VALUES (9, '2001-01-01', 'completed');
+		INSERT INTO billing.invoice VALUES (9);
+		CREATE USER pruner@localhost;
+		GRANT ALL ON app.* TO pruner@localhost;
+		GRANT SELECT ON billing.invoice TO pruner@localhost});
+	like($drain->(), qr/ended tasks stay.*billing.invoice/, 'a privilege on the referring table reveals its key');
+	is(ask('SELECT id FROM billing.invoice'), 9, '.. so its row stays');
+	ask('REVOKE SELECT ON billing.invoice FROM pruner@localhost; GRANT REFERENCES ON billing.* TO pruner@localhost');
+	like($drain->(), qr/because ON DELETE CASCADE/, 'REFERENCES on the database reveals the rule');
+	ask('DROP DATABASE billing; DROP USER pruner@localhost');
+	return;
+}
+
 sub renamed_columns
 {
 	my ($form) = @_;
@@ -639,6 +661,7 @@ on_each_engine
 	retention();
 	pruning_rests();
 	cascades();
+	hidden_cascade() if $server;
 	replaced_outcome();
 	unusable_columns();
 	publishing();

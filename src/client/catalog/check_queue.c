@@ -338,7 +338,14 @@ rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena, co
 		return true;
 	if (!session->driver->find_cascade(session, &plan->table, &referring))
 		return false;
-	if (referring.count > 0)
+	if (referring.count == 0)
+		return true;
+	if (referring.row[0][1].kind == RS_NULL)
+		*reason = rs_print(arena,
+						   "ended tasks stay, because this account cannot see whether a foreign key"
+						   " of \"%s\" cascades (grant it REFERENCES on that whole database)",
+						   referring.row[0][0].text);
+	else
 		*reason =
 			rs_print(arena,
 					 "ended tasks stay, because ON DELETE CASCADE would also delete rows of \"%s\""

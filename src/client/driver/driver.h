@@ -241,7 +241,10 @@ typedef struct rs_driver
 	 */
 	bool (*read_structure)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
 						   rs_rows *indexes);
-	/* Append the name of one table that refers to this one with ON DELETE CASCADE, if any does. */
+	/*
+	 * Append one foreign key to this table that may have ON DELETE CASCADE, if there is any: the
+	 * name of its table, and its rule, which is NULL if this account cannot read it.
+	 */
 	bool (*find_cascade)(rs_session *session, const rs_table *table, rs_rows *referring);
 	/* Check that this server can serve a subscription.  May be NULL. */
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);

@@ -181,14 +181,21 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	return rs_query(base, indexes, of_indexes, RS_VALUES(rs_text(found[1].text)));
 }
 
-/* Search all databases.  The server hides the foreign keys for which we lack privileges. */
+/*
+ * Search all databases.  The server hides the foreign keys of a table on which we have no
+ * privilege.  MariaDB also hides their rules, unless we have more than SELECT on the whole
+ * database.
+ */
 static bool
 find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
 {
-	static const char query[] = "SELECT CONCAT(CONSTRAINT_SCHEMA, '.', TABLE_NAME)"
-								" FROM information_schema.REFERENTIAL_CONSTRAINTS"
-								" WHERE UNIQUE_CONSTRAINT_SCHEMA = ? AND REFERENCED_TABLE_NAME = ?"
-								" AND DELETE_RULE = 'CASCADE' ORDER BY 1 LIMIT 1";
+	static const char query[] =
+		"SELECT CONCAT(k.TABLE_SCHEMA, '.', k.TABLE_NAME), r.DELETE_RULE"
+		" FROM information_schema.KEY_COLUMN_USAGE AS k"
+		" LEFT JOIN information_schema.REFERENTIAL_CONSTRAINTS AS r"
+		" USING (CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME)"
+		" WHERE k.REFERENCED_TABLE_SCHEMA = ? AND k.REFERENCED_TABLE_NAME = ?"
+		" AND (r.DELETE_RULE IS NULL OR r.DELETE_RULE = 'CASCADE') ORDER BY 1 LIMIT 1";
 
 	return rs_query(base, referring, query,
 					RS_VALUES(rs_text(table->schema), rs_text(table->name)));

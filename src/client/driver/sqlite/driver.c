@@ -237,7 +237,8 @@ static bool
 find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
 {
 	static const char query[] =
-		"SELECT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name, 'main') AS k"
+		"SELECT t.name, k.on_delete"
+		" FROM sqlite_schema AS t, pragma_foreign_key_list(t.name, 'main') AS k"
 		" WHERE t.type = 'table' AND k.\"table\" = ? COLLATE NOCASE AND k.on_delete = 'CASCADE'"
 		" ORDER BY 1 LIMIT 1";
 
