@@ -221,6 +221,11 @@ sub cascades
 	like((stop($worker))[2], $reason, '.. and logs it');
 	is($left->(), '1 1', '.. and keeps both rows');
 	like(must('status', $url, '--json'), qr/"explanation":"$reason/, 'status explains it');
+	ask('DELETE FROM ruststream_state');
+	$worker = start({}, 'work', $url);
+	eventually { ask('SELECT COUNT(*) FROM ruststream_state') == 1 };
+	is(ask('SELECT COUNT(explanation) FROM ruststream_state'), 0, '.. but a heartbeat searches for no foreign keys');
+	stop($worker);
 
 	unlike($attach->(qw(--retention 1ms --cascade)), $reason, 'attach takes the consent');
 	like(must('status', $url, '--json'), qr/"explanation":null/, '.. which ends the explanation');

@@ -309,7 +309,10 @@ find_unreadable_time(rs_session *session, rs_plan *plan, ruststream_status *stat
 	return true;
 }
 
-/* Say why ended tasks do not expire, unless there is a more urgent explanation. */
+/*
+ * Say why ended tasks do not expire, unless there is a more urgent explanation.  Workers do not
+ * store this with their state, because MariaDB opens all tables of the server to find foreign keys.
+ */
 static bool
 explain_history(rs_session *session, rs_plan *plan, ruststream_status *status)
 {
@@ -329,7 +332,7 @@ inspect(rs_session *session, rs_plan *plan, ruststream_status *status)
 		status->explanation = NULL;
 	}
 	return rs_bind_subscription(session, plan) && count_rows(session, plan, status) &&
-		   find_unreadable_time(session, plan, status) && explain_history(session, plan, status);
+		   find_unreadable_time(session, plan, status);
 }
 
 /* Inspect a subscription whose workers run, and store its state. */
@@ -408,7 +411,7 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 	bool done;
 
 	if (!rs_load_subscription(session, &plan, status.subscription) ||
-		!inspect(session, &plan, &status))
+		!inspect(session, &plan, &status) || !explain_history(session, &plan, &status))
 	{
 		status.state = "broken";
 		status.explanation = rs_print(&plan.arena, "%s", session->error->message);
