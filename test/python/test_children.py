@@ -492,6 +492,32 @@ def test_no_process_outlives_a_killed_worker(app, victim):
 
 
 @long
+@one_edition
+@pytest.mark.parametrize("count", [0, 2])
+def test_a_child_ends_quietly_if_its_input_ends(db, app, count):
+    app.define(
+        f"""
+        import itertools
+        from pg_ruststream.worker import child
+
+        # The input ends before Open, or before the Token that a short lease needs.
+        read = child._read
+        child._read = lambda link: itertools.islice(read(link), {count})
+        queue(lease="5 s")
+
+        @task
+        def insert(n):
+            begin().execute("INSERT INTO done VALUES (1)")
+        """
+    )
+    app.enqueue("insert", 1)
+    app.work()
+    app.until_log("exited with status|StopIteration")
+    assert "StopIteration" not in app.log()
+    assert db.done() == []
+
+
+@long
 def test_suspects_run_one_at_a_time_beside_other_tasks(db, app):
     app.define(
         """

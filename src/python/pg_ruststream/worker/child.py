@@ -21,7 +21,7 @@ import psutil
 from ..database.adapters import Adapter, AsyncAdapter
 from ..execution.attempts import Attempt
 from . import forks, messages, processes
-from .messages import End, Ready, Run
+from .messages import End, Open, Ready, Run, Token
 from .runner import Runner, Slot
 
 _slot: ContextVar["_AsyncSlot | None"] = ContextVar("the async slot", default=None)
@@ -42,7 +42,8 @@ class _MainSlot(Slot):
             attempt.stop()
 
     async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
-        self.runner.receive(next(self.runner.incoming))
+        # If the worker is gone, the task must not commit.
+        self.runner.receive(next(self.runner.incoming, Token(self.job.job, None)))
 
 
 class _ThreadSlot(Slot):
@@ -121,14 +122,19 @@ def _read(link: socket.socket) -> Iterator[Any]:
 
 
 class _Child(Runner):
-    def __init__(self, adapter: Adapter, link: socket.socket) -> None:
+    def __init__(
+        self,
+        adapter: Adapter,
+        link: socket.socket,
+        incoming: Iterator[Any],
+        settings: Open,
+    ) -> None:
         self.link = link
         self.link_lock = threading.Lock()
-        self.incoming = _read(link)
+        self.incoming = incoming
         self.pid = os.getpid()
         self.is_signalled = False
         self.programs: list[psutil.Process] = []  # of the task that has got the signal
-        settings = next(self.incoming)
         self.is_shared = settings.is_shared
         super().__init__(adapter, settings, self.write)
 
@@ -169,9 +175,15 @@ class _Child(Runner):
 
 def serve(adapter: Adapter, link: socket.socket) -> None:
     """Run the jobs that arrive on a socket, until the worker closes it."""
-    with forks.terminable(), closing(_Child(adapter, link)) as child:
+    incoming = _read(link)
+    settings = next(incoming, None)
+    if settings is None:  # The worker is gone.
+        return
+    with forks.terminable(), closing(
+        _Child(adapter, link, incoming, settings)
+    ) as child:
         if not child.is_shared:
             signal.signal(signal.SIGUSR1, child.on_signal)
         child.send(Ready(child.pid))
-        for message in child.incoming:
+        for message in incoming:
             child.receive(message)
