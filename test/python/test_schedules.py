@@ -152,6 +152,34 @@ def test_a_slow_cron_misses_times_and_has_no_transaction(db, work):
 
 
 @pytest.mark.long
+def test_a_redriven_task_that_hangs_stalls_its_schedule(db, work):
+    times = []
+
+    @cron("1 s", name="x")
+    async def run(at):
+        times.append(at)
+        if len(times) == 1:
+            raise pg_ruststream.DeadLetter("bad")
+        if at == times[0]:
+            await asyncio.Event().wait()
+
+    pg_ruststream.queue(max_wait="2 s")
+    work(grace=0)
+    db.until("bool_or(result = 'succeeded') FROM ruststream.schedule_runs")
+    [dead] = db.tasks("id", "outcome = 'dead'")
+    db.execute("SELECT ruststream.redrive('ruststream_tasks.task')")
+    db.until(lambda: times.count(times[0]) == 2)
+    db.until(
+        "state = 'stalled' AND explanation ~ 'the open task'"
+        " FROM ruststream.status WHERE subscription = 'x'",
+        pause=0.2,
+    )
+    calls = len(times)
+    pg_ruststream.cancel(db.connection, dead)
+    db.until(lambda: len(times) > calls)
+
+
+@pytest.mark.long
 def test_a_schedule_with_arguments(db, report, work):
     report.schedule(db.connection, "a", "0 3 1 6 *", args=[1])
     report.schedule(db.connection, "b", "0 3 1 6 *", args=[2])

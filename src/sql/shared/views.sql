@@ -236,6 +236,10 @@ FROM ruststream_internal.visible_subscription AS s
 							ELSE coalesce('task ' || w.ids[1] || ' has run longest', 'a task is still running') END,
 						CASE
 							WHEN s.is_claimed THEN 'set the worker''s timeout to limit it, or cancel it'
+							WHEN EXISTS (SELECT FROM ruststream.schedule AS o
+								WHERE o.name = s.name AND o.processed_at IS NULL AND o.delegated_run = o.run_at)
+							THEN 'or ask ruststream.why about the open task that has this schedule as its '
+								|| 'partition key, and cancel it if it hangs'
 							WHEN n.no_workers IS DISTINCT FROM 'plain' THEN 'set timeout to limit it, or cancel it'
 							-- The plain edition has no timeout.  Its cancel interrupts nothing, and refuses schedules.
 							WHEN s.kind = 'schedule' THEN 'or interrupt its worker'

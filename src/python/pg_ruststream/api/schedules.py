@@ -116,20 +116,21 @@ BEGIN
         RETURN ruststream_tasks.follow_task(delivery);
     END IF;
 
-    -- Wait for an earlier task, such as one of run_now or a redriven one.  The schedule
-    -- may have had another queue.  Other tasks may share its key.
+    -- Wait for another run, such as one of run_now.  Once this run is reported, no later
+    -- time replaces it, so status sees how long it waits below.
+    IF NOT ruststream_internal.report_run(own.name, delivery.id, started_at => NULL,
+        ended_at => NULL, attempts => 0, result => 'waiting', error => NULL)
+    THEN
+        RETURN ruststream.snooze(delay);
+    END IF;
+
+    -- Wait for a task that no run follows, such as a redriven one.  The schedule may
+    -- have had another queue.  Other tasks may share its key.
     PERFORM FROM ruststream_tasks.task
     WHERE group_name = ANY (ARRAY(SELECT name FROM ruststream_tasks.queue))
         AND partition_key = own.name AND processed_at IS NULL
         AND payload ->> 'schedule' = own.name;
     IF FOUND THEN
-        RETURN ruststream.snooze(delay);
-    END IF;
-
-    -- An earlier run may not yet have seen the end of its task.
-    IF NOT ruststream_internal.report_run(own.name, delivery.id, started_at => NULL,
-        ended_at => NULL, attempts => 0, result => 'waiting', error => NULL)
-    THEN
         RETURN ruststream.snooze(delay);
     END IF;
 
