@@ -81,3 +81,19 @@ def test_a_lowered_limit_only_causes_a_warning(db, url, caplog):
     task.enqueue(db.connection)
     assert pg_ruststream.run_pending(db.connection) == 1
     assert "allows only 2 attempts" in caplog.text
+
+
+@pytest.mark.long
+def test_a_running_worker_extends_a_shortened_lease_in_time(db, work):
+    @pg_ruststream.task
+    def slow():
+        for _ in range(2):
+            old = db.tasks("locked_until")
+            db.until(lambda: db.tasks("locked_until") != old)
+
+    pg_ruststream.queue(lease="1 h")
+    work()
+    db.until("count(*) > 0 FROM ruststream.external_workers")
+    db.execute("SELECT ruststream.alter_subscription('default', lease => '2 s')")
+    slow.enqueue(db.connection)
+    db.until(lambda: db.tasks("outcome") == ["completed"])

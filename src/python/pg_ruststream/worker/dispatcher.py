@@ -22,7 +22,7 @@ from ..logs import log
 from .executor import CLEANUP, Executor
 from .heartbeat import Heartbeat
 from .jobs import Ending, Job
-from .leases import Lease, Leases, log_completion
+from .leases import SERVER_TIME, Lease, Leases, log_completion
 from .sessions import RETRY_DELAY, Session, Waiter
 
 # In seconds:
@@ -350,8 +350,13 @@ class Dispatcher:
             # a burst would exceed the rate limit, and the pause would delay urgent tasks.
             size = min(size, max(1, int(_MAX_BURST / subscription.slot)))
         try:
-            rows = self.session.run(subscription.claim(size))
-            leases = [Lease(Job(subscription, row, self.on_end)) for row in rows]
+            rows = self.session.run(
+                f"SELECT {SERVER_TIME}, * FROM ({subscription.claim(size)}) AS claimed"
+            )
+            leases = [
+                Lease(Job(subscription, row, self.on_end), server_time)
+                for server_time, *row in rows
+            ]
             jobs = (lease.job for lease in leases)
             runs = [
                 j.delivery

@@ -32,19 +32,21 @@ from .sessions import RETRY_DELAY, Session
 _CANCEL_INTERVAL = 1  # seconds between two searches for cancelled tasks
 _CLOSING_MARGIN = 2  # seconds for the message Closing to prevent the first extension
 
+#: The column that a claim or an extension selects for Lease.renew.
+SERVER_TIME = "extract(epoch FROM pg_catalog.statement_timestamp())::pg_catalog.float8"
+
 
 class Lease:
     """The times at which the dispatcher must act for a job."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, server_time: float) -> None:
         self.job = job
         self.subscription = job.subscription
         self.delivery = job.delivery
         self.claimed_at = time.monotonic()
-        self.seconds = self.subscription.lease or 0
-        self.extend_at = self.ends_at = 0.0
+        self.seconds = self.extend_at = self.ends_at = 0.0
         self.settle_at: float | None = None  # is set if it cannot be acked in a set
-        self.renew()
+        self.renew(server_time)
         job.token_lasts_until = self.extend_at - _CLOSING_MARGIN
         # An expired lease suggests that the task has crashed a whole worker, as when a
         # container runs out of memory.  Another such crash would make this task dead.
@@ -52,7 +54,13 @@ class Lease:
         is_last = self.delivery.attempt == job.policy.max_attempts
         self.is_suspect = self.has_expired_before and is_last
 
-    def renew(self) -> None:
+    def renew(self, server_time: float) -> None:
+        """Plan the next extension, after a statement that has returned a new token."""
+        assert self.subscription.lease and self.delivery.lease
+        # A newer release may have shortened the lease since this worker has started.  The
+        # token is its end, in microseconds since 1970.
+        granted = int(self.delivery.lease) / 1e6 - server_time
+        self.seconds = min(self.subscription.lease, granted)
         now = time.monotonic()
         self.extend_at, self.ends_at = now + self.seconds / 3, now + self.seconds
 
@@ -187,8 +195,8 @@ class Leases:
         try:
             with self.session.transaction():
                 rows = self.session.run(
-                    f"SELECT ruststream.extend({quote(subscription.name)}, id, lease)"
-                    f" FROM unnest({_arrays(leases)}) AS held (id, lease)"
+                    f"SELECT ruststream.extend({quote(subscription.name)}, id, lease),"
+                    f" {SERVER_TIME} FROM unnest({_arrays(leases)}) AS held (id, lease)"
                 )
         except psycopg.Error as error:
             if self.session.is_lost:
@@ -202,9 +210,9 @@ class Leases:
             self.extend(subscription, leases[: len(leases) // 2])
             self.extend(subscription, leases[len(leases) // 2 :])
             return
-        for lease, (token,) in zip(leases, rows, strict=True):
+        for lease, (token, server_time) in zip(leases, rows, strict=True):
             lease.delivery.lease = token
-            lease.renew()
+            lease.renew(server_time)
 
     def on_extend_error(self, lease: Lease, error: psycopg.Error) -> None:
         if error.sqlstate == LEASE_LOST:
