@@ -121,9 +121,11 @@ BEGIN
 			first_writer := least(first_writer, memo.writers[i]);
 		END IF;
 	END LOOP;
-	-- A column such as timestamptz(3) has rounded the times.
+	-- A column such as timestamptz(3) has rounded the times.  A publisher chooses them, so they must not overflow.
 	RETURN times + coalesce((
-		SELECT multirange(tstzrange(min(b.due) - margin, max(b.due) + margin, '[]'))
+		SELECT multirange(tstzrange(
+			CASE WHEN min(b.due) > '0001-01-01' THEN min(b.due) - margin ELSE '-infinity' END,
+			CASE WHEN max(b.due) < '9999-01-01' THEN max(b.due) + margin ELSE 'infinity' END, '[]'))
 		FROM ruststream_internal.backdated AS b
 		WHERE b.subscription_id = $1 AND b.writer >= first_writer HAVING count(*) > 0), '{}');
 END $$;

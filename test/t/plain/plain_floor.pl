@@ -181,9 +181,16 @@ GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO publi
 GRANT SELECT ON ruststream_internal.queue TO publisher;
 GRANT INSERT, SELECT (id) ON keyless TO publisher;
 SQL
-my $backdated = sql(q{SELECT ruststream.publish('keyless', '1', run_at => now() - interval '3 h')},
-	$node->open_session('postgres', 'publisher'));
+my $publisher = $node->open_session('postgres', 'publisher');
+my $backdated = sql(q{SELECT ruststream.publish('keyless', '1', run_at => now() - interval '3 h')}, $publisher);
 is(deliver('keyless'), $backdated, 'a claim finds the past run_at of a role that may only publish');
+
+sql('GRANT INSERT, SELECT (id) ON grouped TO publisher');
+$backdated = sql(<<'SQL', $publisher);
+SELECT ruststream_internal.record_backdated('grouped', '294276-12-31 23:59:59.9+00', NULL);
+SELECT ruststream.publish('grouped', '1', 'grouped', run_at => '4714-11-24 00:00+00 BC')
+SQL
+is(deliver('grouped'), $backdated, 'that role cannot make claims fail with the earliest or the latest time');
 
 sql(q{INSERT INTO handled (retry_after) VALUES ('epoch')});
 sql(q{CALL ruststream.drain('handled')});
