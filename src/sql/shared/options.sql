@@ -94,6 +94,8 @@ AS $$
 DECLARE
 	stored pg_catalog.jsonb := to_jsonb(s);
 	o pg_catalog.record;
+	span interval;
+	longest interval;
 BEGIN
 	FOR o IN SELECT d.name, d.type, d.allowed, stored ->> d.name AS value FROM ruststream_internal.options() AS d LOOP
 		IF o.type = 'integer' THEN
@@ -102,7 +104,13 @@ BEGIN
 					HINT = format('Use a number from %s to %s.', VARIADIC o.allowed);
 			END IF;
 		ELSIF o.type = 'interval' THEN
-			IF o.value::interval NOT BETWEEN o.allowed[1]::interval AND o.allowed[2]::interval THEN
+			span := o.value;
+			longest := o.allowed[2];
+			-- Huge months, days and hours could cancel each other, and then overflow in the views of other roles.
+			IF span NOT BETWEEN o.allowed[1]::interval AND longest
+				OR date_trunc('month', span) NOT BETWEEN -longest AND longest
+				OR date_trunc('day', span) NOT BETWEEN -longest AND longest
+			THEN
 				RAISE invalid_parameter_value USING MESSAGE = format('%s is out of range', o.name),
 					HINT = format('Use an interval from %s to %s.', VARIADIC o.allowed);
 			END IF;

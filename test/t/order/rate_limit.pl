@@ -91,6 +91,13 @@ SQL
 		sql(q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'daily'}),
 		qr/^external\|.*rate_limit of 1 per 1 day/,
 		"$database: status names the limit");
+	for my $period ('70000000 mons -2100000000 days +1 s', '-100000000 days +2400000001 h')
+	{
+		like(
+			error_of("SELECT ruststream.alter_subscription('daily', rate_period => '$period')"),
+			qr/rate_period is out of range/,
+			"$database: a period of $period is refused, because it could overflow in status");
+	}
 
 	sql(q{SELECT ruststream.alter_subscription('daily', rate_limit => 20, rate_period => '1 s')});
 	is(sql(<<'SQL'), "4\nt", "$database: a new limit applies immediately, and a claim of 4 rows uses 4 slots");
