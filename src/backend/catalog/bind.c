@@ -14,10 +14,12 @@
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"
 
+#include "access/genam.h"
 #include "access/htup_details.h"
 #include "access/relation.h"
 #include "access/transam.h"
 #include "catalog/catalog.h"
+#include "catalog/pg_attrdef.h"
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
@@ -25,8 +27,8 @@
 #include "catalog/pg_type.h"
 #include "commands/trigger.h"
 #include "nodes/nodeFuncs.h"
-#include "rewrite/rewriteHandler.h"
 #include "utils/builtins.h"
+#include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 #include "utils/syscache.h"
@@ -125,18 +127,50 @@ is_literal_null(const Node *expression)
 	return IsA(expression, Const) && ((const Const *) expression)->constisnull;
 }
 
+/* Return the default of a column or else of its type, or NULL.  This does not lock the table. */
+static Node *
+read_default(Oid relid, AttrNumber attnum, Oid type)
+{
+	Relation defaults = relation_open(AttrDefaultRelationId, AccessShareLock);
+	ScanKeyData keys[2];
+	SysScanDesc scan;
+	HeapTuple tuple;
+	Node *expression;
+	bool isnull;
+
+	ScanKeyInit(&keys[0], Anum_pg_attrdef_adrelid, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(relid));
+	ScanKeyInit(&keys[1], Anum_pg_attrdef_adnum, BTEqualStrategyNumber, F_INT2EQ,
+				Int16GetDatum(attnum));
+	scan = systable_beginscan(defaults, AttrDefaultIndexId, true, NULL, lengthof(keys), keys);
+	tuple = systable_getnext(scan);
+	if (HeapTupleIsValid(tuple))
+		expression = stringToNode(TextDatumGetCString(
+			heap_getattr(tuple, Anum_pg_attrdef_adbin, RelationGetDescr(defaults), &isnull)));
+	else
+		expression = get_typdefault(type);
+	systable_endscan(scan);
+	relation_close(defaults, AccessShareLock);
+	return expression;
+}
+
 /* Refuse a default for processed_at.  Unlike DROP DEFAULT, the remedy also overrides a domain. */
 static void
-check_processed_default(Relation relation, Form_pg_attribute attribute)
+check_processed_default(Oid relid, const RsQueue *queue)
 {
-	const char *name = quote_identifier(NameStr(attribute->attname));
-	const char *table = rs_relation_label(RelationGetRelid(relation));
+	const char *name = queue->table.column[RS_ROLE_PROCESSED_AT];
+	AttrNumber attnum = name == NULL ? InvalidAttrNumber : get_attnum(relid, name);
+	const char *table;
 
-	if (!is_literal_null(build_column_default(relation, attribute->attnum)))
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("processed_at column %s of table %s has a default", name, table),
-				errdetail("New tasks would count as finished, and never run."),
-				rs_errremedy(psprintf("ALTER TABLE %s ALTER %s SET DEFAULT NULL", table, name)));
+	if (attnum == InvalidAttrNumber ||
+		is_literal_null(read_default(relid, attnum, queue->type[RS_ROLE_PROCESSED_AT])))
+		return;
+	name = quote_identifier(name);
+	table = rs_relation_label(relid);
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("processed_at column %s of table %s has a default", name, table),
+			errdetail("New tasks would count as finished, and never run."),
+			rs_errremedy(psprintf("ALTER TABLE %s ALTER %s SET DEFAULT NULL", table, name)));
 }
 
 static void
@@ -396,14 +430,20 @@ check_ordering_group_column(Relation relation, const RsQueue *queue)
 			errhint("Give the column a deterministic collation."));
 }
 
-/* A change of a partition must outdate engines: it can add a trigger, or move rows (tid.c). */
+/*
+ * Watch and check the partitions, without locking them.  A change of a partition must outdate
+ * engines: it can add a trigger or a default, or move rows (tid.c).
+ */
 static void
-watch_partitions(Oid relid)
+bind_partitions(const RsQueue *queue)
 {
 	ListCell *cell;
 
-	foreach (cell, find_all_inheritors(relid, NoLock, NULL))
+	foreach (cell, find_all_inheritors(queue->relid, NoLock, NULL))
+	{
 		rs_watch_relation(lfirst_oid(cell));
+		check_processed_default(lfirst_oid(cell), queue);
+	}
 }
 
 /* Return true if a partition has triggers.  This locks no partition. */
@@ -501,17 +541,16 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 		check_role_column(relation, (rs_role) role, attribute);
 		if (role == RS_ROLE_ID)
 			check_id(relation, attribute, queue);
-		if (role == RS_ROLE_PROCESSED_AT)
-			check_processed_default(relation, attribute);
 		queue->attnum[role] = attribute->attnum;
 		queue->type[role] = attribute->atttypid;
 	}
+	check_processed_default(queue->relid, queue);
 	check_order_columns(relation, queue);
 	queue->table.headers_are_json = queue->type[RS_ROLE_HEADERS] == JSONOID;
 	if (queue->table.column[RS_ROLE_ATTEMPT] != NULL)
 		queue->table.attempt_max = largest_integer(getBaseType(queue->type[RS_ROLE_ATTEMPT]));
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
-		watch_partitions(queue->relid);
+		bind_partitions(queue);
 	queue->may_undo = may_undo(relation);
 	queue->table.has_delay_index = rs_has_delay_index(relation, queue);
 	check_ordering_group_column(relation, queue);

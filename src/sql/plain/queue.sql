@@ -362,6 +362,21 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return the OIDs of the defaults that processed_at has in a queue's table and its partitions.
+CREATE OR REPLACE FUNCTION ruststream_internal.processed_defaults(queue ruststream_internal.queue)
+RETURNS oid[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	tree pg_catalog.oid[] := ruststream_internal.tree(queue.relation);
+BEGIN
+	RETURN ARRAY(
+		SELECT (SELECT d.oid FROM pg_attrdef AS d WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum)
+		FROM pg_attribute AS a
+		WHERE a.attrelid = ANY (tree) AND a.attname = queue.processed_at_column AND a.atthasdef ORDER BY 1);
+END $$;
+
 -- Refuse a column that cannot have its role.  "types" are those of roles().
 CREATE OR REPLACE FUNCTION ruststream_internal.check_column(queue ruststream_internal.queue, role text, types regtype[])
 RETURNS void
@@ -413,7 +428,9 @@ BEGIN
 			MESSAGE = refusal || 'it is NOT NULL',
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
 	ELSIF role = 'processed_at' THEN
-		PERFORM ruststream_internal.check_processed_default(queue.relation, name);
+		PERFORM ruststream_internal.check_processed_default(t.id, name)
+		FROM unnest(ruststream_internal.tree(queue.relation)) AS t (id)
+		WHERE t.id = queue.relation OR (SELECT c.relispartition FROM pg_class AS c WHERE c.oid = t.id);
 	ELSIF role IN ('priority', 'retry_after') AND ruststream_internal.if_nullable(queue.relation, name) IS NOT NULL THEN
 		PERFORM ruststream_internal.refuse_nullable(queue.relation,
 			ruststream_internal.if_nullable(queue.relation, queue.priority_column),

@@ -282,6 +282,22 @@ sub test_processed_default
 		is(rows("SELECT remedy FROM ruststream.why('born', '2')"), $remedy, '.. and why has the remedy');
 		rows("SELECT ruststream.unsubscribe('born'); DROP TABLE born");
 	}
+
+	s/born/leaf/ for $problem, $remedy;
+	rows(<<'SQL');
+CREATE TABLE born (id serial PRIMARY KEY, done timestamptz(3)) PARTITION BY RANGE (id);
+CREATE INDEX ON born (id) WHERE done IS NULL;
+CREATE TABLE branch PARTITION OF born DEFAULT PARTITION BY RANGE (id);
+CREATE TABLE leaf (done timestamptz(3) DEFAULT now(), id integer NOT NULL);
+ALTER TABLE branch ATTACH PARTITION leaf DEFAULT
+SQL
+	like(messages($attach_born), qr/^55000.*$problem.*$remedy/s, 'nor can a partition have such a default');
+	rows("$remedy; $attach_born; SELECT ruststream.subscribe('born', 'born', NULL); $publish");
+	is(rows($claim), '1|t', '.. unless it is NULL');
+	rows('ALTER TABLE leaf ALTER done SET DEFAULT now()');
+	is(rows("SELECT state, explanation FROM ruststream.status WHERE subscription = 'born'"),
+		"broken|$problem", '.. and status shows a later default');
+	rows("SELECT ruststream.unsubscribe('born'); DROP TABLE born");
 	return;
 }
 
