@@ -74,7 +74,7 @@ await_schedule(worker *me)
 	{
 		if (!run_sql(me,
 					 "SELECT WHERE pg_catalog.current_setting('transaction_read_only')::boolean"
-					 " OR EXISTS (SELECT FROM ruststream_internal.visible_subscription"
+					 " OR EXISTS (SELECT FROM ruststream.subscriptions"
 					 " WHERE kind OPERATOR(pg_catalog.=) 'schedule')",
 					 NULL))
 			return false;

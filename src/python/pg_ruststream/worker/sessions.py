@@ -31,8 +31,8 @@ _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
 # On a demoted server, the error of ruststream.work makes the session connect again.
 _NEEDS_WORK = """
     SELECT pg_catalog.current_setting('transaction_read_only')::boolean OR EXISTS (
-        SELECT FROM ruststream_internal.subscription
-        WHERE handler_oid OPERATOR(pg_catalog.<>) 0
+        SELECT FROM ruststream.subscriptions
+        WHERE handler IS NOT NULL
             AND (kind OPERATOR(pg_catalog.=) 'schedule') IS {schedules})"""
 
 
