@@ -1,5 +1,5 @@
 # The schema ruststream has exactly the objects of the SQL reference, and other roles may execute only the internal
-# functions that they need.
+# functions that they need.  Clients use only the internal objects that an update keeps.
 use strict;
 use warnings;
 
@@ -70,6 +70,18 @@ like(
   for 'CALL ruststream.wait_for()', map { "SELECT ruststream.$_" } q{on_change('pg_class', 'f')}, q{derive('t')},
   q{refresh('s')},
   q{run_pending('s')}, q{why(subscription => 's', key => '1')};
+
+# ----------------------------------------------------------- the kept internals
+
+my $kept = slurp_file("$source/test/kept-internals.sql");
+is(($node->psql($_, $kept))[2], '', "$_: the internal objects that old clients use still exist") for sort keys %install;
+
+my @users = slurp_file("$source/docs/editions/plain-sql.md");
+find(sub { push @users, slurp_file($_) if -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql' },
+	map { "$source/src/$_" } qw(cli dbt python/pg_ruststream));
+my $internal_name = qr/\bruststream_internal\.(\w+)/;
+is(only_in([ map { /$internal_name/g } @users ], [ $kept =~ /$internal_name/g ]),
+	'', 'kept-internals.sql has each internal name that a client uses');
 
 # ----------------------------------------------------------------- a new option
 

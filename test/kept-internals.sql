@@ -1,0 +1,44 @@
+/*
+ * The internal objects that an update must keep, with their meaning and their privileges.
+ *
+ * interface.pl runs this file in both editions, and checks that it has each internal name that a client or a
+ * documented GRANT uses.  If a client begins to read another column, add it here.  Remove something only if the
+ * previous release does not use it either.
+ */
+SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') AS is_extension \gset
+
+-- Python, dbt and the command line read these.  The console passes whole rows of the first two to its page.
+SELECT subscription, kind, queue, owner, state, explanation, workers, workers_wanted, ready, waiting, running, dead,
+	capped, oldest, rate, delivered, failed, last_error, last_error_at, progress, time_left, last_periodic_refresh_at
+FROM ruststream_internal.full_status;
+SELECT subscription, target, view, key, target_lag, refresh_interval FROM ruststream_internal.visible_target;
+SELECT id, name, kind, queue, workers, paused, owner, is_own, is_reassigned, address, target
+FROM ruststream_internal.visible_subscription;
+SELECT ready FROM ruststream_internal.depth(1) WHERE false;
+SELECT name, type, functions FROM ruststream_internal.options();
+SELECT ruststream_internal.citus_kind('pg_class'::regclass),
+	ruststream_internal.header('{}'::json, 'name'),
+	ruststream_internal.release_reason('{}'::text, now());
+
+-- Clients recognize ruststream_derive and the plain SQL edition by the existence of these tables.
+\if :is_extension
+SELECT FROM ruststream_internal.derived;
+\else
+SELECT FROM ruststream_internal.memo;
+\endif
+
+-- Python's apply stores functions that call this in the user's database.
+SELECT ruststream_internal.report_run('name', 'id', started_at => now(), ended_at => now(), attempts => 0,
+	result => 'waiting', error => '')
+WHERE false;
+
+-- Never remove the rest.  Users' migrations have the grants of docs/editions/plain-sql.md, which also name views above.
+SELECT FROM ruststream_internal.queue, ruststream_internal.visible_heartbeat;
+
+-- Dumps of the extensions name these.
+\if :is_extension
+SELECT rows FROM ruststream_internal.dumped;
+SELECT rows FROM ruststream_internal.dumped_view;
+SELECT last_value FROM ruststream_internal.subscription_id;
+SELECT 'ruststream_internal.record_change()'::regprocedure;
+\endif
