@@ -10,12 +10,13 @@
 
 -- These tables stand in for your application and for pg_cron.
 CREATE TABLE sale (region text, amount numeric, sold_at timestamptz);
+CREATE FUNCTION totals() RETURNS numeric LANGUAGE sql AS 'SELECT sum(amount) FROM sale';
 CREATE SCHEMA cron;
 CREATE TABLE cron.job (jobid bigint, schedule text, command text, username text, active boolean,
     jobname text, database text DEFAULT current_database());
 INSERT INTO cron.job VALUES (9, '@daily', 'DELETE FROM sale', 'app', true, 'elsewhere', 'other'),
     (10, '@reboot', 'SELECT 1', 'app', true, 'start', DEFAULT);
-INSERT INTO cron.job VALUES (1, '0 3 * * *', 'SELECT sum(amount) FROM sale', 'app', true, 'totals'),
+INSERT INTO cron.job VALUES (1, '0 3 * * *', 'SELECT totals()', 'app', true, 'totals'),
     (2, '30 seconds', $$DELETE FROM sale WHERE sold_at < now() - interval '1 year'$$, 'app', true, NULL),
     (3, '0 0 $ * *', 'SELECT sum(amount) FROM sale', 'app', false, 'month''s end'),
     (4, '@daily', 'vacuum sale', 'app', true, 'vacuum'), (5, '@hourly', ' CALL maintain()', 'app', true, 'partitions'),
@@ -23,14 +24,15 @@ INSERT INTO cron.job VALUES (1, '0 3 * * *', 'SELECT sum(amount) FROM sale', 'ap
     (7, '@daily', '/* select */ REINDEX TABLE CONCURRENTLY sale', 'app', true, 'reindex'),
     (8, '@daily', ' REFRESH MATERIALIZED VIEW CONCURRENTLY m; ANALYZE m; ', 'app', false, 'view');
 
--- Move the jobs.  Then remove them with cron.unschedule, so that they do not run twice.
+-- Move the jobs.  Each command becomes a function cron_job_ID in your current schema.
+-- Then remove the moved jobs with cron.unschedule, so that they do not run twice.
 DO $$
 DECLARE
     job record;
 BEGIN
     FOR job IN
         SELECT coalesce(jobname, 'job ' || jobid) AS name,
-            schedule, command, active
+            'cron_job_' || jobid AS handler, schedule, command, active
         FROM cron.job
         WHERE username = current_user AND database = current_database()
     LOOP
@@ -44,9 +46,8 @@ BEGIN
         EXECUTE format(
             'CREATE FUNCTION %I() RETURNS void LANGUAGE plpgsql '
             'SET TimeZone FROM CURRENT AS %L',
-            job.name, format('BEGIN EXECUTE %L; END', job.command));
-        PERFORM ruststream.schedule(job.name, job.schedule,
-            format('%I', job.name));
+            job.handler, format('BEGIN EXECUTE %L; END', job.command));
+        PERFORM ruststream.schedule(job.name, job.schedule, job.handler);
         IF NOT job.active THEN
             PERFORM ruststream.pause(job.name);
         END IF;
