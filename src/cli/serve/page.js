@@ -182,9 +182,9 @@ const progressPart = row => typeof row.progress === 'number' && h('div', {class:
 	`${Math.floor(100 * row.progress)} %`, row.time_left !== null && ` · ${duration(row.time_left)} left`);
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
-	failed: 'Failed deliveries since the counters were reset', dead: 'Tasks that have failed for good', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
-	busy: 'The share of the last minute that its runs took', lag: 'The age of the oldest change that is not applied yet',
-	'last periodic refresh': 'When the passing of time was last applied'};
+	failed: 'Failed deliveries since the counters were reset', dead: 'Tasks that have failed and will not be retried', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
+	busy: 'The share of the last minute that workers spent on this view', lag: 'The age of the oldest change that is not applied yet',
+	'last periodic refresh': 'When the view was last refreshed because its query depends on the current time'};
 
 const metric = (label, value, mark) =>
 	h('div', {class: 'metric' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
@@ -212,7 +212,7 @@ function idLink(id, noun) {
 		return null;
 	if (noun === 'task')
 		return h('a', {class: 'link', href: taskAddress(id)}, `task ${id}`);
-	return h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `key ${id}`);
+	return h('button', {class: 'link', 'data-why': id, title: 'Why is this key waiting?'}, `key ${id}`);
 }
 
 /* Show a line of small facts, and omit the unknown ones. */
@@ -334,7 +334,7 @@ function viewRow(row, top) {
 }
 
 const candidateRow = name => h('a', {class: 'row candidate idle', href: '#/' + encodeURIComponent(name), 'data-key': 'candidate ' + name},
-	h('div', {class: 'name'}, h('b', {}, plain(name)), h('span', {}, 'not derived yet')), h('span', {}, 'What would it cost? →'));
+	h('div', {class: 'name'}, h('b', {}, plain(name)), h('span', {}, 'not derived yet')), h('span', {}, 'Estimate the cost →'));
 
 const viewChart = (view, key, title, format) => h('figure', {},
 	h('figcaption', {}, h('h2', {}, title)),
@@ -462,7 +462,7 @@ function overviewPage() {
 	const viewRows = [...views.filter(row => matches(row.subscription)).map(row => viewRow(row, top)), ...candidates.filter(matches).map(candidateRow)];
 	const otherRows = others.filter(row => matches(row.subscription + ' ' + (row.queue ?? ''))).map(subscriptionRow);
 	if (all === 0)
-		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There is no view or subscription that you may see.'));
+		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There are no subscriptions or views, or this database user may not see them.'));
 	return h('main', {'data-key': 'all'},
 		h('header', {}, h('h1', {}, headline(views, others)),
 			(all > 8 || filter !== '') && h('input', {type: 'search', value: filter, placeholder: 'Find by name', 'aria-label': 'Find by name'})),
@@ -548,7 +548,7 @@ function deadActions(list, name) {
 }
 
 const searchNote = found => (found > 0 ? '' : 'No task was found. An ended task may have been deleted. ') +
-	'A search for a text covers the newest 100,000 tasks of a table.';
+	'A text search covers only the newest 100,000 tasks of a table.';
 
 /* Say why a list is empty or incomplete. */
 function listNote(list) {
@@ -558,9 +558,9 @@ function listNote(list) {
 	if (list.error)
 		return note(list.error, 'notice ill');
 	if (list.timed_out)
-		return note('The search stopped at its time limit, so tasks may be missing. The table is large or locked.', 'notice late');
+		return note('The search stopped at its time limit, so this list may be incomplete. The table may be large or locked.', 'notice late');
 	if (list.capped)
-		return note('Only the newest 10,000 dead tasks were compared.', 'notice late');
+		return note('Only the newest 10,000 dead tasks were searched for this error.', 'notice late');
 	if (choice.text !== undefined)
 		return note(searchNote(list.tasks.length));
 	if (list.tasks.length > 0)
@@ -595,7 +595,7 @@ function searchPart() {
 		lists.map(list => h('div', {class: 'found', 'data-key': 'found ' + list.name},
 			h('h2', {}, h('a', {href: '#' + encodeURIComponent(list.name)}, list.name)),
 			h('ul', {}, list.tasks?.map(one => taskItem(one, null, taskState(one.state), list.name))),
-			factsLine(list.error, list.timed_out && 'The search stopped at its time limit.', list.hasMore && 'Search on the page of this subscription for more.'))),
+			factsLine(list.error, list.timed_out && 'The search stopped at its time limit, so this list may be incomplete.', list.hasMore && 'There are more matches. Open this subscription, and search there.'))),
 		search && h('p', {class: 'answer facts', role: 'status', 'data-key': 'note'}, search.isDone ? searchNote(found) : 'Searching …'));
 }
 
@@ -625,7 +625,7 @@ function historyPart(task, failures) {
 
 function payloadPart({call, payload}) {
 	const raw = h('pre', {}, payload || 'no payload');
-	const note = payload?.length >= PAYLOAD_LENGTH && factsLine(`At most ${number(PAYLOAD_LENGTH)} characters are shown.`);
+	const note = payload?.length >= PAYLOAD_LENGTH && factsLine(`Only the first ${number(PAYLOAD_LENGTH)} characters are shown.`);
 	if (call)
 		return section('Call', h('pre', {}, pythonCall(call)), note, folded('Payload', raw));
 	return section('Payload', raw, note);
@@ -704,14 +704,14 @@ const idForm = (purpose, label, verb, value = null) => h('form', {'data-purpose'
 	h('input', {name: purpose === 'everywhere' ? 'text' : 'id', value, placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
 	h('button', {}, verb));
 
-const whyPart = name => section('Why does a key wait?', idForm('key', 'A key', 'Ask'),
+const whyPart = name => section('Why is a key waiting?', idForm('key', 'A key', 'Ask'),
 	why?.name === name && h('div', {class: 'answer', role: 'status', 'data-key': 'why'},
 		h('p', {}, why.error || why.explanation),
 		why.remedy && h('pre', {}, why.remedy)));
 
 function timesPart(row) {
 	const kinds = ['waiting', 'running'].filter(key => row[key + '_p50']);
-	return kinds.length > 0 && section('Times of the last minutes', h('table', {},
+	return kinds.length > 0 && section('Recent waiting and running times', h('table', {},
 		h('tr', {}, ['', 'median', '95 %', '99 %'].map(text => h('th', {}, text))),
 		kinds.map(key => h('tr', {}, h('th', {}, key), [50, 95, 99].map(p => h('td', {}, duration(row[`${key}_p${p}`])))))));
 }
@@ -742,7 +742,7 @@ function nounOf(row, more) {
 function subscriptionPage(name) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
 	if (!row)
-		return h('main', {'data-key': name}, h('p', {class: 'empty'}, `There is no subscription "${name}" that you may see.`));
+		return h('main', {'data-key': name}, h('p', {class: 'empty'}, `There is no subscription "${name}", or this database user may not see it.`));
 	if (chosenTask() !== undefined)
 		return taskPage(name, chosenTask());
 	const isLoaded = detail?.name === name && detail.id === undefined;
@@ -906,7 +906,7 @@ async function refresh() {
 		offline = false;
 	} catch (error) {
 		offline = true;
-		trouble = error.known ? error.message : 'The server does not answer. This page will try again.';
+		trouble = error.known ? error.message : 'Cannot reach "ruststream serve", so this page may be out of date. Trying again …';
 	}
 	show();
 }
@@ -957,9 +957,10 @@ async function askWhy(name, id) {
 
 /* Redrive or cancel tasks.  Each gets its own request, so no transaction is long, and the page stays live. */
 async function actOnTasks(action, name, ids) {
+	const verb = action === 'cancel' ? 'Cancelling' : 'Redriving';
 	let skipped = 0;
 	for (const [i, id] of ids.entries()) {
-		progress = ids.length > 1 ? `${number(i)} of ${number(ids.length)} tasks are done. Keep this page open.` : null;
+		progress = ids.length > 1 ? `${verb} task ${number(i + 1)} of ${number(ids.length)}. Keep this page open.` : null;
 		const {moved, cancelled} = await ask(action, {name, id}, 'POST');
 		if (!moved && !cancelled)
 			skipped++;
@@ -968,8 +969,8 @@ async function actOnTasks(action, name, ids) {
 		return;
 	const subject = some(skipped, 'task was', 'tasks were');
 	if (action === 'cancel')
-		throw new Error(`${subject} not cancelled. A task must not have ended, and its table needs an outcome column or delete_finished.`);
-	throw new Error(`${subject} not redriven. A task must be dead, not in use, and from this subscription's group.`);
+		throw new Error(`${subject} not cancelled. This happens if a task has already ended, or if its queue has neither an outcome column nor delete_finished.`);
+	throw new Error(`${subject} not redriven. This happens if a task is no longer dead, is locked, or came from another subscription's group.`);
 }
 
 /* Return the ids of the tasks that a button redrives or cancels, or null for another button. */
@@ -983,7 +984,7 @@ async function act(button) {
 	const {action, name, id} = button.dataset, ids = taskIds(button.dataset);
 	if (action === 'cancel' && ids && !confirm(`Cancel ${some(ids.length, 'task', 'tasks')}? A cancelled task cannot be redriven.`))
 		return;
-	if (action === 'refresh' && !confirm(`Handle all keys of ${name} again? This reads all of its sources.`))
+	if (action === 'refresh' && !confirm(`Refresh all of ${name}? This reads its source tables completely, which can take a long time.`))
 		return;
 	button.disabled = true;
 	trouble = null;
