@@ -137,6 +137,16 @@ sub cancel
 	$browser->value("void (window.confirm = () => $confirms)");
 	return $browser->click(button('cancel', $id));
 }
+
+# Wait until a subscription's handler sleeps, and press Interrupt on its page.
+sub interrupt
+{
+	my ($name) = @_;
+	eventually { app(q{SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'}) > 0 };
+	$browser->go("$place#$name");
+	return $browser->click("[data-key=$name] [data-key=Running] [data-action=cancel]");
+}
+
 sub open_tasks { return app(q{SELECT count(*) FROM mails WHERE processed_at IS NULL AND payload ? 'wrong'}); }
 sub refresh { $browser->value('void (window.confirm = () => true)'); return $browser->click(button('refresh')); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
@@ -251,6 +261,18 @@ becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); ap
 	1, '.. and has run');
 shows('[data-key=Runs]', qr/started.*took \d.*succeeded/s, '.. as its list of runs shows');
 
+if (has_extension())
+{
+	# Only the first call hangs, because a rollback does not reset the sequence.
+	app('CREATE SEQUENCE hang_calls',
+		q{CREATE FUNCTION hang() RETURNS void LANGUAGE sql AS $$ SELECT pg_sleep(600) WHERE nextval('hang_calls') = 1 $$},
+		q{SELECT ruststream.schedule('hanging', '@yearly', 'hang')},
+		q{SELECT ruststream.run_now('hanging')});
+	interrupt('hanging');
+	shows('[data-key=Runs]', qr/2 attempts.*succeeded/s, 'Interrupt ends the attempt of a schedule, which is retried');
+	app(q{SELECT ruststream.unschedule('hanging')});
+}
+
 server->sql('postgres', 'CREATE SCHEMA ruststream_tasks AUTHORIZATION app');
 app(q{SELECT ruststream.subscribe('default', ruststream.create_queue('ruststream_tasks.task', 'lease', groups => true), NULL)},
 	q{SELECT ruststream.publish('ruststream_tasks.task', '{"task": "shop.mail"}', 'default')});
@@ -313,6 +335,15 @@ if (has_extension())
 	ok(!$browser->value(qq{document.querySelector("@{[ button('verify') ]}")}), 'on_change has nothing to verify');
 	refresh();
 	shows('.metrics', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
+
+	app('CREATE TABLE part (id int PRIMARY KEY)',
+		'ALTER SEQUENCE hang_calls RESTART',
+		q{CREATE FUNCTION parts(id int) RETURNS void LANGUAGE sql AS 'SELECT hang()'},
+		q{SELECT ruststream.on_change('part', 'parts')},
+		'INSERT INTO part VALUES (1)');
+	interrupt('parts');
+	becomes(sub { app('SELECT last_value > 1 FROM hang_calls') }, 't', 'Interrupt restarts a run of on_change');
+	app(q{SELECT ruststream.unsubscribe('parts')});
 }
 
 app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)},
