@@ -217,7 +217,7 @@ explain_state(rs_arena *arena, const ruststream_status *status, const named_task
 		problem = "tasks keep failing (fix the cause, then resume)";
 	if (status->last_error == NULL)
 		return problem;
-	return rs_print(arena, "%s; last error: %s", problem, status->last_error);
+	return rs_print(arena, "%s; the subscription's last error: %s", problem, status->last_error);
 }
 
 /* Apply the core's rule if workers run. */

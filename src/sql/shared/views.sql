@@ -120,7 +120,7 @@ FROM ruststream_internal.visible_subscription AS s
 		LIMIT 1) AS r ON true
 	LEFT JOIN LATERAL (
 		-- A message can have a whole traceback, so show only its first line.
-		SELECT regexp_replace(btrim(h.message, E'\r\n'), E'[\r\n].*', ' ..') AS message, h.at
+		SELECT regexp_replace(btrim(h.message, E'\r\n'), E'[\r\n].*', ' ..') AS message, h.at, h.row_id
 		FROM ruststream_internal.failure_history AS h
 		WHERE h.subscription_id = s.id AND s.is_member
 		ORDER BY h.id DESC
@@ -250,7 +250,9 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['behind', concat(health.wait, ': ask ruststream.why, or raise max_wait',
 					'; ' || ruststream_internal.vacuum_blocker(least(l.max_wait, '1 min')))]
 			WHEN health.state = 'degraded' AND d.dead > 0 THEN
-				ARRAY['degraded', concat(coalesce('task ' || d.dead_id, 'a task'), ' is dead', health.error,
+				ARRAY['degraded', concat(coalesce('task ' || d.dead_id, 'a task'), ' is dead',
+					-- The newest failure may be that of another task.
+					CASE WHEN f.row_id = d.dead_id THEN health.error END,
 					': fix the cause and redrive, or cancel it')]
 			WHEN health.state = 'degraded' AND s.kind = 'schedule' THEN
 				ARRAY['degraded', concat('the last run has not succeeded', health.error,

@@ -84,6 +84,9 @@ sub test_failing
 		'after the ack of a set, only the dead task remains');
 	like(status('mixed', 'monitor'), qr/^degraded\|a task is dead:/, "$edition: a monitor does not see its id");
 	is(sql("CALL ruststream.wait_for('mixed')"), '', "$edition: wait_for ignores it");
+	add('mixed', 1);
+	settle('mixed', "failed('unrelated')", 1);
+	shows('mixed', qr/^degraded\|task 8 is dead:/, 'it does not get the error of another task');
 	sql("SELECT ruststream.redrive('mixed')");
 	shows('mixed', qr/^external/, 'redrive ends that state');
 	return;
