@@ -57,6 +57,21 @@ BEGIN
 		AND (system_identifier = 0 OR ruststream_internal.system_identifier() IN (0, system_identifier));
 END $$;
 
+-- Refuse a subscription that was copied from another database.
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_copied(s ruststream_internal.subscription)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('subscription "%s" must be resumed first', s.name),
+			DETAIL = 'It was made in another database, of which this is a copy.',
+			HINT = 'Run SELECT ruststream.resume() to start all your copied subscriptions here.';
+	END IF;
+END $$;
+
 -- Return the description of a queue, or NULL if the table is not attached.
 CREATE OR REPLACE FUNCTION ruststream_internal.queue_of(relation regclass)
 RETURNS ruststream_internal.queue

@@ -33,6 +33,20 @@ BEGIN
 	RETURN (SELECT concat(o.xmin, o.ctid) FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
 END $$;
 
+-- Return the seconds that a row waits after this attempt.
+CREATE OR REPLACE FUNCTION ruststream_internal.backoff(s ruststream_internal.subscription, attempt bigint)
+RETURNS numeric
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN least(ruststream_internal.seconds(s.max_retry_delay),
+		ruststream_internal.seconds(s.retry_delay) * CASE s.backoff
+			WHEN 'linear' THEN attempt
+			WHEN 'exponential' THEN 2.0 ^ least(attempt - 1, 100)
+			ELSE 1 END);
+END $$;
+
 -- Return the number of a row's consecutive returns, if the current delivery becomes one.
 CREATE OR REPLACE FUNCTION ruststream_internal.next_return(returns jsonb, id text)
 RETURNS bigint

@@ -14,15 +14,6 @@
  * rollback, and always catch it.
  */
 
--- Report a step of a delivery.  Tests replace this function to stop a delivery there.
-CREATE OR REPLACE FUNCTION ruststream_internal.trace_step(step text)
-RETURNS void
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	RAISE NOTICE '%', step;
-END $$;
-
 /*
  * Return the number of rows for the next claim.  Each delivery of a shared commit uses a subtransaction, and more than
  * 64 of these would slow down all sessions.  With one snapshot, the group lock of a second ordering group would come
@@ -487,22 +478,6 @@ BEGIN
 	RETURN level;
 END $$;
 
--- Call watch_N.  Return NULL if it is missing, or names an object that was renamed or dropped.
-CREATE OR REPLACE FUNCTION ruststream_internal.watch(subscription_id integer, waits boolean)
-RETURNS text
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	watched pg_catalog.text;
-BEGIN
-	EXECUTE format('SELECT ruststream_internal.watch_%s($1)', subscription_id) INTO watched USING waits;
-	RETURN watched;
-EXCEPTION
-	WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
-		RETURN NULL;
-END $$;
-
 /*
  * Run the state's next step in the current transaction, which the caller has begun at state.level.  If the subscription
  * cannot deliver, or the session is cancelled, return the error in the state.  No row is at fault then.
@@ -624,20 +599,3 @@ EXCEPTION
 		state.level := 'read committed';
 		RETURN ruststream_internal.release(state);
 END $$;
-
-CREATE OR REPLACE FUNCTION ruststream.delivery()
-RETURNS ruststream.delivery
-LANGUAGE sql
-AS $$
-SELECT CASE WHEN pg_catalog.current_setting('ruststream_session.delivery', true) OPERATOR(pg_catalog.<>) ''
-	THEN pg_catalog.current_setting('ruststream_session.delivery')::ruststream.delivery END;
-$$;
-
--- Read only the attempt, because jsonb may refuse the headers.
-CREATE OR REPLACE FUNCTION ruststream.attempt()
-RETURNS integer
-LANGUAGE sql
-AS $$
-SELECT CASE WHEN pg_catalog.current_setting('ruststream_session.attempt', true) OPERATOR(pg_catalog.<>) ''
-	THEN pg_catalog.current_setting('ruststream_session.attempt')::integer END;
-$$;

@@ -25,6 +25,26 @@ BEGIN
 	END::ruststream.form;
 END $$;
 
+-- Return the type of a column.  For a domain, return its base type.
+CREATE OR REPLACE FUNCTION ruststream_internal.column_type(relation regclass, name name)
+RETURNS regtype
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	type pg_catalog.regtype := (SELECT a.atttypid FROM pg_attribute AS a
+		WHERE a.attrelid = relation AND a.attname = name AND a.attnum > 0 AND NOT a.attisdropped);
+	base pg_catalog.regtype;
+BEGIN
+	-- The base type of a domain can be another domain.
+	LOOP
+		SELECT t.typbasetype INTO base FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd';
+		EXIT WHEN NOT FOUND;
+		type := base;
+	END LOOP;
+	RETURN type;
+END $$;
+
 -- Return true if an index has this column at this place, counted from 0, and compares it as our statements do.
 CREATE OR REPLACE FUNCTION ruststream_internal.index_compares(i pg_catalog.pg_index, place integer, column_name name)
 RETURNS boolean

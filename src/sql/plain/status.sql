@@ -244,6 +244,20 @@ BEGIN
 		CASE WHEN s.group_name = '*' THEN group_name || ' OPERATOR(pg_catalog.>) h.name' ELSE 'false' END);
 END $$;
 
+-- Return another session that keeps claims from a queue, and the table or partition that it has locked.
+CREATE OR REPLACE FUNCTION ruststream_internal.table_holder(queue regclass, OUT pid integer, OUT label text)
+RETURNS record
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT l.pid, ruststream_internal.label(l.relation)
+FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+	JOIN unnest(ruststream_internal.tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
+WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.pid <> pg_backend_pid()
+	AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+ORDER BY l.granted DESC, t.n LIMIT 1;
+$$;
+
 -- Count the waiting rows of a subscription, up to 10,000, or return the problem that stops it.
 CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	subscription_id integer,
@@ -386,110 +400,6 @@ EXCEPTION
 	WHEN OTHERS THEN
 		NULL; -- status shows that the table is locked or altered
 END $$;
-
-/*
- * Delete a subscription's failures except for the newest 1,000.  An old snapshot keeps the deleted rows, so most calls
- * begin where the last one has ended.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.delete_old_failures(subscription_id integer)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-SET enable_seqscan = off
-SET enable_sort = off
-AS $$
-DECLARE
-	-- With an equality, the planner could read the failures of all subscriptions in the order of the primary key.
-	oldest_kept CONSTANT bigint := (
-		SELECT h.id FROM ruststream_internal.failure_history AS h WHERE h.subscription_id BETWEEN $1 AND $1
-		ORDER BY h.subscription_id DESC, h.id DESC OFFSET 999 LIMIT 1);
-	lowest bigint := 0;
-BEGIN
-	IF oldest_kept IS NULL THEN
-		RETURN;
-	END IF;
-	IF NOT ruststream_internal.sweep_is_due('ruststream_internal.failure_history') THEN
-		lowest := coalesce(ruststream_internal.recall($1, 'trimmed')::bigint, 0);
-	END IF;
-	DELETE FROM ruststream_internal.failure_history AS f WHERE f.ctid = ANY (ARRAY(
-		SELECT o.ctid FROM ruststream_internal.failure_history AS o
-		WHERE o.subscription_id = $1 AND o.id >= lowest AND o.id < oldest_kept FOR UPDATE SKIP LOCKED));
-	IF FOUND THEN
-		PERFORM ruststream_internal.remember($1, 'trimmed', oldest_kept::text);
-	END IF;
-END $$;
-
--- Merge a subscription's counters from before a time into one row.  Skip the rows that are locked.
-CREATE OR REPLACE FUNCTION ruststream_internal.merge_counters(subscription_id integer, until timestamptz)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-SET enable_seqscan = off
-SET jit = off
-AS $$
-BEGIN
-	WITH found AS (
-		DELETE FROM ruststream_internal.counter AS c WHERE c.ctid = ANY (ARRAY(
-			SELECT o.ctid FROM ruststream_internal.counter AS o
-			WHERE o.subscription_id = $1 AND o.since < until FOR UPDATE SKIP LOCKED))
-		RETURNING c.counts, c.since, c AS counter)
-	INSERT INTO ruststream_internal.counter (subscription_id, counts, since, health)
-	SELECT $1, ruststream_internal.sum(jsonb_agg(f.counts)), min(f.since),
-		ruststream_internal.health_of($1, array_agg(f.counter))
-	FROM found AS f HAVING count(*) > 0;
-END $$;
-
--- Add the counts of a time slice or a settlement to the counters.  After failures, keep only the newest 1,000.
-CREATE OR REPLACE FUNCTION ruststream_internal.count(
-	subscription_id integer, events text[], acked bigint, failed_after bigint[] DEFAULT NULL)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	now pg_catalog.timestamptz := clock_timestamp();
-	new_counts pg_catalog.jsonb := jsonb_build_object('ack', coalesce(acked, 0));
-	-- Readers apply each failure separately, so do not let many accumulate.
-	merges boolean := ruststream_internal.sweep_is_due('ruststream_internal.counter',
-		chance => CASE WHEN cardinality(failed_after) > 20 THEN 1 ELSE 0.02 END);
-BEGIN
-	IF events IS NOT NULL THEN
-		SELECT coalesce(jsonb_object_agg(a.name, a.count), '{}') || new_counts INTO new_counts
-		FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name) AS a;
-	END IF;
-	INSERT INTO ruststream_internal.counter (subscription_id, counts, since, failed_after)
-	VALUES ($1, new_counts, now, $4);
-	IF events IS NULL AND NOT merges THEN
-		RETURN;
-	END IF;
-	-- At serializable, the reads below can make the transactions of workers fail.  So clean up only rarely there.
-	IF current_setting('transaction_isolation') = 'serializable' AND random() > 0.01 THEN
-		RETURN;
-	END IF;
-	BEGIN
-		IF events IS NOT NULL THEN
-			PERFORM ruststream_internal.delete_old_failures($1);
-		END IF;
-		-- Occasionally merge the rows.  Keep the new row separate, because its time shows that a worker exists.
-		IF merges THEN
-			PERFORM ruststream_internal.merge_counters($1, until => now);
-		END IF;
-	EXCEPTION
-		WHEN serialization_failure THEN
-			NULL; -- another session has deleted the rows
-	END;
-END $$;
-
--- Return the sums of an array of counts, by name.
-CREATE OR REPLACE FUNCTION ruststream_internal.sum(counts jsonb)
-RETURNS jsonb
-LANGUAGE sql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT coalesce(jsonb_object_agg(t.key, t.total), '{}')
-FROM (SELECT e.key, sum(e.value::bigint) AS total
-	  FROM jsonb_array_elements(counts) AS c CROSS JOIN jsonb_each_text(c) AS e GROUP BY e.key) AS t;
-$$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT subscription_id integer,

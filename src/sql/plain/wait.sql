@@ -6,56 +6,6 @@
  * and remembers that time in the parameter check_after_N.  A connection pooler can only cause additional checks.
  */
 
-/*
- * Find the earliest time at which a row is due and not leased, or any such time that has passed.  is_certain says that
- * no lock, ordering group or policy can keep a claim from that row.
- *
- * FIFO groups and very many priorities need the search of a claim, so for these the result is the current time.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.peek_template()
-RETURNS text
-LANGUAGE sql IMMUTABLE
-AS $$
-SELECT $template$
-DECLARE
-	now pg_catalog.timestamptz := clock_timestamp();
-	level bigint;
-	first_due pg_catalog.timestamptz;
-	[[floor: first pg_catalog.record;]]
-	{declare_ranges}
-BEGIN
-	{use_path}
-	{read_ranges_to_poll}
-	[[floor: first := {first}(ranges, NULL, NULL);
-	level := first.priority;]]
-	[[!floor: SELECT [[priority: q.{priority}]] [[!priority: 0]] INTO level FROM {table} AS q
-		WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1;]]
-	[[!fifo: [[!advisory_lock:
-	FOR i IN 1 .. 100 LOOP
-		EXIT WHEN level IS NULL;
-		SELECT [[retry_after: q.{retry_after}]] [[!retry_after: '-infinity'::timestamptz]],
-				q.xmax = 0 [[ordering_group: AND q.{ordering_group} IS NULL]]
-			INTO first_due, is_certain FROM {table} AS q
-			WHERE {own_rows} {of_level} {free} ORDER BY {order} LIMIT 1;
-		due_at := LEAST(due_at, first_due);
-		IF due_at <= now THEN
-			is_certain := is_certain AND NOT row_security_active('{queue}'::regclass);
-			RETURN;
-		END IF;
-		[[lease: due_at := LEAST(due_at, (SELECT min(l.until) FROM (SELECT q.{locked_until} FROM {table} AS q
-			WHERE {own_rows} {of_level} {due} ORDER BY {order}) AS l (until)));]]
-		[[floor: first := {first}(ranges, level, first.last_due);
-		level := first.priority;]]
-		[[!floor: level := [[!priority: NULL]] [[priority: (SELECT q.{priority} FROM {table} AS q
-			WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1)]];]]
-	END LOOP;]] ]]
-	is_certain := false;
-	IF level IS NOT NULL OR NOT {is_named} THEN
-		due_at := now;
-	END IF;
-END$template$::pg_catalog.text;
-$$;
-
 -- Raise the errors that a claim would raise, and take a step of pruning if one is due.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_and_prune(
 	path text, s ruststream_internal.subscription, seconds_to_next integer)

@@ -18,20 +18,6 @@ WHERE l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = transaction
 		AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()));
 $$;
 
--- Return another session that keeps claims from a queue, and the table or partition that it has locked.
-CREATE OR REPLACE FUNCTION ruststream_internal.table_holder(queue regclass, OUT pid integer, OUT label text)
-RETURNS record
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT l.pid, ruststream_internal.label(l.relation)
-FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
-	JOIN unnest(ruststream_internal.tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
-WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.pid <> pg_backend_pid()
-	AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
-ORDER BY l.granted DESC, t.n LIMIT 1;
-$$;
-
 -- Return the cause, explanation and remedy for a lock that process "holder" has on "what".  The explanation includes
 -- the details from pg_stat_activity that the caller may see.
 CREATE OR REPLACE FUNCTION ruststream_internal.locked(cause text, holder integer, what text)
@@ -233,6 +219,41 @@ BEGIN
 	RETURN NULL;
 END $$;
 
+-- Return the answer of cause() if a task's key has no free permit, or NULL.  Blame a holder that is not a worker.
+CREATE OR REPLACE FUNCTION ruststream_internal.key_cause(
+	queue ruststream_internal.queue, task ruststream_internal.task, s ruststream_internal.subscription)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	group_lock pg_catalog.text := (ruststream_internal.group_locks(queue))[1] || task.ordering_group;
+	group_locks integer := CASE WHEN queue.locked_until_column IS NULL THEN s.workers_per_key ELSE 1 END;
+	running bigint;
+	non_worker_pid integer;
+BEGIN
+	SELECT count(*),
+			min(l.pid) FILTER (WHERE l.pid <> pg_backend_pid() AND NOT ruststream_internal.is_delivering(l.pid))
+		INTO running, non_worker_pid
+		FROM pg_locks AS l
+		WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.database = s.database
+			AND (l.classid::bigint << 32) | l.objid::bigint IN (
+				SELECT hashtextextended(group_lock, n) FROM generate_series(0, group_locks - 1) AS n);
+	IF running >= group_locks AND non_worker_pid IS NOT NULL THEN
+		RETURN ruststream_internal.locked('partition_key', non_worker_pid, 'the partition key of task ' || task.id);
+	ELSIF queue.locked_until_column IS NOT NULL THEN
+		EXECUTE format('SELECT count(*) FROM %s AS q WHERE %s AND q.%I = %L AND q.%I > $1%s',
+			ruststream_internal.only(queue.relation), ruststream_internal.is_named(queue.relation),
+			queue.partition_key_column, task.ordering_group, queue.locked_until_column,
+			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL')
+		INTO running USING clock_timestamp();
+	END IF;
+	RETURN CASE WHEN running >= s.workers_per_key THEN ARRAY['partition_key',
+		format('Task %s waits, because its partition key has as many running tasks as workers_per_key allows (%s). '
+			'The remedy allows one more.', task.id, s.workers_per_key),
+		format('SELECT ruststream.alter_subscription(%L, workers_per_key => %s)', s.name, s.workers_per_key + 1)] END;
+END $$;
+
 /*
  * Return the cause to fix first, as an array: its name, an explanation, and SQL that lets the task start.  "s" is a
  * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
@@ -420,17 +441,6 @@ BEGIN
 	RETURN ARRAY['ready',
 		format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain];
 END $$;
-
--- Return an expression that reads column q.<name> as text.  If there is no such column, the expression is NULL.  It
--- avoids a cast, which could run code that the owner of the column's type wrote.
-CREATE OR REPLACE FUNCTION ruststream_internal.as_text(relation regclass, name name)
-RETURNS text
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT CASE WHEN ruststream_internal.column_type($1, $2) IS NULL THEN 'NULL::text'
-	ELSE format('(CASE WHEN num_nulls(q.%I) = 0 THEN concat(q.%1$I) END)', $2) END;
-$$;
 
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
 CREATE OR REPLACE FUNCTION ruststream_internal.explain(queue ruststream_internal.queue, id text)

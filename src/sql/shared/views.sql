@@ -50,6 +50,68 @@ END;
 $$;
 
 /*
+ * Add up ruststream.status of the other nodes, for each subscription to a distributed queue.  The state is the most
+ * urgent one.  is_partial: some rows were not counted.  has_shards: this node has shards of the queue, too.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.status_of_nodes(
+	OUT subscription_id integer, OUT state text, OUT explanation text, OUT workers integer,
+	OUT ready bigint, OUT waiting bigint, OUT running bigint, OUT dead bigint, OUT is_partial boolean,
+	OUT oldest interval, OUT rate double precision, OUT delivered bigint, OUT failed bigint,
+	OUT last_error text, OUT last_error_at timestamptz, OUT has_shards boolean)
+RETURNS SETOF record
+LANGUAGE plpgsql ROWS 1
+SET search_path = pg_catalog, pg_temp
+SET quote_all_identifiers = off
+AS $$
+BEGIN
+	IF NOT ruststream_internal.adds_up_nodes() THEN
+		RETURN;
+	END IF;
+	RETURN QUERY
+	WITH s AS MATERIALIZED (TABLE ruststream_internal.visible_subscription),
+	placed AS MATERIALIZED (SELECT * FROM ruststream_internal.nodes_of(ARRAY(SELECT s.queue FROM s))),
+	answer AS MATERIALIZED (
+		SELECT * FROM ruststream_internal.ask(
+			(SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
+			'SELECT * FROM ruststream_internal.full_status '
+				'LEFT JOIN ruststream_internal.digests() USING (subscription)'))
+	SELECT s.id,
+		(array_agg(t.verdict[1] ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC))[1],
+		(array_agg('node ' || a.node || ': ' || t.verdict[2]
+			ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC, a.node))[1],
+		sum(r.workers)::integer,
+		sum(r.ready)::bigint, sum(r.waiting)::bigint, sum(r.running)::bigint, sum(r.dead)::bigint,
+		bool_or(r.capped IS NOT FALSE), max(r.oldest), sum(r.rate), sum(r.delivered)::bigint, sum(r.failed)::bigint,
+		(array_agg(r.last_error ORDER BY r.last_error_at DESC NULLS LAST))[1], max(r.last_error_at),
+		EXISTS (SELECT FROM placed AS h WHERE h.queue = s.queue AND h.node IS NULL)
+	FROM s
+		JOIN placed AS p ON p.queue = s.queue
+		JOIN answer AS a ON a.node = p.node
+		LEFT JOIN ruststream_internal.digests() AS own ON own.subscription = s.name
+		LEFT JOIN LATERAL jsonb_array_elements(a.entries) AS e ON e.value ->> 'subscription' = s.name
+		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (settings text, handler text, state text, explanation text,
+			workers integer, ready bigint, waiting bigint, running bigint, dead bigint, capped boolean, oldest interval,
+			rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)
+		CROSS JOIN LATERAL (
+			SELECT CASE
+				WHEN a.code = '08006' THEN ARRAY['unreachable', a.message]
+				-- Such a node would not notice a move, and would deliver the tasks of the old copy, too.
+				WHEN a.node IN (SELECT n.nodename || ':' || n.nodeport FROM pg_dist_node AS n WHERE NOT n.hasmetadata)
+					THEN ARRAY['broken',
+						'it gets no metadata from Citus: run start_metadata_sync_to_node before you move a shard']
+				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
+				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
+				WHEN r.settings <> own.settings
+					THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
+				WHEN r.handler <> own.handler
+					THEN ARRAY['broken', 'it runs another version of the handler: '
+						'replace the handler with one that depends on no local object']
+				ELSE ARRAY[r.state, r.explanation]
+			END) AS t (verdict)
+	GROUP BY s.id, s.queue;
+END $$;
+
+/*
  * One row per subscription: its state, and numbers of rows.  The CASEs below list all states, except "unreachable".
  * status and the views of statistics divide these columns.  Our programs read them here, to count the rows only once.
  */

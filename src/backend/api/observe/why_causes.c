@@ -90,7 +90,7 @@ text_argument(const char *text)
 	return (NullableDatum){CStringGetTextDatum(text)};
 }
 
-/* Answer with the result of a function of shared/diagnose.sql, unless that is NULL. */
+/* Answer with the result of a function of shared/diagnose.sql or story.sql, unless that is NULL. */
 static bool
 answer_with(RsWhy *why, NullableDatum result)
 {

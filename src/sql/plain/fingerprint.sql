@@ -1,0 +1,100 @@
+/*
+ * Notice that the functions of a subscription must be generated again.
+ *
+ * Nothing tells this edition of a changed table or handler.  So it compares a fingerprint of everything that the check
+ * and the functions depend on, before it claims or settles a row.  That takes as long as a delivery.  So drain and work
+ * do it once per time slice, claim and settle once per second, and all of them whenever watch_N() shows a change.
+ */
+
+-- Return a text that changes with anything on which a subscription's check or functions depend.
+CREATE OR REPLACE FUNCTION ruststream_internal.fingerprint(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET IntervalStyle = postgres
+SET plan_cache_mode = force_generic_plan
+AS $$
+DECLARE
+	owner pg_catalog.name := ruststream_internal.owner();
+	settings pg_catalog.text;
+BEGIN
+	s.paused := NULL;
+	s.quarantined := NULL;
+	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
+	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
+		settings := concat(settings, ruststream_internal.citus_kind(s.queue));
+	END IF;
+	RETURN hashtextextended(concat(settings,
+		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, c.relrowsecurity,
+				has_schema_privilege(owner, c.relnamespace, 'USAGE'),
+				has_table_privilege(owner, c.oid, 'SELECT'),
+				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
+				-- Only the collations and types of users can be renamed.
+				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END,
+						CASE WHEN a.atttypid >= 16384 THEN ruststream_internal.column_type(c.oid, a.attname) END)
+					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
+				CASE WHEN c.relkind = 'p' THEN ruststream_internal.processed_defaults(queue) END,
+				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i
+					WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
+			FROM pg_class AS c WHERE c.oid = s.queue::oid),
+		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
+				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid))
+			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
+END $$;
+
+/*
+ * Lock a subscription's table, and check that the caller may run its code.  Return true if its functions are current.
+ * Errors: 55P03 if the table is locked and "waits" is false, 42501, 42P01 the table was dropped.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.open(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, waits boolean)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	label pg_catalog.text := ruststream_internal.only(s.queue);
+	setting pg_catalog.text := 'ruststream_session.fingerprint_' || s.id;
+	fingerprint pg_catalog.text;
+BEGIN
+	IF label IS NULL THEN
+		RAISE undefined_table USING MESSAGE = format('the table of subscription "%s" does not exist any more', s.name),
+			HINT = format('Run SELECT ruststream.unsubscribe(%L).', s.name);
+	END IF;
+	BEGIN
+		EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE%s', label, CASE WHEN NOT waits THEN ' NOWAIT' END);
+	EXCEPTION
+		WHEN undefined_table OR invalid_schema_name OR wrong_object_type THEN
+			NULL;
+	END;
+	-- The session for which we have waited may have renamed or dropped the table.
+	IF label IS DISTINCT FROM ruststream_internal.only(s.queue) THEN
+		RETURN ruststream_internal.open(s, queue, waits);
+	END IF;
+	PERFORM ruststream_internal.check_caller(s.queue, s.handler_oid);
+	fingerprint := ruststream_internal.fingerprint(s, queue);
+	-- If a column has got another type, this session's plans of handlers and triggers would fail on the row's field.
+	IF current_setting(setting, true) NOT IN ('', fingerprint) THEN
+		DISCARD PLANS;
+	END IF;
+	PERFORM set_config(setting, fingerprint, false);
+	RETURN coalesce(ruststream_internal.recall(s.id, 'checked') = fingerprint, false);
+END $$;
+
+-- Call watch_N.  Return NULL if it is missing, or names an object that was renamed or dropped.
+CREATE OR REPLACE FUNCTION ruststream_internal.watch(subscription_id integer, waits boolean)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	watched pg_catalog.text;
+BEGIN
+	EXECUTE format('SELECT ruststream_internal.watch_%s($1)', subscription_id) INTO watched USING waits;
+	RETURN watched;
+EXCEPTION
+	WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
+		RETURN NULL;
+END $$;

@@ -1,0 +1,70 @@
+/*
+ * Begin and end the transactions of our procedures.  A procedure that commits cannot have a SET clause, so these
+ * routines qualify all names.
+ */
+
+-- End the transaction, and set the isolation level of the next one before any other statement runs.
+CREATE OR REPLACE PROCEDURE ruststream_internal.end_transaction(undo boolean, level text)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF undo THEN
+		ROLLBACK;
+	END IF;
+	IF level OPERATOR(pg_catalog.=) pg_catalog.current_setting('default_transaction_isolation') THEN
+		COMMIT;
+	ELSIF level OPERATOR(pg_catalog.=) 'serializable' THEN
+		COMMIT;
+		SET TRANSACTION ISOLATION LEVEL SERIALIZABLE;
+	ELSIF level OPERATOR(pg_catalog.=) 'repeatable read' THEN
+		COMMIT;
+		SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
+	ELSE
+		COMMIT;
+		SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+	END IF;
+END $$;
+
+/*
+ * Prepare a transaction for a poll.  Keep the current one if it is read committed and has written nothing, so that a
+ * sleep and the next poll cost one transaction.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.begin_poll()
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF pg_catalog.current_setting('transaction_isolation') OPERATOR(pg_catalog.<>) 'read committed'
+		OR pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL
+	THEN
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+	END IF;
+END $$;
+
+-- Raise the extension's error if our procedure "name" cannot commit.  Otherwise this COMMIT fails with another message.
+CREATE OR REPLACE PROCEDURE ruststream_internal.refuse_block(name text)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	COMMIT;
+EXCEPTION
+	WHEN invalid_transaction_termination THEN
+		IF SQLERRM OPERATOR(pg_catalog.=) 'invalid transaction termination' THEN
+			RAISE active_sql_transaction USING
+				MESSAGE = pg_catalog.format('ruststream.%s cannot be called inside a transaction block', name),
+				HINT = 'CALL it outside of BEGIN .. COMMIT and functions.';
+		END IF;
+END $$;
+
+-- Refuse our routine "name" in a read-only transaction.  An idle worker would otherwise stay on a demoted server.
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_read_only(name text)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF current_setting('transaction_read_only')::boolean THEN
+		RAISE read_only_sql_transaction USING
+			MESSAGE = format('cannot execute ruststream.%s() in a read-only transaction', name),
+			HINT = 'Connect to the primary server.';
+	END IF;
+END $$;
