@@ -529,6 +529,7 @@ FROM ruststream_internal.visible_subscription AS s
 		WHERE x.name = s.name
 		ORDER BY x.number DESC
 		LIMIT 1) AS l ON true
+WHERE s.kind = 'schedule' -- a derived table can have the name of another role's schedule
 OFFSET 0;
 
 -- The last runs of each schedule, newest first.  The LIMIT ends the scan before it reaches the deleted runs.

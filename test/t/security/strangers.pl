@@ -169,6 +169,18 @@ is( outcome(
 	'derive finds a name that is not taken');
 ask($shop, 'DROP TABLE IF EXISTS copy');
 
+ask($shop,
+	q{CREATE FUNCTION bill() RETURNS void LANGUAGE sql AS ''},
+	q{SELECT ruststream.schedule('nightly', '0 3 * * *', 'bill')});
+ask($guest,
+	'CREATE TABLE item (id int PRIMARY KEY)',
+	'CREATE MATERIALIZED VIEW nightly AS TABLE item',
+	q{SELECT ruststream.derive('nightly', workers => 0)});
+is(ask($guest, 'SELECT count(*) FROM ruststream.schedules'),
+	0, "a target with the name of another role's schedule does not reveal it");
+ask($guest, 'DROP TABLE item CASCADE');
+ask($shop, q{SELECT ruststream.unschedule('nightly')});
+
 # ------------------------------------------------------------ partial aggregates
 
 sub pin
