@@ -32,6 +32,9 @@ BEGIN
 				SELECT c.oid::regclass AS name, c.relkind = 'v' AS is_view,
 					c.oid = awaited OR c.relkind = 'v' AND views_first AS waits
 				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v')
+					-- A role named ruststream creates its views in our schema.  They must keep this option.
+					AND NOT EXISTS (
+						SELECT FROM pg_options_to_table(c.reloptions) AS o WHERE o.option_name = 'check_option')
 				ORDER BY waits DESC, is_view DESC, c.oid DESC
 			LOOP
 				PERFORM set_config('lock_timeout',

@@ -227,6 +227,10 @@ run_as(
 			"REVOKE ALL ON FUNCTION $_ FROM PUBLIC, stranger",
 			"GRANT EXECUTE ON FUNCTION $_ TO publisher, monitor")
 	} qw{ruststream_internal.obsolete() ruststream.pause(int) ruststream.of_the_user()});
+run_as(
+	'app',
+	'CREATE VIEW ruststream.checked AS TABLE handled WITH CHECK OPTION',
+	'REVOKE ALL ON ruststream.checked FROM PUBLIC, stranger');
 
 my $definitions = run_as('app', 'SELECT ruststream.definitions()');
 my $handled = q{SELECT string_agg(task #>> '{}', ',' ORDER BY task) FROM handled};
@@ -267,6 +271,12 @@ is( run_as(
 	),
 	"ruststream.of_the_user()\nruststream.pause(text)",
 	'it drops only obsolete routines');
+is( run_as(
+		'app',
+		q{SELECT reloptions FROM pg_class WHERE oid = 'ruststream.checked'::regclass},
+		'DROP VIEW ruststream.checked'),
+	'{check_option=cascaded}',
+	"it keeps the check option of a user's view");
 is(run_as($superuser, $next =~ s/ruststream\w*\.\Kadded\b/later/gr, $exposed),
 	'', 'after upgrades by a member and a superuser, the owner has all objects');
 run_as('app', q{CALL ruststream.work('0 s')});
