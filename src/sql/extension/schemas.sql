@@ -13,12 +13,14 @@
  * Refuse a command that renames one of our schemas, or leaves an ordinary role's object in it.  If the command has
  * given away an object of ours, take it back and warn, so that a script that visits all objects succeeds.
  *
- * This function runs after all DDL, with the privileges of the command.
+ * This function runs after all DDL, with the privileges of the command.  It compares the server's spelling of names, so
+ * it must not use the session's quote_all_identifiers.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_schemas()
 RETURNS event_trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET quote_all_identifiers = off
 AS $$
 DECLARE
 	schemas pg_catalog.text[] := '{ruststream, ruststream_internal}';

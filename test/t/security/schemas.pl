@@ -89,6 +89,8 @@ for my $case (
 	[ "ALTER ROLE admin NOSUPERUSER; SET ROLE admin; $plant", 'only superusers' ],
 	[ "$table; GRANT admin TO app; SET ROLE app; ALTER TABLE own SET SCHEMA ruststream", 'only superusers' ],
 	[ 'SET ROLE app; CREATE EXTENSION tcn SCHEMA ruststream', 'only superusers' ],
+	[ 'SET quote_all_identifiers = on; SET ROLE app; CREATE EXTENSION tcn SCHEMA ruststream', 'only superusers' ],
+	[ "SET quote_all_identifiers = on; GRANT admin TO app; SET ROLE app; $range", 'only superusers' ],
 	[ "$table; ALTER TABLE own SET SCHEMA ruststream_internal", 'must belong to a superuser' ],
 	[ "$plant; ALTER $overload OWNER TO app", 'must belong to a superuser' ],
 	[ 'CREATE DOMAIN ruststream.why AS int; ALTER DOMAIN ruststream.why OWNER TO app', 'must belong to a superuser' ],
