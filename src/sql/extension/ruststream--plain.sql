@@ -36,7 +36,22 @@ BEGIN
 			HINT = 'Drop it, or move it to another schema.';
 	END IF;
 
-	-- Such a role must not create one before the second step either.
+	-- A role named ruststream creates its objects in our schema.  As members of the extension, its tables would be
+	-- missing from dumps, and its SECURITY DEFINER functions would run as a superuser.
+	SELECT pg_describe_object(o.class, o.id, 0) INTO object
+	FROM (SELECT tableoid, oid, relnamespace FROM pg_class
+			WHERE relkind IN ('r', 'p', 'm', 'f', 'S') AND relname <> 'schedule'
+			UNION ALL SELECT tableoid, oid, pronamespace FROM pg_proc WHERE prosecdef) AS o (class, id, schema)
+	WHERE o.schema = 'ruststream'::regnamespace
+	ORDER BY o.id DESC LIMIT 1; -- a table rather than its sequence
+	IF FOUND THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('%s is not part of the plain SQL edition', object),
+			DETAIL = 'The move gives all objects of the schema to a superuser, and dumps then leave them out.',
+			HINT = 'Move all your tables, views, functions and types from the schema ruststream to another one.';
+	END IF;
+
+	-- A role that was granted CREATE must not create an object before the second step either.
 	FOR grantee IN SELECT DISTINCT CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END
 		FROM pg_namespace AS n, aclexplode(n.nspacl) AS g WHERE n.oid = ANY (schemas) AND g.grantee <> n.nspowner
 	LOOP

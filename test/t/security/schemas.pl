@@ -120,6 +120,14 @@ for my $statement ($plant, 'CREATE TABLE ruststream_internal.derived ()', 'CREAT
 		qr/ERROR: .* belongs to another role/,
 		"the move refuses a stranger's $statement");
 }
+for my $statement ('CREATE TABLE ruststream.invoice ()',
+	'CREATE FUNCTION ruststream.total() RETURNS int SECURITY DEFINER RETURN 1')
+{
+	like(
+		outcome("SET ROLE app; $statement; RESET ROLE; $adopt"),
+		qr/ERROR: .* is not part of the plain SQL edition/,
+		"the move refuses the owner's $statement");
+}
 like(outcome("$adopt; $creators; ALTER EXTENSION ruststream UPDATE; $creators"),
 	qr/\A0\n0\n/, 'its first step already revokes CREATE');
 
