@@ -417,6 +417,8 @@ run_work(const request *asked, ruststream *db)
 	(void) db;
 	/* Some service managers start us with SIGCHLD ignored, which loses children's exit status. */
 	(void) signal(SIGCHLD, SIG_DFL);
+	/* Before libcurl 7.87, a receiver that resets a TLS connection raises this signal. */
+	(void) signal(SIGPIPE, SIG_IGN);
 	become_init();
 	if (is_postgres(asked))
 		result = choose_from_arguments(asked);

@@ -35,7 +35,7 @@
  *			timeouts, which blocks all signals and never calls your code.
  * Children	Handler programs are children of your process, and the library collects their exit
  *			status.  So do not ignore SIGCHLD, and wait for your own children by their pids, not
- *			with waitpid(-1, ..).
+ *			with waitpid(-1, ..).  If a handler is a URL, ignore SIGPIPE.
  * Losses	After the connection is lost, calls with the handle return RUSTSTREAM_UNAVAILABLE.
  *			Close it and open another one.  A worker reconnects automatically.
  * Units	Times are in milliseconds, lengths are in bytes, and text is UTF-8.  A pointer may be

@@ -201,9 +201,11 @@ sub responses
 
 sub parallel
 {
-	my $worker = work([ 1 .. 100 ], 3600, '--concurrency', 100);
+	my $worker = do { local $SIG{PIPE} = 'DEFAULT'; work([ 1 .. 100 ], 3600, '--concurrency', 100) };
 	my %request = receive_all(100);
 	is(keys %request, 100, "$name: 100 requests run in parallel");
+	# With an older libcurl, a receiver can cause this signal.
+	kill 'PIPE', $worker->{pid};
 	for my $id (2 .. 99)
 	{
 		my ($socket, $status) = ($request{$id}{socket}, $id == 2 ? 500 : 200);
