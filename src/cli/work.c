@@ -14,6 +14,7 @@
 
 #include <malloc.h>
 #include <signal.h>
+#include <sys/resource.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -23,6 +24,8 @@
 #define EXIT_SECONDS 30
 /* A worker's thread reports to the main thread that it has finished. */
 #define SIGNAL_DONE SIGUSR1
+/* Programs inherit the limit for open files, and some of them close every possible file. */
+#define WANTED_FILES 65536
 
 /* The list does not change while the threads run. */
 static work_thread *threads;
@@ -408,6 +411,18 @@ become_init(void)
 	}
 }
 
+/* Raise the soft limit for open files, often 1,024, because each request needs a socket. */
+static void
+raise_file_limit(void)
+{
+	struct rlimit limit;
+
+	if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= WANTED_FILES)
+		return;
+	limit.rlim_cur = MIN(limit.rlim_max, WANTED_FILES);
+	(void) setrlimit(RLIMIT_NOFILE, &limit);
+}
+
 int
 run_work(const request *asked, ruststream *db)
 {
@@ -419,6 +434,7 @@ run_work(const request *asked, ruststream *db)
 	(void) signal(SIGCHLD, SIG_DFL);
 	/* Before libcurl 7.87, a receiver that resets a TLS connection raises this signal. */
 	(void) signal(SIGPIPE, SIG_IGN);
+	raise_file_limit();
 	become_init();
 	if (is_postgres(asked))
 		result = choose_from_arguments(asked);

@@ -201,7 +201,11 @@ sub responses
 
 sub parallel
 {
+	chomp(my $file_limit = `sh -c 'ulimit -Sn'`);
+	# The worker inherits a soft limit that is too low for its requests.
+	system('prlimit', "--pid=$$", '--nofile=64:') == 0 or die "prlimit has failed\n";
 	my $worker = do { local $SIG{PIPE} = 'DEFAULT'; work([ 1 .. 100 ], 3600, '--concurrency', 100) };
+	system('prlimit', "--pid=$$", "--nofile=$file_limit:") == 0 or die "prlimit has failed\n";
 	my %request = receive_all(100);
 	is(keys %request, 100, "$name: 100 requests run in parallel");
 	# With an older libcurl, a receiver can cause this signal.
