@@ -5,6 +5,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use JSON::PP;
+use Sys::Hostname;
 use Test::More;
 
 my $HANG = 'while kill -0 $PPID; do sleep 0.2; done';
@@ -71,6 +72,15 @@ on_each_engine
 	must('unsubscribe', $url, 'stalled');
 	is($sql->(q{SELECT COUNT(*) FROM ruststream_state WHERE subscription = 'stalled'}),
 		0, 'unsubscribe deletes the state');
+
+	# After a kill, a container's next process has the same host and pid.
+	$worker = start({}, 'work', $url, 'no_workers');
+	$sql->( 'INSERT INTO ruststream_worker (id, subscription, started_at, seen_at, state)'
+		  . " VALUES ('@{[hostname()]}:$worker->{pid}:1', 'running', $PAST, $PAST, 'running')");
+	$both_show->('no_workers', 'running');
+	is($view->('running', 'workers'), 0, 'a worker does not revive the row of an earlier process with its pid');
+	kill 'KILL', $worker->{pid};
+	finish($worker);
 };
 
 done_testing();

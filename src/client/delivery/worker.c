@@ -269,7 +269,6 @@ static bool
 open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 			ruststream_batch_handler batch_handler, void *arg, ruststream_worker **result)
 {
-	static atomic_int number;
 	ruststream_worker *worker;
 	char host[64] = "";
 
@@ -293,8 +292,9 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	worker->stop_pipe[0] = worker->stop_pipe[1] = -1;
 	memcpy(worker->name, name, strlen(name));
 	(void) gethostname(host, sizeof(host) - 1);
-	(void) snprintf(worker->id, sizeof(worker->id), "%s:%ld:%d", host, (long) getpid(),
-					atomic_fetch_add(&number, 1) + 1);
+	/* The number is random, because the workers of two containers can share a host and a pid. */
+	(void) snprintf(worker->id, sizeof(worker->id), "%s:%ld:%u", host, (long) getpid(),
+					(unsigned) rs_random());
 	worker->log_limit = rs_log_limit_open(handle->url.display, name);
 	if (worker->log_limit == NULL)
 		(void) rs_out_of_memory(&handle->error);
