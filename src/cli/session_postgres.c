@@ -167,7 +167,8 @@ enum
 	MAX_RETRY_DELAY,
 	ON_ERROR,
 	LOCKED_UNTIL_COLUMN,
-	RATE_INTERVAL
+	RATE_INTERVAL,
+	PAYLOAD_COLUMN
 };
 
 static int64_t
@@ -190,7 +191,8 @@ load_settings(worker *me, const char *name)
 				 " extract(epoch FROM lease), retry_after_column,"
 				 " extract(epoch FROM max_retry_delay), coalesce(on_error, 'retry_after'),"
 				 " queue_settings OPERATOR(pg_catalog.->>) 'locked_until_column',"
-				 " extract(epoch FROM rate_period) OPERATOR(pg_catalog./) rate_limit"
+				 " extract(epoch FROM rate_period) OPERATOR(pg_catalog./) rate_limit,"
+				 " queue_settings OPERATOR(pg_catalog.->>) 'payload_column'"
 				 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
 				 PARAMETERS(name)))
 		return false;
@@ -219,6 +221,7 @@ load_settings(worker *me, const char *name)
 	me->max_attempts = atoll(PQgetvalue(me->settings, 0, MAX_ATTEMPTS));
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_DECODE_ERROR), &me->on_decode_error);
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_ERROR), &me->on_error);
+	me->has_payload_column = !PQgetisnull(me->settings, 0, PAYLOAD_COLUMN);
 	me->rate_interval = time_setting(me, RATE_INTERVAL);
 	me->lease = time_setting(me, LEASE);
 	me->max_retry_delay = time_setting(me, MAX_RETRY_DELAY);

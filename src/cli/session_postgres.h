@@ -59,6 +59,7 @@ typedef struct worker
 	PGresult *settings;
 	int64_t loaded_at;
 	const char *queue;
+	bool has_payload_column;
 	rs_outcome on_error; /* as on a queue with retry_after, which a URL needs */
 	rs_outcome on_decode_error;
 	int64_t max_attempts;

@@ -79,6 +79,13 @@ claim_tasks(worker *me, int most)
 		};
 		(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, i, 4));
 		one->is_whole_row = PQgetvalue(me->result, i, 5)[0] == 't';
+		/* A NULL payload must not reveal the row's other columns to a receiver. */
+		if (one->is_whole_row && me->has_payload_column && rs_is_http(me->program))
+		{
+			one->is_whole_row = false;
+			one->delivery.payload = "";
+			one->delivery.payload_length = 0;
+		}
 	}
 	if (me->tasks == NULL || me->arena.is_exhausted)
 		return rs_out_of_memory(&me->error);

@@ -199,6 +199,19 @@ sub responses
 	return;
 }
 
+sub null_payload
+{
+	my $worker = work(['first'], 3600, '--concurrency', 1);
+	my $first = receive();
+	ask(q{INSERT INTO jobs (id) VALUES ('null')});
+	answer($first, 200);
+	my $request = receive();
+	is("@$request{qw(Idempotency-Key body)}", 'null ', "$name: a NULL payload does not send the row's other columns");
+	answer($request, 200);
+	finish($worker);
+	return;
+}
+
 sub parallel
 {
 	chomp(my $file_limit = `sh -c 'ulimit -Sn'`);
@@ -591,6 +604,7 @@ for (sort keys %ENGINE)
 	responses();
 	snooze();
 	policies();
+	null_payload();
 	parallel();
 	slots();
 	locked_row() if $name eq 'mysql';
