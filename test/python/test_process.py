@@ -309,7 +309,6 @@ def test_the_documentation(db, python, tmp_path):
             file.write(block)
     apply, order, work = re.findall(r"^python (.*)", page, re.M)
     assert python(*apply.split()).wait() == 0
-    assert python("-m", "pytest", "-q", "test_shop.py").wait() == 0
     assert python(*order.split()).wait() == 0
     db.execute("INSERT INTO note VALUES (1, 'hello')")
     python(*work.split())
@@ -317,6 +316,7 @@ def test_the_documentation(db, python, tmp_path):
     db.until("(SELECT size = 5 FROM note)")
     pg_ruststream.Task(function=print, name="shop.charge").enqueue(db.connection, 8)
     db.until("(SELECT count(*) = 2 FROM invoice)")
+    assert python("-m", "pytest", "-q", "test_shop.py").wait() == 0
 
 
 def test_the_readme(db, python, tmp_path):
