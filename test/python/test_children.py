@@ -723,6 +723,8 @@ def test_a_starting_worker_waits_unless_the_error_lasts(db, app):
     app.define("task(name='app.step')(note)")
     assert app.work("--database", "user=nobody_at_all").wait(PATIENCE) == 1
     app.until_log("the worker cannot start")
+    assert app.command("apply", "--database", "user=nobody_at_all").wait(PATIENCE) == 1
+    app.until_log("cannot apply the definitions")
     app.enqueue("step", 1)
     port = free_port()
     with outage(db):

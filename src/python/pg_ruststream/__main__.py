@@ -6,6 +6,9 @@ import logging
 import os
 import pkgutil
 
+import psycopg
+from psycopg.errors import InsufficientPrivilege
+
 from . import MissingExtension, apply
 from .worker.command import LOG_FORMAT, Command, add_arguments
 
@@ -58,6 +61,8 @@ def main() -> None:
             )
         except MissingExtension as error:
             raise SystemExit(error) from None
+        except (psycopg.OperationalError, InsufficientPrivilege) as error:
+            raise SystemExit(f"cannot apply the definitions: {error}") from None
     else:
         Command(database, vars(options)).run()
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import psutil
 import psycopg
+from psycopg.errors import InsufficientPrivilege
 
 from ..api import tasks
 from ..logs import log, task_log
@@ -133,7 +134,7 @@ class Command(Worker):
     def _wait_for_database(self) -> bool:
         try:
             return super()._wait_for_database()
-        except (psycopg.OperationalError, LookupError) as error:
+        except (psycopg.OperationalError, InsufficientPrivilege, LookupError) as error:
             raise SystemExit(f"the worker cannot start: {error}") from error
 
     def _load(self) -> None:
