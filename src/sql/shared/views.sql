@@ -271,7 +271,7 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['failing', concat('tasks keep failing or being retried', health.error,
 					': fix the cause, then resume')]
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
-			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
+			WHEN s.workers = 0 THEN ARRAY['no_workers', 'workers are set to 0']
 			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
 			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'workers run on the primary']
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']

@@ -222,7 +222,7 @@ SQL
 	sql('ALTER SYSTEM SET max_sync_workers_per_subscription = 0; SELECT pg_reload_conf()');
 	wait_until($node, "SELECT current_setting('max_sync_workers_per_subscription') = '0'");
 	sql(sprintf q{ALTER SUBSCRIPTION s CONNECTION $$%s$$}, $node->connstr('leaving'));
-	wait_until($node, "SELECT $explanation = 'drained by CALL only'");
+	wait_until($node, "SELECT $explanation = 'workers are set to 0'");
 	is($wait->(), '', '.. until its worker runs again');
 
 	$node->safe_psql('leaving', 'CREATE TABLE part_1 AS SELECT 1 AS id; ALTER PUBLICATION p ADD TABLE part_1');

@@ -231,8 +231,8 @@ static void
 raise_lost(const char *id)
 {
 	ereport(ERROR, errcode(RS_ERRCODE_LEASE_LOST), errmsg("the lease of row %s is lost", id),
-			errdetail("Another worker has claimed the row or a row of its group or key, "
-					  "or its lease was changed."),
+			errdetail("The task was cancelled, its lease was changed, "
+					  "or another worker has claimed it or a task of its group or key."),
 			errhint("Roll back, and claim again."));
 }
 
