@@ -122,7 +122,7 @@ $(FROM_PLAIN_SCRIPT): $(SQL)/extension/from_plain_begin.sql \
 	$(filter-out %/extension/begin.sql %/shared/schema.sql %/shared/tables.sql,$(call listed,extension)) \
 	$(SQL)/extension/from_plain_end.sql
 concatenate = sed 's/@VERSION@/$(EXTVERSION)/; s/@EXTENSION@/$(firstword $(subst --, ,$@))/' $(filter %.sql,$^)
-$(PLAIN_SCRIPT) $(DATA_built):
+$(PLAIN_SCRIPT) $(DATA_built): $(top)/ruststream.control
 	$(concatenate) >$@.new
 	mv $@.new $@
 
