@@ -97,3 +97,15 @@ def test_a_running_worker_extends_a_shortened_lease_in_time(db, work):
     db.execute("SELECT ruststream.alter_subscription('default', lease => '2 s')")
     slow.enqueue(db.connection)
     db.until(lambda: db.tasks("outcome") == ["completed"])
+
+
+@pytest.mark.long
+def test_a_raised_limit_gives_a_task_no_further_attempt(db, work):
+    pg_ruststream.queue(retry_delay="1 ms")
+    once = pg_ruststream.task(max_attempts=1)(lambda: 1 / 0)
+    work()
+    db.until("count(*) > 0 FROM ruststream.external_workers")
+    db.execute("SELECT ruststream.alter_subscription('default', max_attempts => 10)")
+    once.enqueue(db.connection)
+    db.until(db.dead)
+    assert db.failures("attempt") == [1]

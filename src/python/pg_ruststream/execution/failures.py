@@ -4,10 +4,12 @@ import logging
 import os
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Literal, Self
+
+from psycopg.sql import quote
 
 from ..api.outcomes import DeadLetter, Discard, Retry, Snooze, TransactionEnded
 from ..api.running import Delivery
@@ -28,6 +30,9 @@ from .deliveries import (
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _MAX_DETAIL = 8000  # characters; the server stores no more
+
+_STORED_LIMIT = """SELECT max_attempts FROM ruststream.subscriptions
+    WHERE name OPERATOR(pg_catalog.=) """
 
 
 def _exc_info(error: BaseException) -> tuple[Any, BaseException, TracebackType | None]:
@@ -145,9 +150,15 @@ async def fail(
     """
 
     async def report(failure: Failure) -> bool:
-        outcome = _outcome(subscription, delivery, policy, failure)
-        statement = settlement(delivery, *outcome)
         async with adapter.transaction(connection):
+            stored = subscription
+            if delivery.attempt == subscription.max_attempts:
+                # If a newer release has raised the limit, the server would retry.
+                query = _STORED_LIMIT + quote(subscription.name)
+                for (limit,) in await adapter.run(connection, query):
+                    stored = replace(subscription, max_attempts=limit)
+            outcome = _outcome(stored, delivery, policy, failure)
+            statement = settlement(delivery, *outcome)
             [(has_ended,)] = await adapter.run(connection, statement)
             detail = subscription.storable(failure.detail or failure.reason)
             records = results.fail(delivery, failure.class_path, detail, has_ended)
