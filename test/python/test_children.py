@@ -9,7 +9,7 @@ import sys
 import textwrap
 import urllib.error
 import urllib.request
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import psutil
 import psycopg
@@ -787,3 +787,29 @@ def test_the_probe_fails_while_the_dispatcher_hangs(db, app):
     db.until(lambda: probe(port) == 503)
     app.open()
     db.until(lambda: probe(port) == 200)
+
+
+@long
+@one_edition
+def test_slow_clients_of_the_probe_keep_few_connections(db, app):
+    app.define("task(name='app.step')(note)")
+    port = free_port()
+    app.work("--health-port", str(port))
+    app.until_log("serving default with")
+
+    def count_open():
+        """Send one more byte of each request, so that none of them times out."""
+        count = 0
+        for client in clients:
+            with suppress(OSError):
+                count += client.send(b"G")
+        return count
+
+    clients = []
+    with ExitStack() as stack:
+        for _ in range(40):
+            client = socket.create_connection(("127.0.0.1", port))
+            clients.append(stack.enter_context(client))
+            count_open()
+        db.until(lambda: count_open() <= 16)
+        assert probe(port) == 200
