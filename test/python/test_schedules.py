@@ -196,6 +196,14 @@ def test_a_schedule_with_arguments(db, report, work):
 
 
 @pytest.mark.long
+def test_apply_does_not_wait_for_a_call_of_schedule(db, url, report):
+    with psycopg.connect(url) as application:
+        report.schedule(application, "a", "0 3 1 6 *", args=[1])
+        apply(f"{url} options='-c lock_timeout=20s'")
+    assert scheduled(db) == ["a"]
+
+
+@pytest.mark.long
 def test_refusals(db, report):
     digest = cron("0 3 1 6 *", name="digest")(print)
     apply(db.connection)

@@ -209,7 +209,13 @@ DELETE = "SELECT ruststream_tasks.delete_schedule({}, false)"
 
 def install(connection: Any) -> None:
     """Create the tables unless they exist, and the functions."""
-    execute(connection, ";".join([_TABLE, _LAST_RUN, _FOLLOW, _HANDLER, _CALLS]))
+    execute(connection, ";".join([_TABLE, _LAST_RUN, _FOLLOW, _CALLS]))
+    # In the extension, a transaction that defines a schedule locks the handler.  Replacing
+    # it would wait for that transaction, and all further calls of schedule would wait too.
+    query = "SELECT prosrc FROM pg_proc WHERE oid = to_regprocedure(%s)"
+    signature = "ruststream_tasks.enqueue_scheduled(timestamptz, ruststream.delivery)"
+    if execute(connection, query, [signature]) != [(_HANDLER.split("$$")[1],)]:
+        execute(connection, _HANDLER)
 
 
 def names(connection: Any, *, is_cron: bool) -> set[str]:
