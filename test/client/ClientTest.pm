@@ -14,7 +14,7 @@ use Time::HiRes qw(sleep time);
 use Sqlite;
 
 our @EXPORT =
-  qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run overview on_each_engine);
+  qw(new_database run must start finish has_ended deadline eventually patiently said appears sql refuses wait_for url program documented long_run overview on_each_engine);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -139,6 +139,14 @@ sub eventually(&)
 		sleep 0.02;
 	}
 	return 1;
+}
+
+# Call a function whose waits may last five times as long, because they are for thousands of deliveries.
+sub patiently(&)
+{
+	my ($body) = @_;
+	local $ENV{PG_TEST_TIMEOUT_DEFAULT} = 5 * (deadline() - time());
+	return $body->();
 }
 
 # Wait until a child's standard error matches a pattern.

@@ -149,7 +149,10 @@ for my $name (sort keys %ENGINE)
 				'INSERT INTO seen VALUES (1, NULL)',
 				qw(--retry-delay 1h --batch-size 500 --transactional off));
 			$sql->('INSERT INTO jobs (id) SELECT 100 * a.seq + b.seq FROM seq_1_to_110 AS a, seq_1_to_100 AS b');
-			$works_until->('MIN(IFNULL(attempt, 1)) = 2 FROM jobs', 'a worker tries more bad rows than it can list');
+			patiently
+			{
+				$works_until->('MIN(IFNULL(attempt, 1)) = 2 FROM jobs', 'a worker tries more bad rows than it can list')
+			};
 			is($sql->('SELECT MAX(attempt) FROM jobs'), 2, "$name: .. each of them once");
 		}
 

@@ -133,7 +133,7 @@ on_each_engine
 		$subscribe->($says->('retry_after', 'TRUE'), qw(--batch-size 500 --transactional off));
 		$sql->('INSERT INTO jobs (urgency) SELECT 0 FROM seq_1_to_51 AS a, seq_1_to_100 AS b');
 		like(
-			$drain->(),
+			(patiently { $drain->() }),
 			qr/tasks that still wait for a retry: \d+ or more/,
 			'.. and leaves many rows together, so that its list has room');
 	}
