@@ -34,7 +34,9 @@ CALL ruststream.drain('locks');
 CALL ruststream.drain('leases');
 CALL ruststream.drain('keys');
 SELECT told('locks', id) FROM locks ORDER BY id;
-SELECT q, bool_and(replace(told(q::regclass, id), q, 'locks') = told('locks', id))
+-- With leases, the remedy of the plain edition also renews the due time.
+SELECT q, bool_and(told('locks', id) = replace(replace(told(q::regclass, id), q, 'locks'),
+    ', retry_after = greatest(retry_after, clock_timestamp())', ''))
 FROM locks, unnest('{leases,keys}'::text[]) AS q GROUP BY q ORDER BY q;
 
 -- The remedy of a dead task reopens only that task.
