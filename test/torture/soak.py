@@ -227,7 +227,8 @@ class Depot:
 	"""A database with the plain SQL edition, the tasks of soak_tasks.py, and a snapshot that stays open.
 
 	Its growth is not judged, because the snapshot keeps all its dead rows, and its workers live only for minutes.  The
-	snapshot has no transaction id, so it does not hold vacuum back in the other databases.
+	snapshot has no transaction id, so vacuum still removes dead rows in the other databases.  But on PostgreSQL 15, their
+	indexes reuse no deleted page meanwhile.
 	"""
 
 	name = 'depot'
