@@ -43,7 +43,8 @@ AS $$ SELECT ROW('dead_letter', NULL, reason)::ruststream.outcome $$;
 /*
  * For workers outside the server: the handler raised an error.  The field "action" also carries the SQLSTATE, and the
  * detail after a line break.  A long detail keeps its end, because a traceback names the error there.
- * If on_error delays the row, "delay" replaces the backoff.
+ * If on_error delays the row, "delay" replaces the backoff.  A code that is no SQLSTATE counts as none, because an
+ * error here would keep the worker from recording its failure.
  */
 CREATE OR REPLACE FUNCTION ruststream.failed(
 	message text, sqlstate text DEFAULT NULL, detail text DEFAULT NULL, delay interval DEFAULT NULL)
@@ -51,7 +52,7 @@ RETURNS ruststream.outcome
 LANGUAGE sql IMMUTABLE PARALLEL SAFE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ROW(concat_ws(E'\n', concat_ws(' ', 'failed', sqlstate), (
+SELECT ROW(concat_ws(E'\n', concat_ws(' ', 'failed', substring(sqlstate COLLATE "C", '^[0-9A-Z]{5}$')), (
 	SELECT right(detail, n) FROM generate_series(8000, 2000, -100) AS n
 	WHERE detail <> '' AND octet_length(right(detail, n)) <= 8000
 	ORDER BY n DESC LIMIT 1

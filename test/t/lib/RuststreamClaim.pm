@@ -181,6 +181,14 @@ sub test_one_transaction
 		),
 		"1|1|f\n2|1|f\n22012|a\nb|f\nP0001|end|t",
 		"$form: a failure keeps the end of its detail");
+	is( $run->(
+			'app',
+			@begin,
+			$deliver->(q{failed('no', 'crazy', 'first')}),
+			$deliver->(q{failed('no', E'two\nlines', 'second')}),
+			"SELECT sqlstate, detail FROM ruststream.failure WHERE subscription = '$name' ORDER BY id"),
+		"1|1|f\n2|1|f\nP0001|first\nP0001|second",
+		"$form: a failure with an invalid SQLSTATE gets the default one");
 
 	my ($out, $error) = $run->(
 		'app',
