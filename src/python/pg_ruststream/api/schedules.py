@@ -97,11 +97,7 @@ BEGIN
     RETURN answer;
 END $$"""
 
-_HANDLER = """
-CREATE OR REPLACE FUNCTION ruststream_tasks.enqueue_scheduled(
-    at pg_catalog.timestamptz, delivery ruststream.delivery)
-RETURNS ruststream.outcome
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+_HANDLER_BODY = """
 DECLARE
     own ruststream_tasks.schedule;
     delay interval := least(greatest((clock_timestamp() - at) / 4, '50 ms'), '10 s');
@@ -144,7 +140,13 @@ BEGIN
         own.payload || jsonb_build_object('schedule', own.name, 'scheduled_at', at),
         own.queue, own.priority, partition_key => own.name)::bigint);
     RETURN ruststream_tasks.follow_task(delivery);
-END $$"""
+END """
+
+_HANDLER = f"""
+CREATE OR REPLACE FUNCTION ruststream_tasks.enqueue_scheduled(
+    at pg_catalog.timestamptz, delivery ruststream.delivery)
+RETURNS ruststream.outcome
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $${_HANDLER_BODY}$$"""
 
 # These run as the owner of the queues, so that it owns every schedule.  Otherwise the
 # owner's handler would run with the privileges of the caller, who may be a superuser.
@@ -214,7 +216,7 @@ def install(connection: Any) -> None:
     # it would wait for that transaction, and all further calls of schedule would wait too.
     query = "SELECT prosrc FROM pg_proc WHERE oid = to_regprocedure(%s)"
     signature = "ruststream_tasks.enqueue_scheduled(timestamptz, ruststream.delivery)"
-    if execute(connection, query, [signature]) != [(_HANDLER.split("$$")[1],)]:
+    if execute(connection, query, [signature]) != [(_HANDLER_BODY,)]:
         execute(connection, _HANDLER)
 
 
