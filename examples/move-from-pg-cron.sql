@@ -2,7 +2,8 @@
  * Turn the current role's pg_cron jobs for this database into schedules.
  *
  * In your own database, run only the first DO block.  It skips and names the jobs that might not run in a transaction,
- * such as VACUUM and CALL.  If you have set cron.timezone, also pass it as time_zone.
+ * such as VACUUM and CALL, and those whose name or times ruststream.schedule refuses.  If you have set cron.timezone,
+ * also pass it as time_zone.
  *
  * Raise max_worker_processes first, for example to 32.  pg_cron opens a connection for each job, but a schedule needs a
  * worker.  With the default of 8, two long runs can make all other schedules of their role wait.
@@ -15,7 +16,9 @@ CREATE SCHEMA cron;
 CREATE TABLE cron.job (jobid bigint, schedule text, command text, username text, active boolean,
     jobname text, database text DEFAULT current_database());
 INSERT INTO cron.job VALUES (9, '@daily', 'DELETE FROM sale', 'app', true, 'elsewhere', 'other'),
-    (10, '@reboot', 'SELECT 1', 'app', true, 'start', DEFAULT);
+    (10, '@reboot', 'SELECT 1', 'app', true, 'start', DEFAULT),
+    (11, '0 0 31 2 *', 'SELECT 1', 'app', true, 'never', DEFAULT),
+    (12, '@daily', 'SELECT 1', 'app', true, repeat('long', 100), DEFAULT);
 INSERT INTO cron.job VALUES (1, '0 3 * * *', 'SELECT totals()', 'app', true, 'totals'),
     (2, '30 seconds', $$DELETE FROM sale WHERE sold_at < now() - interval '1 year'$$, 'app', true, NULL),
     (3, '0 0 $ * *', 'SELECT sum(amount) FROM sale', 'app', false, 'month''s end'),
@@ -43,11 +46,18 @@ BEGIN
             RAISE NOTICE 'job "%" stays in pg_cron: %', job.name, job.command;
             CONTINUE;
         END IF;
-        EXECUTE format(
-            'CREATE FUNCTION %I() RETURNS void LANGUAGE plpgsql '
-            'SET TimeZone FROM CURRENT AS %L',
-            job.handler, format('BEGIN EXECUTE %L; END', job.command));
-        PERFORM ruststream.schedule(job.name, job.schedule, job.handler);
+        BEGIN
+            EXECUTE format(
+                'CREATE FUNCTION %I() RETURNS void LANGUAGE plpgsql '
+                'SET TimeZone FROM CURRENT AS %L',
+                job.handler, format('BEGIN EXECUTE %L; END', job.command));
+            PERFORM ruststream.schedule(job.name, job.schedule, job.handler);
+        EXCEPTION WHEN invalid_parameter_value
+            OR invalid_name OR name_too_long OR duplicate_object
+        THEN
+            RAISE NOTICE 'job "%" stays in pg_cron: %', job.name, SQLERRM;
+            CONTINUE;
+        END;
         IF NOT job.active THEN
             PERFORM ruststream.pause(job.name);
         END IF;
