@@ -473,6 +473,34 @@ def test_max_memory_ends_a_task_and_replaces_a_leaking_child(db, app, kind):
 
 @long
 @one_edition
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_failed_task_frees_its_variables(app, kind):
+    app.define(
+        f"""
+        import gc, weakref
+
+        queue(retry_delay="1 ms")
+
+        @pg_ruststream.middleware
+        def without_collector(call):
+            gc.disable()
+            yield
+
+        @task(max_attempts=2)
+        {kind} fail(number):
+            data = set()
+            weakref.finalize(data, note, "freed")
+            note("started")
+            raise ValueError
+        """
+    )
+    app.enqueue("fail", 1)
+    app.work("--concurrency", "1")
+    assert app.until_notes(2)[:2] == ["started", "freed"]
+
+
+@long
+@one_edition
 @pytest.mark.parametrize("victim", ["worker", "zygote"])
 def test_no_process_outlives_a_killed_worker(app, victim):
     app.define(

@@ -53,11 +53,15 @@ def around(call: Call) -> Iterator[None]:
 @contextmanager
 def _reraising(manager: AbstractContextManager[None]) -> Iterator[None]:
     """Keep a middleware from hiding an error, which would commit half of a task."""
-    with manager:
-        try:
-            yield
-            return
-        except BaseException as error:
-            hidden = error
-            raise
-    raise hidden
+    hidden: list[BaseException] = []
+    try:
+        with manager:
+            try:
+                yield
+                return
+            except BaseException as error:
+                hidden.append(error)
+                raise
+        raise hidden[0]
+    finally:
+        hidden.clear()  # Its traceback has this frame, which would form a cycle.

@@ -168,7 +168,10 @@ class Attempt:
             if failure is None:
                 raise
         if failure is not None:
-            raise failure
+            try:
+                raise failure
+            finally:
+                del failure  # Its traceback has this frame, which would form a cycle.
         self.is_acked = self.connection is not None
 
     async def call_guarded(self) -> Any:

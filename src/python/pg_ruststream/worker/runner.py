@@ -213,7 +213,12 @@ class Runner:
 
     def end(self, slot: Slot, escaped: BaseException | None) -> None:
         del self.slots[slot.job.job]
-        self.send(slot.report(escaped))
+        end = slot.report(escaped)
+        if slot.attempt:
+            # The traceback holds the task's variables, and the attempt.  The garbage
+            # collector would free that cycle only many tasks later.
+            slot.attempt.error = None
+        self.send(end)
 
     def running_loop(self) -> asyncio.AbstractEventLoop:
         """Return the loop for async tasks.  A child that runs only defs never has one."""
