@@ -358,6 +358,9 @@ app('CREATE TABLE coded (id varchar PRIMARY KEY, due timestamptz NOT NULL DEFAUL
 	'CREATE OPERATOR = (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = never)');
 is((ask('POST', "${place}api/retry?name=coded&id=a", %page))[1]{count},
 	1, 'a retry uses no operator of the search_path');
+app(q{UPDATE coded SET due = '3000-01-01'; ALTER TABLE coded ADD CHECK (due >= statement_timestamp())});
+is((ask('POST', "${place}api/retry?name=coded&id=a", %page))[1]{count},
+	1, '.. and writes no time in the past, which the floor of the plain edition could hide');
 app('DROP TABLE coded; DROP FUNCTION never CASCADE');
 stop($child);
 
