@@ -182,8 +182,7 @@ sub test_one_transaction
 		"1|1|f\n2|1|f\n22012|a\nb|f\nP0001|end|t",
 		"$form: a failure keeps the end of its detail");
 	is( $run->(
-			'app',
-			@begin,
+			'app', @begin,
 			$deliver->(q{failed('no', 'crazy', 'first')}),
 			$deliver->(q{failed('no', E'two\nlines', 'second')}),
 			"SELECT sqlstate, detail FROM ruststream.failure WHERE subscription = '$name' ORDER BY id"),
