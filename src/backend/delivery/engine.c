@@ -197,7 +197,7 @@ take_with_runs(RsEngine *engine, RsSubscription *subscription)
 {
 	engine->subscription = subscription;
 	engine->claim_isolation = RS_ISOLATION_READ_COMMITTED;
-	if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
+	if (!subscription->paused && !subscription->copied)
 		rs_views->prepare(engine);
 }
 
@@ -223,6 +223,8 @@ load_subscription(RsEngine *engine)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	subscription =
 		rs_subscription_load(engine->subscription_id, /* missing_ok */ true, engine->context);
+	if (subscription != NULL)
+		engine->session->check(subscription);
 	if (subscription != NULL && !lock_relations(engine, subscription))
 	{
 		MemoryContextDelete(subscription->context);

@@ -227,13 +227,18 @@ leave_to_successor(void)
 }
 
 static void
-worker_loaded(const RsSubscription *subscription)
+worker_check(const RsSubscription *subscription)
 {
 	/* The supervisor will soon assign the subscription to workers of the new owner. */
 	has_other_owner = subscription->owner != GetSessionUserId();
 	if (has_other_owner)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("subscription \"%s\" belongs to another role now", subscription->name));
+}
+
+static void
+worker_loaded(const RsSubscription *subscription)
+{
 	/* PL/pgSQL resolves %TYPE only once per process, so a handler may still have the old type. */
 	if (current->engine.has_new_columns)
 		leave_to_successor();
@@ -246,6 +251,7 @@ static const RsSession worker_session = {
 	.rollback = worker_rollback,
 	.clean = rs_session_clean,
 	.drop_cursors = PortalHashTableDeleteAll,
+	.check = worker_check,
 	.loaded = worker_loaded,
 	.rethrows_cancel = false,
 	.is_process = true,

@@ -50,5 +50,25 @@ is( $node->safe_psql('postgres', q{SELECT DISTINCT sqlstate || ' ' || message FR
 is($node->safe_psql('postgres', 'SELECT (SELECT count(*) FROM low.first), (SELECT count(*) FROM low.second)'),
 	'0|20', 'the nested drain has not delivered');
 
+# The failure of a procedure would free the state of the DO block that has called drain or work.
+$node->safe_psql('postgres', <<'SQL', @low);
+CREATE PROCEDURE low.fails(j jsonb) LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;
+CREATE FUNCTION low.swaps(j jsonb) RETURNS void LANGUAGE sql AS
+	$$ SELECT ruststream.alter_subscription('first', 'low.fails') $$;
+INSERT INTO low.first SELECT g, 1, '{}' FROM generate_series(1, 3) AS g;
+SQL
+foreach my $call (q{drain('first')}, q{work('1 s', 'first')})
+{
+	my (undef, undef, $errors) = $node->psql('postgres', <<"SQL", @low);
+SELECT ruststream.alter_subscription('first', 'low.swaps');
+DO 'BEGIN FOR i IN 1 .. 2 LOOP CALL ruststream.@{[ $call =~ s/'/''/gr ]}; END LOOP; END';
+SQL
+	like(
+		$errors,
+		qr/cannot be drained from a function or procedure/,
+		"a nested $call refuses a handler that has become a procedure");
+}
+is($node->safe_psql('postgres', 'SELECT id, attempt FROM low.first'), '3|1', 'the procedure has not been called');
+
 $node->stop;
 done_testing();

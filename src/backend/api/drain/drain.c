@@ -188,7 +188,7 @@ drain_commit_procedure(void)
  *
  * SPI_rollback does not work here, because the procedure may have left connections
  * to SPI and open cursors.  Aborting the transaction drops all of them, including
- * our own connection.  check_can_deliver ensures that the caller has none.
+ * our own connection.  drain_check ensures that the caller has none.
  */
 static void
 drain_rollback_procedure(void)
@@ -243,13 +243,30 @@ refuse_leases(const RsSubscription *subscription, const char *reason)
 						  "background process then extends the leases."));
 }
 
+/* True if the running CALL comes from a function or procedure. */
+static bool is_nested;
+
+/* Check what may change while a call is running, even through the handler itself. */
+static void
+drain_check(const RsSubscription *subscription)
+{
+	require_owner(subscription);
+	rs_refuse_distributed(&subscription->queue, "drain and work");
+	/* When a procedure fails, all connections to SPI end, including the caller's. */
+	if (subscription->handler.is_procedure && is_nested)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("subscription \"%s\" cannot be drained from a function or procedure: its "
+					   "handler is a procedure",
+					   subscription->name),
+				errhint("CALL ruststream.drain directly."));
+}
+
 /*
  * Check the subscription after the engine has loaded it.  Without a slot, leases are not extended.
  */
 static void
 drain_loaded(const RsSubscription *subscription)
 {
-	require_owner(subscription);
 	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
 		return;
 	if (rs_my_slot == NULL)
@@ -267,6 +284,7 @@ const RsSession rs_drain_session = {
 	.rollback = drain_rollback,
 	.clean = rs_drain_clean,
 	.drop_cursors = rs_drain_drop_cursors,
+	.check = drain_check,
 	.loaded = drain_loaded,
 	.rethrows_cancel = true,
 	.is_process = false,
@@ -479,23 +497,13 @@ check_caller(const RsSubscription *subscription)
 					rs_subscription_literal(subscription->name)));
 }
 
-/* True if the running CALL comes from a function or procedure. */
-static bool is_nested;
-
 /* Refuse subscriptions that only a worker can deliver. */
 static void
 check_can_deliver(const RsSubscription *subscription)
 {
 	const char *reason;
 
-	rs_refuse_distributed(&subscription->queue, "drain and work");
-	/* When a procedure fails, all connections to SPI end, including the caller's. */
-	if (subscription->handler.is_procedure && is_nested)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("subscription \"%s\" cannot be drained from a function or procedure: its "
-					   "handler is a procedure",
-					   subscription->name),
-				errhint("CALL ruststream.drain directly."));
+	drain_check(subscription);
 	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
 		return;
 	reason = lease_unavailable(subscription);

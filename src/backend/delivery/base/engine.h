@@ -31,6 +31,12 @@ typedef struct RsSession
 	bool is_process;                                    /* true in a worker */
 
 	/*
+	 * Raise an error if this session must not deliver for the subscription.  Each load calls this
+	 * before the engine takes the subscription, so that no other error can make it skip the check.
+	 */
+	void (*check)(const RsSubscription *subscription);
+
+	/*
 	 * clean_within removes the handler's session state between two deliveries that share a
 	 * transaction.  It returns false if some state remains that only "clean" can remove.
 	 * remember_claimed (may be NULL) records the advisory locks of a claim, so that clean_within
