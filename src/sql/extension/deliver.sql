@@ -27,6 +27,18 @@ CREATE OR REPLACE PROCEDURE ruststream.work(
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_work';
 
+/*
+ * Run one time slice of a subscription, for "ruststream work" or the Python worker.  Return in wait_ms how long the
+ * subscription needs no further slice, which is 0 if tasks may be left.  A worker that shuts down holds the advisory
+ * lock stop_key in another session while it cancels this call, so that the task loses no attempt.
+ *
+ * Errors: 57014 after a cancel, 42704 no such subscription, 42501 that of another role, 25001 inside a transaction
+ * block, 25006 read-only.  If the subscription cannot deliver, that is a warning, as in work.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.serve(subscription text, stop_key bigint, INOUT wait_ms integer)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_serve';
+
 -- Return true if the running claim must skip the row with this id.  See delivery/search/backoff.c.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_waiting(id anyelement)
 RETURNS boolean

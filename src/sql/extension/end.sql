@@ -55,10 +55,13 @@ BEGIN
 		-- The handler of Python's schedules calls this, and it checks its caller.
 		|| '{report_run}'
 
+		-- Workers outside the server run SQL handlers with this, and it checks its caller.
+		|| '{serve}'
+
 		-- ruststream.unsubscribe runs as the caller.
 		|| '{unsubscribe}'
 	LOOP
-		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
+		EXECUTE format('GRANT EXECUTE ON ROUTINE ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;
 END $$;
 

@@ -542,6 +542,14 @@ rs_drain_check_subscription(int32 id)
 	MemoryContextDelete(subscription->context);
 }
 
+void
+rs_drain_resume(const RsSubscription *subscription)
+{
+	check_can_deliver(subscription);
+	rs_stats_attach(subscription);
+	drain_loaded(subscription);
+}
+
 int32
 rs_drain_find_subscription(const char *name)
 {
@@ -553,7 +561,6 @@ rs_drain_find_subscription(const char *name)
 	 */
 	if (rs_subscription_visibility(id) != RS_SEES_ALL)
 		refuse_caller(name, NULL);
-	rs_drain_check_subscription(id);
 	return id;
 }
 
@@ -594,7 +601,14 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 	rs_signals_release();
 	MemoryContextSwitchTo(PortalContext);
 	foreach (cell, *engines)
-		rs_engine_free(lfirst(cell));
+	{
+		RsEngine *engine = lfirst(cell);
+
+		if (MemoryContextGetParent(engine->context) == PortalContext)
+			rs_engine_free(engine);
+		else if (error != NULL)
+			rs_engine_forget_subscription(engine); /* the error may have interrupted a load */
+	}
 	if (error != NULL)
 		ReThrowError(error);
 	SPI_finish();
@@ -624,6 +638,7 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 				errmsg("max_deliveries must not be negative"));
 
 	id = rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
+	rs_drain_check_subscription(id);
 	rs_engine_init(&drain.engine, &rs_drain_session, id, PortalContext);
 	drain.engine.is_drain = true;
 	rs_drain_run(deliver_all, &drain, &engines);

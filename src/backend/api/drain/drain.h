@@ -22,10 +22,16 @@ extern void rs_drain_check_call(FunctionCallInfo fcinfo, const char *name);
 /* Raise an error if this session cannot deliver for the subscription. */
 extern void rs_drain_check_subscription(int32 id);
 
-/* The same for a name.  Return the id. */
+/* Do the same for a subscription that is still loaded, and let the session's slot show it. */
+extern void rs_drain_resume(const RsSubscription *subscription);
+
+/* Return the id of a subscription.  Raise 42501 if the caller may not see its errors. */
 extern int32 rs_drain_find_subscription(const char *name);
 
-/* Run a loop of deliveries.  Then restore the session and free the engines, also after an error. */
+/*
+ * Run a loop of deliveries.  Then restore the session and free the engines that are in
+ * PortalContext, also after an error.
+ */
 extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines);
 
 /* Delete old failures between two deliveries, because there may be no supervisor that does it. */

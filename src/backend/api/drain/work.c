@@ -7,6 +7,9 @@
  * The extension has it too, so that these calls still work after a switch to the extension.  It is
  * also useful on servers without workers.
  *
+ * ruststream_internal.serve runs a single time slice, for a worker outside the server that polls
+ * for due subscriptions itself.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -17,11 +20,14 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
 
+#include "access/htup_details.h"
+#include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/memutils.h"
 
+PG_FUNCTION_INFO_V1(rs_sql_serve);
 PG_FUNCTION_INFO_V1(rs_sql_work);
 
 /* A busy subscription keeps the session for this long, before the next one has its time slice. */
@@ -29,6 +35,10 @@ PG_FUNCTION_INFO_V1(rs_sql_work);
 
 /* Skip a subscription for this long if it cannot deliver. */
 #define BROKEN_COOLDOWN (10 * USECS_PER_SEC)
+
+/* The longest waits that serve asks for: if no row is due, and if it cannot deliver. */
+#define IDLE_WAIT_MSEC 100
+#define BROKEN_WAIT_MSEC 1000
 
 typedef struct Work
 {
@@ -121,16 +131,16 @@ run_slice(RsEngine *engine)
 	RsDelivered result;
 	bool is_busy;
 
+	rs_drain_session.begin(RS_ISOLATION_READ_COMMITTED);
+	MemoryContextSwitchTo(TopTransactionContext);
+	if (engine->subscription != NULL && rs_engine_is_outdated(engine))
+		rs_engine_forget_subscription(engine);
 	if (engine->subscription != NULL)
-		rs_stats_attach(engine->subscription);
+		rs_drain_resume(engine->subscription);
 	else
-	{
-		rs_drain_session.begin(RS_ISOLATION_READ_COMMITTED);
-		MemoryContextSwitchTo(TopTransactionContext);
 		rs_drain_check_subscription(engine->subscription_id);
-		MemoryContextSwitchTo(PortalContext);
-		rs_drain_session.commit();
-	}
+	MemoryContextSwitchTo(PortalContext);
+	rs_drain_session.commit();
 	do
 	{
 		CHECK_FOR_INTERRUPTS();
@@ -143,15 +153,21 @@ run_slice(RsEngine *engine)
 		rs_engine_forget_subscription(engine);
 	if (is_busy || result.progress == RS_PROGRESS_QUIET)
 		return end;
+	/* While all claims pause, as after a full disk, the subscription is not loaded again. */
+	if (engine->subscription == NULL)
+		return Max(end, engine->claims.skipped.all_until);
 	return rs_next_poll(engine, &result.remaining);
 }
 
 /*
- * Run a time slice.  If the subscription cannot deliver, report a warning, so that others continue.
+ * Run a time slice.  If the subscription cannot deliver, report a warning, so that others continue,
+ * and return false.
  */
-static void
+static bool
 try_slice(Work *work, RsEngine *engine)
 {
+	volatile bool can_deliver = true;
+
 	PG_TRY();
 	{
 		TimestampTz next = run_slice(engine);
@@ -170,13 +186,14 @@ try_slice(Work *work, RsEngine *engine)
 		ThrowErrorData(error);
 		FreeErrorData(error);
 		rs_engine_forget_subscription(engine);
-		engine->claims.skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
+		can_deliver = false;
 	}
 	PG_END_TRY();
+	return can_deliver;
 }
 
 static void
-serve(void *arg)
+serve_all(void *arg)
 {
 	Work *work = arg;
 	ListCell *cell;
@@ -191,8 +208,8 @@ serve(void *arg)
 		{
 			RsEngine *engine = lfirst(cell);
 
-			if (engine->claims.skipped.all_until <= rs_steady_now())
-				try_slice(work, engine);
+			if (engine->claims.skipped.all_until <= rs_steady_now() && !try_slice(work, engine))
+				engine->claims.skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
 		}
 		rs_stats_state(RS_WORKER_IDLE);
 		if (work->next_poll > rs_steady_now())
@@ -226,10 +243,97 @@ rs_sql_work(PG_FUNCTION_ARGS)
 	work.deadline = rs_steady_now() + rs_interval_microseconds(PG_GETARG_INTERVAL_P(0), "duration",
 															   0, RS_MAX_INTERVAL);
 	if (!PG_ARGISNULL(1))
+	{
 		work.named =
 			rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[1]).value));
+		rs_drain_check_subscription(work.named);
+	}
 	work.serves_schedules = PG_ARGISNULL(2) || PG_GETARG_BOOL(2);
 	work.serves_others = PG_ARGISNULL(2) || !PG_GETARG_BOOL(2);
-	rs_drain_run(serve, &work, &work.engines);
+	rs_drain_run(serve_all, &work, &work.engines);
 	PG_RETURN_VOID();
+}
+
+/*
+ * Return the engine with which serve delivers for a subscription.  It lasts as long as the session,
+ * because it knows the rows to skip, counts their transient failures, and has the prepared plans.
+ */
+static RsEngine *
+lasting_engine(int32 id)
+{
+	static List *engines = NIL;
+	MemoryContext save;
+	RsEngine *engine;
+	ListCell *cell;
+
+	foreach (cell, engines)
+	{
+		engine = lfirst(cell);
+		if (engine->subscription_id == id)
+			return engine;
+	}
+	/* Before the list grows, free the engines of deleted subscriptions. */
+	foreach (cell, engines)
+	{
+		engine = lfirst(cell);
+		if (rs_subscription_row_by_id(engine->subscription_id) != NULL)
+			continue;
+		engines = foreach_delete_current(engines, cell);
+		rs_engine_free(engine);
+		pfree(engine);
+	}
+	save = MemoryContextSwitchTo(TopMemoryContext);
+	engine = palloc(sizeof(RsEngine));
+	rs_engine_init(engine, &rs_drain_session, id, TopMemoryContext);
+	engine->claims_again = true;
+	engines = lappend(engines, engine);
+	MemoryContextSwitchTo(save);
+	return engine;
+}
+
+static void
+serve_one(void *arg)
+{
+	Work *work = arg;
+
+	if (try_slice(work, linitial(work->engines)))
+		work->next_poll =
+			Min(work->next_poll, TimestampTzPlusMilliseconds(rs_steady_now(), IDLE_WAIT_MSEC));
+	else
+		work->next_poll = TimestampTzPlusMilliseconds(rs_steady_now(), BROKEN_WAIT_MSEC);
+}
+
+/*
+ * ruststream_internal.serve(subscription, stop_key, INOUT wait_ms): run one time slice, and return
+ * how long the subscription needs no further one.  deliver.sql lists the errors.
+ */
+Datum
+rs_sql_serve(PG_FUNCTION_ARGS)
+{
+	Work work = {.serves_schedules = true, .serves_others = true, .next_poll = DT_NOEND};
+	Datum wait_ms = Int32GetDatum(IDLE_WAIT_MSEC);
+	bool isnull = false;
+	TupleDesc descriptor;
+	const RsRow *row;
+
+	rs_drain_check_call(fcinfo, "work");
+	PreventCommandIfReadOnly("ruststream.work()");
+	if (PG_ARGISNULL(0))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null", "subscription"));
+	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
+		elog(ERROR, "return type must be a row type");
+	work.named =
+		rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
+
+	/* The subscription may have been paused since the caller's poll. */
+	row = rs_subscription_row_by_id(work.named);
+	if (row != NULL && is_served(&work, row))
+	{
+		work.engines = list_make1(lasting_engine(work.named));
+		rs_drain_run(serve_one, &work, &work.engines);
+		wait_ms = Int32GetDatum(TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll));
+	}
+	PG_RETURN_DATUM(
+		HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), &wait_ms, &isnull)));
 }
