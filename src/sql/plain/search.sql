@@ -26,13 +26,13 @@ BEGIN
 	level := first.priority;]]
 	[[!floor: SELECT [[priority: q.{priority}]] [[!priority: 0]] INTO level FROM {table} AS q
 		WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1;]]
-	[[!fifo: [[!advisory_lock:
+	[[!fifo:
 	FOR i IN 1 .. 100 LOOP
 		EXIT WHEN level IS NULL;
 		SELECT [[retry_after: q.{retry_after}]] [[!retry_after: '-infinity'::timestamptz]],
-				q.xmax = 0 [[ordering_group: AND q.{ordering_group} IS NULL]]
+				q.xmax = 0 [[advisory_lock: AND false]] [[ordering_group: AND q.{ordering_group} IS NULL]]
 			INTO first_due, is_certain FROM {table} AS q
-			WHERE {own_rows} {of_level} {free} ORDER BY {order} LIMIT 1;
+			WHERE {own_rows} {of_level} [[lease: {free}]] ORDER BY {order} LIMIT 1;
 		due_at := LEAST(due_at, first_due);
 		IF due_at <= now THEN
 			is_certain := is_certain AND NOT row_security_active('{queue}'::regclass);
@@ -44,7 +44,7 @@ BEGIN
 		level := first.priority;]]
 		[[!floor: level := [[!priority: NULL]] [[priority: (SELECT q.{priority} FROM {table} AS q
 			WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1)]];]]
-	END LOOP;]] ]]
+	END LOOP;]]
 	is_certain := false;
 	IF level IS NOT NULL OR NOT {is_named} THEN
 		due_at := now;

@@ -11,19 +11,18 @@
 CREATE OR REPLACE FUNCTION ruststream_internal.due_handlers(
 	names text[], path text DEFAULT pg_catalog.current_setting('search_path'))
 RETURNS TABLE (name text, workers integer, is_due boolean, has_timeout boolean, poll_interval_ms integer)
-LANGUAGE plpgsql
+LANGUAGE plpgsql ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	due integer[];
 BEGIN
-	PERFORM ruststream_internal.refuse_read_only('work');
-	due := (ruststream_internal.poll(path, NULL, NULL)).due;
+	PERFORM ruststream_internal.refuse_read_only('work'), ruststream_internal.check_caller(NULL);
+	-- Wait for an upgrade here, because a poll waits for no lock.
+	LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 	RETURN QUERY
-	SELECT s.name, greatest(s.workers, 1), s.id = ANY (due), s.timeout IS NOT NULL,
+	SELECT s.name, greatest(s.workers, 1), s.id = ANY (p.due), s.timeout IS NOT NULL,
 		ceil(ruststream_internal.seconds(least(s.poll_interval, '1 s')) * 1000)::integer
-	FROM ruststream_internal.subscription AS s
-	WHERE coalesce(s.name = ANY (names), s.workers > 0) AND s.handler_oid <> 0 AND NOT s.paused;
+	FROM ruststream_internal.poll(path, names, NULL) AS p
+		JOIN ruststream_internal.subscription AS s ON s.id = ANY (p.served);
 END $$;
 
 /*

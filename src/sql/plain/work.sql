@@ -252,11 +252,12 @@ BEGIN
 END $$;
 
 /*
- * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those
- * whose table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
+ * Return the subscriptions that a worker serves, and their shortest poll_interval.  If "names" is NULL, these are all
+ * that want workers.  "due" has those for which it should claim now, unless their table is locked.  A subscription that
+ * has failed before comes last, so that it cannot use up each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.poll(path text, named integer, schedules boolean,
-	OUT due integer[], OUT poll_interval interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.poll(path text, names text[], schedules boolean,
+	OUT served integer[], OUT due integer[], OUT poll_interval interval)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -279,10 +280,11 @@ BEGIN
 			ruststream_internal.recall(u.id, 'checked') IS NOT NULL
 				AND ruststream_internal.recall(u.id, 'problem') IS NULL AS is_current
 		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
-		WHERE coalesce(u.id = named, u.workers > 0) AND u.handler_oid <> 0 AND NOT u.paused
+		WHERE coalesce(u.name = ANY (names), u.workers > 0) AND u.handler_oid <> 0 AND NOT u.paused
 			AND (schedules IS NULL OR schedules = (u.queue = 'ruststream.schedule'::regclass))
 		ORDER BY ruststream_internal.recall(u.id, 'cursor') IS NOT NULL, u.name
 	LOOP
+		served := served || s.id;
 		poll_interval := least(poll_interval, s.poll_interval);
 		is_due := true;
 		BEGIN
@@ -291,6 +293,11 @@ BEGIN
 			END IF;
 			IF s.is_current THEN
 				EXECUTE 'SELECT ruststream_internal.poll_' || s.id || '($1)' INTO is_due USING s.path;
+			END IF;
+			-- Rows that wait for their time, or that are leased, need no time slice.
+			IF s.is_current AND is_due THEN
+				EXECUTE 'SELECT (p.due_at <= clock_timestamp()) IS TRUE FROM ruststream_internal.peek_' || s.id
+					|| '($1) AS p' INTO is_due USING s.path;
 			END IF;
 			-- An upgrade may have locked the table of queues, so read it inside this block.
 			IF NOT is_due THEN
@@ -336,7 +343,7 @@ DECLARE
 	state ruststream_internal.state;
 	poll pg_catalog.record;
 	began pg_catalog.timestamptz;
-	named integer;
+	names pg_catalog.text[];
 	id integer;
 	is_idle boolean;
 	wakes_at pg_catalog.timestamptz;
@@ -345,7 +352,8 @@ BEGIN
 	PERFORM ruststream_internal.refuse_read_only('work');
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller(NULL);
 	IF subscription IS NOT NULL THEN
-		named := (ruststream_internal.begin_drain(subscription, NULL, path)).subscription_id;
+		PERFORM ruststream_internal.begin_drain(subscription, NULL, path);
+		names := ARRAY[subscription];
 	END IF;
 	LOOP
 		CALL ruststream_internal.begin_poll();
@@ -353,7 +361,7 @@ BEGIN
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
 		began := pg_catalog.clock_timestamp();
-		poll := ruststream_internal.poll(path, named, schedules);
+		poll := ruststream_internal.poll(path, names, schedules);
 		is_idle := true;
 		wakes_at := until;
 		FOREACH id IN ARRAY poll.due LOOP
