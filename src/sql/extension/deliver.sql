@@ -39,6 +39,16 @@ CREATE OR REPLACE PROCEDURE ruststream_internal.serve(subscription text, stop_ke
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_serve';
 
+/*
+ * Return the caller's subscriptions and schedules for which a worker should call serve: those in "names", or if that is
+ * NULL all that want workers.  "workers" is the most sessions that one may have.  is_due is true if a time slice may
+ * find work.  Only the plain edition needs has_timeout.  Errors: 25006 read-only.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.due_handlers(names text[])
+RETURNS TABLE (name text, workers integer, is_due boolean, has_timeout boolean, poll_interval_ms integer)
+LANGUAGE c ROWS 10
+AS 'MODULE_PATHNAME', 'rs_sql_due_handlers';
+
 -- Return true if the running claim must skip the row with this id.  See delivery/search/backoff.c.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_waiting(id anyelement)
 RETURNS boolean

@@ -55,8 +55,8 @@ BEGIN
 		-- The handler of Python's schedules calls this, and it checks its caller.
 		|| '{report_run}'
 
-		-- Workers outside the server run SQL handlers with this, and it checks its caller.
-		|| '{serve}'
+		-- Workers outside the server run SQL handlers with these, and they check their caller.
+		|| '{due_handlers, serve}'
 
 		-- ruststream.unsubscribe runs as the caller.
 		|| '{unsubscribe}'

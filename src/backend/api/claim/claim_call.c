@@ -130,9 +130,8 @@ rs_lease_may_defer(const RsEngine *engine)
 }
 
 RsEngine *
-rs_claim_begin_call(const char *name, bool settles, RsClaimCall *call)
+rs_claim_enter_engine(const RsRow *row)
 {
-	RsRow *row = rs_claim_find_subscription(name);
 	int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 	RsEngine *engine;
 
@@ -145,6 +144,14 @@ rs_claim_begin_call(const char *name, bool settles, RsClaimCall *call)
 	engine = get_engine(id);
 	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
 	load(engine);
+	return engine;
+}
+
+RsEngine *
+rs_claim_begin_call(const char *name, bool settles, RsClaimCall *call)
+{
+	RsEngine *engine = rs_claim_enter_engine(rs_claim_find_subscription(name));
+
 	/* Another role may have taken over the subscription while we waited for the lock. */
 	if (!has_privs_of_role(GetUserId(), engine->subscription->owner))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
@@ -152,7 +159,7 @@ rs_claim_begin_call(const char *name, bool settles, RsClaimCall *call)
 				errhint("Use a role that is a member of its new owner."));
 	call->queue = relation_open(engine->subscription->queue.relid, NoLock);
 	check_queue(engine->subscription);
-	rs_stats_served(id);
+	rs_stats_served(engine->subscription_id);
 
 	/* As inside the server, a handler's deferred triggers fire before its task ends. */
 	if (settles || (rs_must_confine(engine->subscription->owner) && rs_lease_may_defer(engine)))

@@ -29,6 +29,9 @@ extern RsRow *rs_claim_find_subscription(const char *name);
 /* Return true if the write of a lease may defer a trigger.  A row lock is no write. */
 extern bool rs_lease_may_defer(const RsEngine *engine);
 
+/* Lock the queue, and return the session's loaded engine.  Call rs_claimed_leave after its use. */
+extern RsEngine *rs_claim_enter_engine(const RsRow *row);
+
 /*
  * Lock the queue, connect to SPI and become the subscription's owner.  The next call for this
  * subscription resets the memory context.  Errors: those of claim.

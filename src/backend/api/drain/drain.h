@@ -11,6 +11,7 @@
 #ifndef RUSTSTREAM_DRAIN_H
 #define RUSTSTREAM_DRAIN_H
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/base/engine.h"
 
 /* The transactions of engines that deliver in the caller's session. */
@@ -36,6 +37,9 @@ extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engine
 
 /* Delete old failures between two deliveries, because there may be no supervisor that does it. */
 extern void rs_drain_prune_failures(RsEngine *engine);
+
+/* Return true if a subscription's handler runs in the server, and it is not paused or copied. */
+extern bool rs_has_active_handler(const RsRow *row);
 
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
 extern void rs_drain_remember_session(MemoryContext context);

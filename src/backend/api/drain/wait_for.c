@@ -36,9 +36,12 @@ rs_set_serving(bool is_serving)
 {
 	LOCKTAG tag = serving_lock(GetAuthenticatedUserId());
 
+	/* A poller repeats its call, and a handler may have released the lock. */
+	if (is_serving == rs_lock_held_by_me(&tag, ShareLock))
+		return;
 	if (is_serving)
 		(void) LockAcquire(&tag, ShareLock, true, false);
-	else if (rs_lock_held_by_me(&tag, ShareLock)) /* a handler may have released it */
+	else
 		(void) LockRelease(&tag, ShareLock, true);
 }
 

@@ -50,6 +50,13 @@ typedef struct Work
 	List *engines;         /* in PortalContext */
 } Work;
 
+bool
+rs_has_active_handler(const RsRow *row)
+{
+	return !rs_subscription_is_claimed(row) && !rs_subscription_is_copied(row) &&
+		   !DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
+}
+
 /* Return true if this call serves one of the caller's subscriptions. */
 static bool
 is_served(const Work *work, const RsRow *row)
@@ -57,8 +64,7 @@ is_served(const Work *work, const RsRow *row)
 	bool is_schedule = rs_subscription_kind(row) == RS_FOR_SCHEDULE;
 	bool serves_kind = is_schedule ? work->serves_schedules : work->serves_others;
 
-	if (!serves_kind || rs_subscription_is_claimed(row) ||
-		DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) || rs_subscription_is_copied(row))
+	if (!serves_kind || !rs_has_active_handler(row))
 		return false;
 	if (work->named != 0)
 		return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)) == work->named;

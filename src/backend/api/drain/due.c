@@ -1,0 +1,182 @@
+/*-------------------------------------------------------------------------
+ *
+ * due.c
+ *	  ruststream_internal.due_handlers: the poll of a worker outside the server for SQL handlers.
+ *
+ * A poll reads only the claim indexes (index_probe.c).  It makes no trial claim, so it may ask for
+ * a needless time slice, as for a row that a running handler has locked.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/api/claim/claim_call.h"
+#include "backend/api/claim/claimed.h"
+#include "backend/api/drain/drain.h"
+#include "backend/compat.h"
+#include "backend/shmem/shared.h"
+#include "backend/shmem/shmem.h"
+#include "backend/subtransaction.h"
+#include "backend/view_methods.h"
+
+#include "access/table.h"
+#include "funcapi.h"
+#include "miscadmin.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/guc.h"
+#include "utils/tuplestore.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_due_handlers);
+
+typedef struct Poll
+{
+	const RsRow *row;
+	bool is_due;
+} Poll;
+
+/* Return true if a claim may find a row. */
+static bool
+may_have_task(RsEngine *engine)
+{
+	RsRemainingRows remaining = {0};
+	Relation queue;
+	bool found;
+
+	if (engine->subscription->has_leaves)
+	{
+		rs_leaves_begin_search(engine);
+		return rs_leaves_choose(engine, &remaining);
+	}
+	queue = table_open(engine->subscription->queue.relid, NoLock);
+	found = rs_probe_queue(engine, queue, &remaining) != RS_PROBE_NONE;
+	table_close(queue, NoLock);
+	return found;
+}
+
+/* Return true if a time slice should delete expired rows. */
+static bool
+must_prune(RsEngine *engine)
+{
+	TimestampTz now = rs_steady_now();
+
+	if (rs_prune_due_at(engine) > now)
+		return false;
+	/* Without shared memory, this session cannot see that another one has pruned. */
+	if (rs_stats_pruning(engine->subscription_id) == NULL)
+		engine->prune_rest.until = now + USECS_PER_MINUTE;
+	return true;
+}
+
+/* Poll one queue.  Return false, because the rollback releases the locks and the memory. */
+static bool
+poll_queue(void *arg)
+{
+	Poll *poll = arg;
+	Oid queue = DatumGetObjectId(rs_row_get(poll->row, RS_SUBSCRIPTION_QUEUE));
+	RsEngine *engine;
+
+	MemoryContextSwitchTo(CurTransactionContext);
+	/* A locked table must not delay the other subscriptions.  A load locks further tables. */
+	if (OidIsValid(rs_try_lock_table(queue, RowExclusiveLock)))
+		return false;
+	(void) set_config_option("lock_timeout", "1ms", PGC_USERSET, PGC_S_SESSION, GUC_ACTION_LOCAL,
+							 true, 0, false);
+	engine = rs_claim_enter_engine(poll->row);
+	rs_stats_served(engine->subscription_id);
+	poll->is_due = may_have_task(engine) || must_prune(engine);
+	rs_claimed_leave();
+	return false;
+}
+
+/* Return true if a time slice may find work, or an error to report. */
+static bool
+is_due(const RsRow *row)
+{
+	Poll poll = {.row = row};
+	ErrorData *error;
+
+	/* Only a run can tell if a view has work. */
+	if (rs_subscription_has_runs(row))
+		return true;
+	error = rs_in_subtransaction(poll_queue, &poll);
+	if (error == NULL)
+		return poll.is_due;
+	if (error->sqlerrcode == ERRCODE_QUERY_CANCELED)
+		ReThrowError(error);
+	return error->sqlerrcode != ERRCODE_LOCK_NOT_AVAILABLE;
+}
+
+/* Return the ids of the subscriptions with these names, and skip unknown names. */
+static List *
+ids_of(ArrayType *names)
+{
+	ArrayIterator iterator = array_create_iterator(names, 0, NULL);
+	NullableDatum name;
+	List *ids = NIL;
+
+	while (array_iterate(iterator, &name.value, &name.isnull))
+	{
+		const RsRow *row;
+
+		if (name.isnull)
+			continue;
+		row = rs_subscription_row(TextDatumGetCString(rs_resolve_name(name).value));
+		if (row != NULL)
+			ids = lappend_int(ids, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+	}
+	return ids;
+}
+
+static void
+add_result(const ReturnSetInfo *result, const RsRow *row)
+{
+	const char *name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
+	int64 poll_interval = Min(rs_option_interval(row, "poll_interval"), USECS_PER_SEC);
+	Datum values[] = {
+		CStringGetTextDatum(rs_subscription_has_runs(row) ? rs_views->unambiguous_name(name)
+														  : name),
+		Int32GetDatum(Max(rs_option_integer(row, "workers"), 1)),
+		BoolGetDatum(is_due(row)),
+		BoolGetDatum(false), /* the extension has its own timer */
+		Int32GetDatum((poll_interval + 999) / 1000),
+	};
+	bool nulls[lengthof(values)] = {0};
+
+	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+}
+
+/* ruststream_internal.due_handlers(names text[]).  deliver.sql describes it. */
+Datum
+rs_sql_due_handlers(PG_FUNCTION_ARGS)
+{
+	bool has_names = !PG_ARGISNULL(0);
+	bool serves_views = false;
+	List *named = NIL;
+	List *rows;
+	ListCell *cell;
+
+	PreventCommandIfReadOnly("ruststream.work()");
+	InitMaterializedSRF(fcinfo, 0);
+	if (has_names)
+		named = ids_of(PG_GETARG_ARRAYTYPE_P(0));
+	rows = rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
+						   ObjectIdGetDatum(GetUserId()));
+	foreach (cell, rows)
+	{
+		const RsRow *row = lfirst(cell);
+		int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
+		bool is_wanted =
+			has_names ? list_member_int(named, id) : rs_option_integer(row, "workers") > 0;
+
+		CHECK_FOR_INTERRUPTS();
+		if (!is_wanted || !rs_has_active_handler(row))
+			continue;
+		add_result((ReturnSetInfo *) fcinfo->resultinfo, row);
+		serves_views |= rs_subscription_has_runs(row);
+	}
+	/* ruststream.wait_for must know of this worker also between the time slices of a view. */
+	rs_set_serving(serves_views);
+	return (Datum) 0;
+}
