@@ -37,7 +37,7 @@ LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT EXISTS (SELECT FROM pg_stat_activity AS a
-		WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream\\.(work|drain)')
+		WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream(\\.work|\\.drain|_internal\\.serve)')
 	OR EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = holder AND l.locktype = 'advisory' AND l.objsubid = 1
 		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended('ruststream.claim', 0));
 $$;

@@ -57,7 +57,7 @@ BEGIN
 	FOR one IN
 		SELECT s.id, e.value AS report
 		FROM jsonb_each(subscriptions) AS e JOIN ruststream_internal.subscription AS s ON s.name = e.key
-		WHERE s.kind = 'queue' AND (caller IS NULL OR pg_has_role(caller, s.owner, 'USAGE'))
+		WHERE caller IS NULL OR pg_has_role(caller, s.owner, 'USAGE')
 	LOOP
 		accepted := accepted + 1;
 		DELETE FROM ruststream_internal.external_worker AS w
@@ -131,7 +131,10 @@ BEGIN
 			explanation := format('%s Worker %s on host %s last reported the task at %s.',
 				explanation, worker.pid, worker.host, date_trunc('second', worker.seen_at));
 		END IF;
-	ELSIF cause = 'ready' THEN
+	-- For a SQL handler in the extension, "ready" means that one of the server's own workers is free.
+	ELSIF cause = 'ready' AND (ruststream_internal.no_workers($1) = 'plain'
+		OR EXISTS (SELECT FROM ruststream_internal.visible_subscription AS s WHERE s.id = $1 AND s.is_claimed))
+	THEN
 		SELECT * INTO worker FROM ruststream_internal.heartbeats() AS h
 		WHERE h.subscription_id = $1 AND h.is_alive ORDER BY h.free_slots DESC, h.started_at LIMIT 1;
 		IF worker.free_slots = 0 THEN

@@ -296,6 +296,16 @@ sub test_heartbeats
 		'why names the worker of a task');
 	is($run->('app', $beat->(7, '{"served": null, "starved": null}'), $list), '2', 'a worker signs off');
 	like($run->('app', $why), qr/^no_workers\|/, 'why then says that a worker is missing');
+
+	$run->(
+		'app',
+		q{CREATE FUNCTION app.yearly() RETURNS void LANGUAGE sql AS ''},
+		q{SELECT ruststream.schedule('yearly', '@yearly', 'app.yearly')});
+	is( $run->('app', $beat->(7, qq({"yearly": $full})), $list),
+		"1\nyearly|web|7|1|0|0|{}",
+		'a heartbeat can name a schedule');
+	$run->('app', q{SELECT ruststream.unschedule('yearly')});
+
 	for my $bad ('[]', '{"served": 1}', '{"served": {"slots": -1, "free_slots": 0, "tasks": []}}')
 	{
 		like(($run->('app', $beat->(7, $bad)))[1], qr/invalid subscriptions in a heartbeat/, "$bad is refused");
