@@ -2,8 +2,11 @@
 
 import asyncio
 import os
+import subprocess
+import tempfile
 import threading
 import time
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -12,6 +15,15 @@ import pg_ruststream
 from pg_ruststream.api import definitions, hooks, tasks
 
 PATIENCE = float(os.environ.get("PG_TEST_TIMEOUT_DEFAULT", 20))
+
+# The state that a client must not leave in the sessions of a pooler.
+SESSION_STATE = """
+    SELECT name FROM pg_prepared_statements
+    UNION ALL SELECT name FROM pg_settings WHERE source = 'session'
+        AND name NOT IN ('application_name', 'client_encoding', 'DateStyle', 'TimeZone')
+    UNION ALL SELECT 'lock' FROM pg_locks
+        WHERE locktype = 'advisory' AND pid = pg_backend_pid()
+"""
 
 
 def pytest_configure(config):
@@ -117,12 +129,32 @@ def work(db, url):
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()
         started.append((worker, thread))
+        return worker
 
     yield start
     for worker, thread in started:
         worker.stop()
         thread.join(PATIENCE)
         assert not thread.is_alive()
+
+
+@pytest.fixture
+def pooler(db):
+    """Provide the URL of a PgBouncer in transaction mode, with three connections."""
+    info = db.connection.info
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        Path(directory, "ini").write_text(
+            f"[databases]\n* = host={info.host} port={info.port} user=app\n"
+            f"[pgbouncer]\nlisten_addr =\nunix_socket_dir = {directory}\n"
+            "auth_type = any\npool_mode = transaction\ndefault_pool_size = 3\n"
+        )
+        process = subprocess.Popen(["/usr/sbin/pgbouncer", "-q", f"{directory}/ini"])
+        try:
+            db.until(Path(directory, ".s.PGSQL.6432").exists)
+            yield f"host={directory} port=6432 user=app dbname={info.dbname}"
+        finally:
+            process.terminate()
+            process.wait()
 
 
 class Stack:

@@ -398,7 +398,6 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
     work()
     db.until(lambda: count("wait") >= 3)
     assert count("claim") <= 10 + count("wait")
-    assert count("work") == 0
 
     # The first SQL handler and the first schedule are served nevertheless.
     db.execute(
@@ -411,7 +410,6 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
         """
     )
     db.until(lambda: db.done() == [1])
-    assert not any(each.endswith("NULL, True)") for each in statements)
     db.execute("SELECT ruststream.schedule('two', '@yearly', 'two')")
     db.execute("SELECT ruststream.run_now('two')")
     db.until(lambda: 2 in db.done())

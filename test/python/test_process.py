@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -14,7 +13,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from conftest import PATIENCE
+from conftest import PATIENCE, SESSION_STATE
 
 import pg_ruststream
 
@@ -22,13 +21,6 @@ pytestmark = pytest.mark.long
 
 EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
 RUNNING = "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)"
-SESSION_STATE = """
-    SELECT name FROM pg_prepared_statements
-    UNION ALL SELECT name FROM pg_settings WHERE source = 'session'
-        AND name NOT IN ('application_name', 'client_encoding', 'DateStyle', 'TimeZone')
-    UNION ALL SELECT 'lock' FROM pg_locks
-        WHERE locktype = 'advisory' AND pid = pg_backend_pid()
-"""
 
 # A task waits for the advisory lock with its number, which a test may hold.
 APP = """
@@ -196,25 +188,6 @@ def test_signals(db, worker):
     worker()
     db.until(EMPTY)
     assert db.done() == [1, 2, 3]
-
-
-@pytest.fixture
-def pooler(db):
-    """Provide the URL of a PgBouncer in transaction mode, with three connections."""
-    info = db.connection.info
-    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
-        Path(directory, "ini").write_text(
-            f"[databases]\n* = host={info.host} port={info.port} user=app\n"
-            f"[pgbouncer]\nlisten_addr =\nunix_socket_dir = {directory}\n"
-            "auth_type = any\npool_mode = transaction\ndefault_pool_size = 3\n"
-        )
-        process = subprocess.Popen(["/usr/sbin/pgbouncer", "-q", f"{directory}/ini"])
-        try:
-            db.until(Path(directory, ".s.PGSQL.6432").exists)
-            yield f"host={directory} port=6432 user=app dbname={info.dbname}"
-        finally:
-            process.terminate()
-            process.wait()
 
 
 def test_a_kill_behind_pgbouncer(db, worker, pooler):

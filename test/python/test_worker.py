@@ -372,25 +372,3 @@ def test_a_read_only_error_of_a_handler_counts(db, work, form):
     work()
     db.until("(SELECT count(*) FROM q WHERE outcome = 'dead') = 2")
     assert [each.status for each in seen] == [psycopg.pq.ConnStatus.OK] * 2
-
-
-@pytest.mark.parametrize("edition", ["plain"], indirect=True)
-def test_a_slow_schedule_does_not_stop_sql_handlers(db, work):
-    db.execute(
-        """
-        CREATE FUNCTION slow() RETURNS void LANGUAGE sql
-            AS 'SELECT pg_advisory_xact_lock(1)';
-        CREATE FUNCTION note(jsonb) RETURNS void LANGUAGE sql
-            AS 'INSERT INTO done VALUES (1)';
-        SELECT ruststream.subscribe('q', ruststream.create_queue('q'), 'note');
-        SELECT ruststream.schedule('slow', '@yearly', 'slow');
-        SELECT ruststream.run_now('slow'), pg_advisory_lock(1)
-        """
-    )
-    work()
-    try:
-        db.until("EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'advisory')")
-        db.execute("INSERT INTO q DEFAULT VALUES")
-        db.until("EXISTS (SELECT FROM done)")
-    finally:
-        db.execute("SELECT pg_advisory_unlock(1)")

@@ -7,6 +7,7 @@
            +- shared child  async tasks, row locks, and defs with --threads
 
 A Worker inside an application has its runner in the same process (embedded).
+In the plain edition, the worker also has the server run SQL handlers (poller).
 
 A task keeps its slot, its key and its lease until its code has ended.  All times are
 those of time.monotonic, which the processes share.

@@ -11,6 +11,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterable
+from datetime import datetime
 from functools import partial
 
 import psycopg
@@ -55,13 +56,14 @@ class Dispatcher:
         executor: Executor,
         subscriptions: list[Subscription],
         concurrency: int,
+        started_at: datetime,
     ) -> None:
         self.session = session
         self.executor = executor
         self.mailbox = executor.mailbox
         self.concurrency = concurrency
         self.leases = Leases(session, executor)
-        self.heartbeat = Heartbeat(session)
+        self.heartbeat = Heartbeat(session, started_at)
 
         # By the name of a subscription.  The first in turns has waited longest.
         self.turns = {each.name: each for each in subscriptions}

@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from contextlib import closing, suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import psycopg
@@ -21,19 +21,23 @@ _SIGN_OFF = 1  # how long a stopping worker waits for the server
 
 
 class Heartbeat:
-    """Reports all subscriptions in one call, on the dispatcher's connection."""
+    """Reports all subscriptions in one call, on the connection of its owner."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, started_at: datetime) -> None:
         self.session = session
-        self.identity = socket.gethostname(), os.getpid(), datetime.now(UTC)
+        self.identity = socket.gethostname(), os.getpid(), started_at
         self.due_at = 0.0
         self.listed: list[str] = []
 
     def send(self, subscriptions: dict[str, Any]) -> None:
         """Report the worker.  Raise an error only if the connection is lost."""
+        # Sign off from the subscriptions that the worker no longer serves.
+        report = dict.fromkeys(self.listed) | subscriptions
+        if not report:
+            return
         self.due_at = time.monotonic() + INTERVAL
         try:
-            self._call(self.session, subscriptions)
+            self._call(self.session, report)
             self.listed = list(subscriptions)
         except psycopg.Error as error:
             if self.session.is_lost:

@@ -1,7 +1,7 @@
-"""The worker's own connections, which no task can exhaust.  There are at most three.
+"""The worker's own connections, which no task can exhaust.
 
 One is the dispatcher's.  In the extension, another waits for tasks.  In the plain
-edition, two others serve the SQL handlers and the schedules, and the dispatcher polls.
+edition, the dispatcher polls instead, and the poller has sessions for SQL handlers.
 """
 
 import threading
@@ -21,19 +21,11 @@ from ..execution.deliveries import READ_ONLY
 from ..logs import ErrorLog
 
 RETRY_DELAY = 0.5  # seconds after an error
-_UNUSED_DELAY = 1  # seconds between looks for the first SQL handler or schedule
 
 UNREACHABLE = "waiting for the database"
 
 # A locked row must not keep the dispatcher from extending the other leases.
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
-
-# On a demoted server, the error of ruststream.work makes the session connect again.
-_NEEDS_WORK = """
-    SELECT pg_catalog.current_setting('transaction_read_only')::boolean OR EXISTS (
-        SELECT FROM ruststream.subscriptions
-        WHERE handler IS NOT NULL
-            AND (kind OPERATOR(pg_catalog.=) 'schedule') IS {schedules})"""
 
 
 class Session(Adapter):
@@ -166,25 +158,3 @@ class Waiter:
                 if not self.session.is_lost:
                     self.session.current.cancel_safe(timeout=1)
             self.thread.join(0.1)
-
-
-def work_in_server(session: Session, schedules: bool, stop: threading.Event) -> None:
-    """Serve either the SQL handlers or the schedules of the plain edition.
-
-    Each has a thread, so that a slow schedule stops no queue.  The schedules wait in
-    the client, which leaves the server's connection to other clients of a pooler.  So
-    does a thread that has nothing to serve.
-    """
-    duration, pause = (0, 0.5) if schedules else (0.5, 0)
-    while not stop.is_set():
-        try:
-            [(is_needed,)] = session.run(_NEEDS_WORK.format(schedules=schedules))
-            if not is_needed:
-                stop.wait(_UNUSED_DELAY)
-                continue
-            session.run(f"CALL ruststream.work('{duration} s', NULL, {schedules})")
-            stop.wait(pause)
-        except Exception as error:
-            session.log_error("cannot serve the SQL handlers or schedules", error)
-            stop.wait(RETRY_DELAY)
-    session.close()

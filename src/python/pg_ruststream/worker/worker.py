@@ -4,10 +4,10 @@ import asyncio
 import os
 import signal
 import threading
-import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime
 from typing import Any, Self
 
 from ..api import definitions
@@ -23,7 +23,8 @@ from .embedded import Embedded
 from .executor import Executor
 from .mailbox import Mailbox
 from .messages import Open
-from .sessions import RETRY_DELAY, UNREACHABLE, Session, work_in_server
+from .poller import MAX_SESSIONS, Poller
+from .sessions import RETRY_DELAY, UNREACHABLE, Session
 
 # They are equal, so that by default no claimed task waits for a connection.
 CONCURRENCY = 10
@@ -48,8 +49,9 @@ class Worker:
     """Runs up to `concurrency` tasks at a time, of all queues or of the named ones.
 
     The database is a URL, an engine of SQLAlchemy, or an Adapter.  The tasks share
-    pool_size connections, and the worker has up to three more.  It works either in `run`
-    or during "async with".  When it stops, the running tasks get `grace` seconds.
+    pool_size connections.  The worker has two more, and in the plain edition up to four
+    for SQL handlers.  It works either in `run` or during "async with".  When it stops,
+    the running tasks get `grace` seconds.
 
     The tasks run in this process, so it cannot end a def.  The commands can.
     """
@@ -184,10 +186,17 @@ class Worker:
             self.executor = self._new_executor(loop)
             self.executor.open()
             stack.callback(self.executor.close)
+            started_at = datetime.now(UTC)
             if self.is_plain:
-                stack.enter_context(self._working_in_server())
+                poller = Poller(self.session.copy(), self.mailbox, started_at)
+                stack.callback(poller.close)
+                stack.callback(self.stop)  # also if the dispatcher fails
             dispatcher = Dispatcher(
-                self.session, self.executor, self.subscriptions, self.concurrency
+                self.session,
+                self.executor,
+                self.subscriptions,
+                self.concurrency,
+                started_at,
             )
             dispatcher.run(polls=self.is_plain, follows_outage=self.has_waited)
 
@@ -203,7 +212,9 @@ class Worker:
 
     def _announce(self) -> None:
         processes, connections = self._most_for_tasks()
-        connections += 3 if self.is_plain else 2
+        connections += 2  # the dispatcher's, and that of the waiter or the poller
+        if self.is_plain:
+            connections += MAX_SESSIONS
         log.info(
             "serving %s with a concurrency of %s, in %s, with at most %s connections",
             ", ".join(each.name for each in self.subscriptions) or "SQL handlers",
@@ -225,28 +236,6 @@ class Worker:
                 " --pool-size, pass --threads, or raise max_connections",
                 self.free_connections,
             )
-
-    @contextmanager
-    def _working_in_server(self) -> Iterator[None]:
-        stop = threading.Event()
-        threads = [
-            threading.Thread(
-                target=work_in_server,
-                args=[self.session.copy(), schedules, stop],
-                daemon=True,
-            )
-            for schedules in (False, True)
-        ]
-        for thread in threads:
-            thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            # The server finishes or undoes a SQL handler that outlasts the grace.
-            for thread in threads:
-                left = min(self.mailbox.grace_ends_at - time.monotonic(), self.grace)
-                thread.join(min(max(left, RETRY_DELAY), threading.TIMEOUT_MAX))
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:

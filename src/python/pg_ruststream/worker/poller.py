@@ -1,0 +1,280 @@
+"""The poller runs the SQL handlers and schedules of the plain edition.
+
+Its thread asks the server which subscriptions are due, and starts time slices for them.
+Each slice is one CALL, with a session and a thread of its own.  So a long handler holds
+up only its own subscription, while a session is free.  The server claims and settles the
+tasks.  Only the poller's thread changes the state in this module.
+"""
+
+import math
+import secrets
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+import psycopg
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+
+from .executor import CLEANUP
+from .heartbeat import Heartbeat
+from .mailbox import Mailbox
+from .sessions import RETRY_DELAY, Session
+
+MAX_SESSIONS = 4  # for time slices; the poller has one more
+
+# In seconds:
+_MIN_POLL = 0.15  # With the dispatcher's polls, that makes 11 transactions per second.
+_MAX_POLL = 1
+_MAX_IDLE = 10  # after which an unused session closes
+_MIN_GRACE = 0.5  # A slice of short tasks returns within this time without a cancel.
+_CANCEL_INTERVAL = 1
+
+# The pause after a poll, as a multiple of its duration.  next_poll in SQL has the same.
+_POLL_PAUSE = 45
+
+_POLL = """SELECT name, workers, is_due, has_timeout, poll_interval_ms
+    FROM ruststream_internal.due_handlers(NULL)"""
+
+
+@dataclass
+class _Subscription:
+    """A subscription or a schedule that the last poll has listed."""
+
+    name: str
+    workers: int = 1
+    is_due: bool = False
+    has_timeout: bool = False
+    poll_interval: float = _MAX_POLL
+    skipped_until: float = -math.inf
+    served_at: float = -math.inf  # when its last slice returned
+
+
+class Poller:
+    """Serves all SQL handlers, until the worker's mailbox says stop."""
+
+    def __init__(self, session: Session, worker: Mailbox, started_at: datetime) -> None:
+        self.session = session
+        self.worker = worker
+        self.mailbox = Mailbox()  # for the results of the slices
+        self.heartbeat = Heartbeat(session, started_at)
+        self.stop_key = secrets.randbits(63)
+
+        self.subscriptions: dict[str, _Subscription] = {}
+        self.busy: dict[Session, str] = {}  # with the name of the subscription
+        self.idle: dict[Session, float] = {}  # with the time of closing, in that order
+        self.poll_at = self.connect_at = -math.inf
+
+        self.thread = threading.Thread(target=self.run, daemon=True)
+        self.thread.start()
+
+    def close(self) -> None:
+        """Wait for the poller of a stopping worker, unless the server does not answer."""
+        assert self.worker.is_stopping
+        self.mailbox.post(lambda: None)  # Wake the thread.
+        grace = max(self.worker.grace_ends_at - time.monotonic(), 0) + _MIN_GRACE
+        self.thread.join(min(grace + CLEANUP, threading.TIMEOUT_MAX))
+
+    def run(self) -> None:
+        try:
+            while time.monotonic() < self.stop_at():
+                self.poll()
+                self.close_idle(time.monotonic())
+                self.mailbox.read(lambda: min(self.poll_at, self.stop_at()))
+            self.hand_back()
+        finally:
+            self.close_idle(math.inf)
+            self.heartbeat.sign_off()
+
+    def stop_at(self) -> float:
+        """Return the time at which to cancel the remaining slices, and to exit."""
+        if self.worker.is_stopping and not self.busy:
+            return -math.inf
+        return self.worker.grace_ends_at + _MIN_GRACE
+
+    def poll(self) -> None:
+        """Start the due slices, and send a heartbeat if it is time for one."""
+        try:
+            self.read_subscriptions()
+            self.start_slices()
+            if time.monotonic() >= self.heartbeat.due_at:
+                self.send_heartbeat()
+        except Exception as error:
+            self.session.log_error("cannot serve the SQL handlers or schedules", error)
+            self.poll_at = time.monotonic() + RETRY_DELAY
+
+    def read_subscriptions(self) -> None:
+        """Update the subscriptions, and choose the time of the next poll."""
+        began = time.monotonic()
+        rows = self.session.run(_POLL)
+        now = time.monotonic()
+        pause = max((now - began) * _POLL_PAUSE, _MIN_POLL) if rows else _MAX_POLL
+        previous, self.subscriptions = self.subscriptions, {}
+        for name, workers, is_due, has_timeout, poll_interval_ms in rows:
+            subscription = previous.get(name) or _Subscription(name)
+            subscription.workers = workers
+            subscription.is_due = is_due
+            subscription.has_timeout = has_timeout
+            subscription.poll_interval = poll_interval_ms / 1000
+            self.subscriptions[name] = subscription
+            pause = min(pause, subscription.poll_interval)
+        self.poll_at = now + pause
+
+    def send_heartbeat(self) -> None:
+        """Report the sessions as slots.  Only the server knows the ids of the tasks."""
+        report = {
+            name: {
+                "slots": min(subscription.workers, MAX_SESSIONS),
+                "free_slots": self.free_slots(subscription),
+                "tasks": [],
+            }
+            for name, subscription in self.subscriptions.items()
+        }
+        self.heartbeat.send(report)
+
+    # Sessions
+
+    def running(self, subscription: _Subscription) -> int:
+        return list(self.busy.values()).count(subscription.name)
+
+    def free_slots(self, subscription: _Subscription) -> int:
+        """Return the number of further slices that a subscription may start now."""
+        if self.worker.is_stopping:
+            return 0
+        running = self.running(subscription)
+        free = MAX_SESSIONS - len(self.busy)
+        # Keep the last session for a subscription that has none.
+        if running and self.subscriptions.keys() - self.busy.values():
+            free -= 1
+        return max(min(free, subscription.workers - running), 0)
+
+    def start_slices(self) -> None:
+        """Start one slice for each due subscription, as far as the sessions suffice.
+
+        So a subscription gains at most one session per poll.  The one with the fewest
+        sessions comes first, because slow handlers would otherwise collect all of them.
+        """
+        now = time.monotonic()
+        due = [each for each in self.subscriptions.values() if each.is_due]
+        due.sort(key=lambda each: (self.running(each), each.served_at))
+        for subscription in due:
+            if now < subscription.skipped_until or not self.free_slots(subscription):
+                continue
+            if self.idle:
+                # Take the latest, so that the surplus sessions stay unused, and close.
+                session, _ = self.idle.popitem()
+            elif now >= self.connect_at:
+                session = self.session.copy()
+            else:
+                return
+            threading.Thread(
+                target=self.run_slice, args=[session, subscription], daemon=True
+            ).start()
+            self.busy[session] = subscription.name
+            subscription.is_due = False
+
+    def close_idle(self, now: float) -> None:
+        for session, closes_at in list(self.idle.items()):
+            if closes_at <= now:
+                del self.idle[session]
+                session.close()
+
+    # Time slices
+
+    def run_slice(self, session: Session, subscription: _Subscription) -> None:
+        """Run a slice in its own thread, and post the result."""
+        try:
+            wait = self.serve(session, subscription)
+        except psycopg.errors.QueryCanceled:
+            # The server has settled the interrupted task, and others may be waiting.
+            self.mailbox.post(self.on_return, session, subscription, 0)
+        except Exception as error:
+            self.mailbox.post(self.on_error, session, subscription, error)
+        else:
+            self.mailbox.post(self.on_return, session, subscription, wait)
+
+    def serve(self, session: Session, subscription: _Subscription) -> float:
+        """Call serve.  Return the seconds for which the subscription needs no slice."""
+        set_timer = "SELECT ruststream_internal.set_timer(%s)"
+        call = "CALL ruststream_internal.serve(%s, %s, NULL)"
+        name = subscription.name
+        with session.connection() as connection:
+            if self.worker.is_stopping:  # Connecting can take long.
+                return 0
+            cursor = psycopg.ClientCursor(connection, row_factory=tuple_row)
+            if subscription.has_timeout:
+                # A pooler gives a whole pipeline to one session of the server.
+                with connection.pipeline():
+                    connection.execute("BEGIN")
+                    connection.execute(set_timer, [name])
+                    connection.execute("COMMIT")
+                    cursor.execute(call, [name, self.stop_key])
+            else:
+                cursor.execute(call, [name, self.stop_key])
+            [(wait_ms,)] = cursor.fetchall()
+        return wait_ms / 1000
+
+    def on_return(
+        self, session: Session, subscription: _Subscription, wait: float
+    ) -> None:
+        now = time.monotonic()
+        del self.busy[session]
+        # A cancel that meets set_timer leaves a failed transaction.
+        if session.current.info.transaction_status == TransactionStatus.IDLE:
+            self.idle[session] = now + _MAX_IDLE
+        else:
+            session.close()
+        # A poll also counts a running task as due, so do not follow each of them.
+        if wait and self.running(subscription):
+            wait = max(wait, subscription.poll_interval)
+        subscription.served_at = now
+        subscription.skipped_until = now + wait
+        subscription.is_due = not wait
+        self.start_slices()
+
+    def on_error(
+        self, session: Session, subscription: _Subscription, error: Exception
+    ) -> None:
+        del self.busy[session]
+        session.log_error(f"cannot serve {subscription.name}", error)
+        if session.is_lost:
+            # The server may be full.  The subscription keeps its turn for an open session.
+            self.connect_at = time.monotonic() + RETRY_DELAY
+            subscription.is_due = True
+        else:
+            subscription.skipped_until = time.monotonic() + _MAX_POLL
+        session.close()
+        self.start_slices()
+
+    # Shutdown
+
+    def hand_back(self) -> None:
+        """Cancel the running slices while we hold stop_key, so that they cost no attempt.
+
+        If that fails, the server finishes the handlers without us.
+        """
+        if not self.busy:
+            return
+        try:
+            with self.session.transaction():
+                self.session.run(
+                    "SET LOCAL idle_in_transaction_session_timeout = 0",
+                    f"SELECT pg_catalog.pg_advisory_xact_lock({self.stop_key})",
+                )
+                # The server ignores a cancel request that overtakes its statement.
+                give_up_at = time.monotonic() + CLEANUP
+                while self.busy and time.monotonic() < give_up_at:
+                    self.cancel_slices()
+        except Exception as error:
+            self.session.log_error("cannot stop the SQL handlers or schedules", error)
+
+    def cancel_slices(self) -> None:
+        """Send each running slice a cancel request, and wait briefly for their results."""
+        for session in self.busy:
+            if not session.is_lost:
+                with suppress(psycopg.Error):
+                    session.current.cancel_safe(timeout=_CANCEL_INTERVAL)
+        end = time.monotonic() + _CANCEL_INTERVAL
+        self.mailbox.read(lambda: end if self.busy else -math.inf)
