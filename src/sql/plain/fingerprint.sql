@@ -6,7 +6,13 @@
  * do it once per time slice, claim and settle once per second, and all of them whenever watch_N() shows a change.
  */
 
--- Return a text that changes with anything on which a subscription's check or functions depend.
+/*
+ * Return a text that changes with anything on which a subscription's check or functions depend.
+ *
+ * PostgreSQL prints names from its caches, whatever the snapshot.  So generated code can get a name that an object has
+ * had only for a moment.  The fingerprint therefore includes the versions of the catalog rows that contain the names.
+ * The row type stands for the table, whose own row also changes with each TRUNCATE.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.fingerprint(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
@@ -35,12 +41,20 @@ BEGIN
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END,
 						CASE WHEN a.atttypid >= 16384 THEN ruststream_internal.column_type(c.oid, a.attname) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
+				ARRAY(SELECT (t.xmin, t.ctid,
+						(SELECT (n.xmin, n.ctid) FROM pg_namespace AS n WHERE n.oid = t.typnamespace))
+					FROM pg_type AS t
+					WHERE t.oid = ANY (c.reltype || ARRAY(
+						SELECT unnest(ARRAY[a.atttypid, ruststream_internal.column_type(c.oid, a.attname)::oid])
+						FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.atttypid >= 16384))
+					ORDER BY t.oid),
 				CASE WHEN c.relkind = 'p' THEN ruststream_internal.processed_defaults(queue) END,
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i
 					WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
 			FROM pg_class AS c WHERE c.oid = s.queue::oid),
 		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
-				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid))
+				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid),
+				(SELECT (n.xmin, n.ctid) FROM pg_namespace AS n WHERE n.oid = p.pronamespace))
 			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
 END $$;
 

@@ -132,7 +132,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = function) THEN
-		SELECT p.oid, (pg_identify_object(p.tableoid, p.oid, 0)).identity, p.proowner
+		-- A function that was dropped after our snapshot has no identity.
+		SELECT p.oid, coalesce((pg_identify_object(p.tableoid, p.oid, 0)).identity, s.renamed_handler, s.handler),
+				p.proowner
 			INTO s.handler_oid, s.handler, s.handler_owner
 			FROM pg_proc AS p WHERE p.oid = function;
 		s.renamed_handler := NULL;
