@@ -407,9 +407,11 @@ typedef struct RsHandlerUse
  * InvalidOid.  Raise an error if the handler does not fit "use", or if the subscription's owner
  * ("owner") may not execute it.  function_owner is the handler's last known owner.  It matters
  * only if the handler was dropped and created again: see check_successor in handler_find.c.
+ * Such a handler is sought under "text", and then under last_name, which may be NULL.
  */
-extern void rs_handler_resolve(const char *text, Oid function, Oid function_owner,
-							   const RsHandlerUse *use, Oid owner, RsHandler *handler);
+extern void rs_handler_resolve(const char *text, const char *last_name, Oid function,
+							   Oid function_owner, const RsHandlerUse *use, Oid owner,
+							   RsHandler *handler);
 
 /*
  * Return the last part of a handler's name, without its arguments.  Raises 42602

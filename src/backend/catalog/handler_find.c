@@ -268,6 +268,24 @@ refuse(const RsHandlerUse *use, const char *text, const char *detail)
 			errdetail_internal("%s", detail), errhint_signature(use, detail));
 }
 
+/* Return the functions with this name, whatever their arguments are. */
+static FuncCandidateList
+functions_named(const char *name)
+{
+	List *names;
+
+#if PG_VERSION_NUM < 160000
+	names = stringToQualifiedNameList(name);
+#else
+	names = stringToQualifiedNameList(name, NULL);
+#endif
+#if PG_VERSION_NUM < 190000
+	return FuncnameGetCandidates(names, -1, NIL, false, false, false, true);
+#else
+	return FuncnameGetCandidates(names, -1, NIL, false, false, false, true, &(int){0});
+#endif
+}
+
 /*
  * Return the number of functions with this name that can be the handler.
  *
@@ -278,22 +296,11 @@ static int
 count_fitting(const char *name, const RsHandlerUse *use, RsHandler *handler, int *count,
 			  char **problem)
 {
-	List *names;
 	FuncCandidateList candidate;
 	int fitting = 0;
 
-#if PG_VERSION_NUM < 160000
-	names = stringToQualifiedNameList(name);
-#else
-	names = stringToQualifiedNameList(name, NULL);
-#endif
 	*count = 0;
-#if PG_VERSION_NUM < 190000
-	candidate = FuncnameGetCandidates(names, -1, NIL, false, false, false, true);
-#else
-	candidate = FuncnameGetCandidates(names, -1, NIL, false, false, false, true, &(int){0});
-#endif
-	for (; candidate != NULL; candidate = candidate->next)
+	for (candidate = functions_named(name); candidate != NULL; candidate = candidate->next)
 	{
 		RsHandler trial = {0};
 		char *wrong = examine_oid(candidate->oid, use, &trial);
@@ -409,13 +416,13 @@ rs_handler_name(const char *text)
 }
 
 /*
- * Find a handler that was dropped and created again.
+ * Look for a handler that was dropped and created again under this name.  Return true if it exists.
  *
  * The types in its signature may have been renamed, especially that of the table.  So if only one
  * function with this name fits, and it takes the row, use that.  Otherwise, look for the exact
  * signature.
  */
-static void
+static bool
 find_successor(const char *signature, const RsHandlerUse *use, RsHandler *handler)
 {
 	char *name = pstrdup(signature);
@@ -425,12 +432,19 @@ find_successor(const char *signature, const RsHandlerUse *use, RsHandler *handle
 
 	if (arguments != NULL)
 		*arguments = '\0';
-	if (count_fitting(name, use, handler, &count, &problem) != 1 ||
-		handler->input == RS_INPUT_PAYLOAD)
-		find_by_signature(signature,
-						  "Create it again, or name another with "
-						  "ruststream.alter_subscription(.., handler => ..).",
-						  use, handler);
+	if (count_fitting(name, use, handler, &count, &problem) == 1 &&
+		handler->input != RS_INPUT_PAYLOAD)
+		return true;
+	/* Compare texts, because to_regprocedure can raise an error for a type that was renamed. */
+	for (FuncCandidateList each = functions_named(name); each != NULL; each = each->next)
+	{
+		if (strcmp(format_procedure_qualified(each->oid), signature) == 0)
+		{
+			find_by_oid(signature, each->oid, use, handler);
+			return true;
+		}
+	}
+	return false;
 }
 
 /*
@@ -458,8 +472,8 @@ check_successor(Oid function, Oid previous_owner, Oid owner)
 }
 
 void
-rs_handler_resolve(const char *text, Oid function, Oid function_owner, const RsHandlerUse *use,
-				   Oid owner, RsHandler *handler)
+rs_handler_resolve(const char *text, const char *last_name, Oid function, Oid function_owner,
+				   const RsHandlerUse *use, Oid owner, RsHandler *handler)
 {
 	memset(handler, 0, sizeof(*handler));
 	/* Refuse a text that is no name, before a lookup raises a less helpful error. */
@@ -470,7 +484,15 @@ rs_handler_resolve(const char *text, Oid function, Oid function_owner, const RsH
 		find_by_oid(text, function, use, handler);
 	else if (OidIsValid(function))
 	{
-		find_successor(text, use, handler);
+		bool is_found = find_successor(text, use, handler) ||
+						(last_name != NULL && find_successor(last_name, use, handler));
+
+		/* The signature may have another spelling, for example after quote_all_identifiers. */
+		if (!is_found)
+			find_by_signature(text,
+							  "Create it again, or name another with "
+							  "ruststream.alter_subscription(.., handler => ..).",
+							  use, handler);
 		check_successor(handler->function, function_owner, owner);
 	}
 	else if (arguments_of(pstrdup(text)) != NULL)

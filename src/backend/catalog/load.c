@@ -494,7 +494,8 @@ bind_handler(const RsRow *row, RsSubscription *subscription, char *handler)
 						 .transactional = subscription->policy.transactional,
 						 .batch = subscription->batch_size > 0,
 						 .takes_keys = subscription->has_runs};
-	rs_handler_resolve(handler, DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID)),
+	rs_handler_resolve(handler, text_setting(row, RS_SUBSCRIPTION_RENAMED_HANDLER),
+					   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID)),
 					   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OWNER)), &use,
 					   subscription->owner, &subscription->handler);
 	rs_check_superuser_handler(subscription);

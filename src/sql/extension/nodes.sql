@@ -65,7 +65,7 @@ AS $$
 SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream_internal.table_for_nodes(shell))
 FROM ruststream_internal.queue AS q WHERE q.relation = shell
 UNION ALL
-SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, quarantined}'::text[]
+SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, quarantined}'::text[]
 	|| jsonb_build_object(
 		'handler',
 			coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),

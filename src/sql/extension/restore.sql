@@ -38,7 +38,8 @@ SELECT pg_extension_config_dump('ruststream_internal.subscription_id', '');
  * Return a dumped subscription with the roles of this server.  Look them up now, as the restore does for the owners of
  * tables, so that a role gains nothing by taking a name later.
  *
- * The OID of a handler could mean another object here.  Replace it by 1, which no object has.
+ * The OID of a handler could mean another object here.  Replace it by 1, which no object has.  Keep 2, which
+ * marks a dropped handler (tables.sql).
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.localize(subscription jsonb)
 RETURNS jsonb
@@ -50,7 +51,7 @@ SELECT $1 || jsonb_build_object(
 	'system_identifier', (pg_control_system()).system_identifier,
 	'owner', coalesce(to_regrole(quote_ident($1 ->> 'owner'))::oid, 0),
 	'handler_owner', to_regrole(quote_ident($1 ->> 'handler_owner'))::oid,
-	'handler_oid', CASE $1 ->> 'handler' WHEN '' THEN 0 ELSE 1 END);
+	'handler_oid', CASE WHEN $1 ->> 'handler' = '' THEN 0 WHEN $1 ->> 'handler_oid' = '2' THEN 2 ELSE 1 END);
 $$;
 
 /*

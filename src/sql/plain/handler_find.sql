@@ -146,6 +146,8 @@ END $$;
  * Return the OID of a subscription's handler, which may have been dropped and created again.  If it is missing, return
  * the stored OID.  Errors: 42501 a role that we do not trust has created the new function.
  *
+ * Look for a dropped handler under its registered name, and then under the last name that a worker has seen.
+ *
  * The types in the signature may have been renamed, especially that of the table.  So if only one function with the
  * name fits, and it takes no payload, use that function.  Otherwise, look for the exact signature.
  */
@@ -156,6 +158,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue;
+	signature pg_catalog.text;
 	names pg_catalog.name[];
 	candidates pg_catalog.oid[];
 	fitting pg_catalog.oid[];
@@ -165,21 +168,24 @@ BEGIN
 		RETURN s.handler_oid;
 	END IF;
 	queue := ruststream_internal.queue_of(s.queue);
-	names := ruststream_internal.handler_names(s.handler);
-	candidates := ruststream_internal.functions_named(names[1], names[2]);
-	fitting := ARRAY(
-		SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
-	SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
-		WHERE p.oid = ANY (candidates)
-			AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler
-				OR fitting = ARRAY[p.oid] AND (s.batch_size IS NOT NULL
-					OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
-		ORDER BY p.oid = ANY (fitting) DESC;
-	IF FOUND AND successor.proowner IS DISTINCT FROM s.handler_owner
+	FOREACH signature IN ARRAY array_remove(ARRAY[s.handler, s.renamed_handler], NULL) LOOP
+		names := ruststream_internal.handler_names(signature);
+		candidates := ruststream_internal.functions_named(names[1], names[2]);
+		fitting := ARRAY(
+			SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
+		SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
+			WHERE p.oid = ANY (candidates)
+				AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = signature
+					OR fitting = ARRAY[p.oid] AND (s.batch_size IS NOT NULL
+						OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
+			ORDER BY p.oid = ANY (fitting) DESC;
+		EXIT WHEN FOUND;
+	END LOOP;
+	IF successor.oid IS NOT NULL AND successor.proowner IS DISTINCT FROM s.handler_owner
 		AND successor.owner <> ruststream_internal.owner() AND NOT ruststream_internal.may_be_superuser(successor.owner)
 	THEN
 		RAISE insufficient_privilege USING
-			MESSAGE = format('role "%s" cannot replace the dropped handler %s', successor.owner, s.handler),
+			MESSAGE = format('role "%s" cannot replace the dropped handler %s', successor.owner, signature),
 			DETAIL = 'The new function would run with the privileges of the role that delivers.',
 			HINT = format('To accept it, call ruststream.alter_subscription(.., handler => %L).',
 				successor.oid::regprocedure);

@@ -212,7 +212,10 @@ BEGIN
 		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No
 		-- function has the OID 1.
 		IF s.handler <> '' THEN
-			s.handler := coalesce(s.renamed_handler, s.handler);
+			-- Try the last name first, because another function may have taken the registered one.
+			IF s.renamed_handler IS NOT NULL THEN
+				SELECT s.renamed_handler, s.handler INTO s.handler, s.renamed_handler;
+			END IF;
 			s.handler_oid := 1;
 			IF s.system_identifier = 0 OR s.system_identifier <> ruststream_internal.system_identifier() THEN
 				s.handler_owner := NULL;

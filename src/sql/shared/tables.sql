@@ -59,7 +59,9 @@ CREATE TABLE ruststream_internal.subscription (
 	quarantined text[], -- ids of rows that no worker claims until ruststream.resume
 	settings jsonb, -- on_change: the settings with which its runs work, by name
 	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
-	-- The handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name.
+	-- The handler's last known name, if it differs from the registered one.  The successor of a dropped handler is
+	-- sought under the registered name first.  A copy tries this name first, unless handler_oid is 2, with which the
+	-- extension marks a renamed handler as dropped.
 	renamed_handler text,
 
 	-- The options, in any order.  options.sql declares them.

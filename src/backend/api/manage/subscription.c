@@ -643,8 +643,9 @@ rs_sql_pause(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
-/* No function has this OID. */
+/* No function has these OIDs.  The second marks a renamed handler that was dropped (event.sql). */
 #define UNUSED_FUNCTION_OID 1
+#define DROPPED_FUNCTION_OID 2
 
 /*
  * In a copy of the database, the OID of the handler is not valid.  Make the next load find and
@@ -653,11 +654,19 @@ rs_sql_pause(PG_FUNCTION_ARGS)
 static void
 reset_copied_handler(RsRow *row)
 {
+	Oid function = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID));
+
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(UNUSED_FUNCTION_OID));
 	if (DatumGetUInt64(rs_row_get(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER)) != GetSystemIdentifier())
 		rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER))
+	/* Try the last name first, because another function may have taken the registered one. */
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER) && function != DROPPED_FUNCTION_OID)
+	{
+		Datum registered = rs_row_get(row, RS_SUBSCRIPTION_HANDLER);
+
 		rs_row_set(row, RS_SUBSCRIPTION_HANDLER, rs_row_get(row, RS_SUBSCRIPTION_RENAMED_HANDLER));
+		rs_row_set(row, RS_SUBSCRIPTION_RENAMED_HANDLER, registered);
+	}
 }
 
 Datum
