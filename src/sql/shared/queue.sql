@@ -410,3 +410,26 @@ BEGIN
 			HINT = 'To skip old rows, set that column before you subscribe.';
 	END IF;
 END $$;
+
+/*
+ * Name the other roles that may read or write a table that create_queue has just created.  They are in the primary
+ * message, because many clients show nothing else.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.report_default_grants(queue regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	roles pg_catalog.text;
+BEGIN
+	SELECT string_agg(DISTINCT r.name COLLATE "C", ', ' ORDER BY r.name COLLATE "C") INTO roles
+	FROM pg_class AS c, aclexplode(c.relacl) AS g, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') AS r (name)
+	WHERE c.oid = queue AND g.grantee <> c.relowner
+		AND g.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'TRIGGER');
+	IF roles IS NOT NULL THEN
+		RAISE NOTICE 'default privileges let these roles read or write queue %: %', queue, roles USING
+			DETAIL = 'A reader sees all payloads, and a writer can forge or remove tasks.',
+			HINT = format('Run REVOKE ALL ON %s FROM %s, unless they need that access.', queue, roles);
+	END IF;
+END $$;

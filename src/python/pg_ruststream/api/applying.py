@@ -67,7 +67,17 @@ def _create_table(connection: Any) -> None:
     """Create the table of tasks unless it exists, and set its retention."""
     is_new = execute(connection, "SELECT to_regclass(%s)", [TABLE]) == [(None,)]
     shape = dict(form="lease", groups=True, partition_key=True, unique_key=True)
-    call(connection, "create_queue", TABLE, **shape, **table)
+
+    def log_notice(notice: psycopg.errors.Diagnostic) -> None:
+        # It names the roles to which default privileges have opened the new table.
+        if is_new and notice.severity_nonlocalized == "NOTICE":
+            log.warning("%s. %s", notice.message_primary, notice.message_hint or "")
+
+    connection.add_notice_handler(log_notice)
+    try:
+        call(connection, "create_queue", TABLE, **shape, **table)
+    finally:
+        connection.remove_notice_handler(log_notice)
     if is_new:
         execute(connection, _ADD_RESULTS)
         execute(connection, _ADD_FIRST_DUE)

@@ -1,4 +1,4 @@
-"""Let migrate print warnings and the notices of derive, which Django would discard.
+"""Let migrate print warnings and some notices, which Django would discard.
 
 Only a warning says that a migration has dropped a derived materialized view.
 """
@@ -8,6 +8,9 @@ from functools import partial
 from typing import Any, TextIO
 
 from django.db import connection
+
+# The functions whose notices are printed.
+_ADVISERS = ("ruststream.derive", "ruststream.create_queue")
 
 
 def print_during(plan: Sequence[tuple[Any, bool]], stdout: TextIO) -> None:
@@ -23,11 +26,11 @@ def _migrate(stdout: TextIO, method: Callable[..., Any], *arguments: Any) -> Any
 
 
 def _execute(stdout: TextIO, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
-    is_derive = "ruststream.derive" in str(sql).lower()
+    has_advice = any(name in str(sql).lower() for name in _ADVISERS)
     lines: list[str] = []
 
     def collect(notice: Any) -> None:
-        if not is_derive and notice.severity_nonlocalized != "WARNING":
+        if not has_advice and notice.severity_nonlocalized != "WARNING":
             return
         parts = {
             notice.severity: notice.message_primary,
