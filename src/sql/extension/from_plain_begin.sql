@@ -28,6 +28,9 @@ BEGIN
 	DROP TRIGGER record_run_start ON ruststream.schedule;
 	DROP TRIGGER delete_runs ON ruststream.schedule;
 
+	-- Drop the triggers that only the plain edition needs.
+	DROP FUNCTION ruststream_internal.keep_spare() CASCADE;
+
 	-- Drop the placeholders for the objects of ruststream_derive.
 	DROP VIEW ruststream.sources, ruststream.stat_view, ruststream_internal.visible_target;
 	DROP FUNCTION ruststream.derive, ruststream.explain, ruststream.on_change, ruststream.refresh,
@@ -46,7 +49,7 @@ BEGIN
 					AND v.relnamespace IN (internal, 'ruststream'::regnamespace)));
 
 	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter,
-		ruststream_internal.backdated;
+		ruststream_internal.backdated, ruststream_internal.spare;
 	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
 		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error,
 		ruststream_internal.health, ruststream_internal.floor, ruststream_internal.search_range;

@@ -624,6 +624,7 @@ BEGIN
 			HINT = 'Write form => ''advisory_lock'', lock_key => ''jobs-{id}'', or leave out both.';
 	END IF;
 	label := ruststream_internal.new_table_label(path, names);
+	PERFORM ruststream_internal.restore_spares();
 
 	-- Wait for other transactions that create this queue.  Only a table's lock refreshes the cache of to_regclass.
 	IF (ruststream_internal.queue_of(to_regclass(label))).relation IS NULL THEN
@@ -739,6 +740,7 @@ DECLARE
 	given_cascade boolean := queue.cascade; -- NULL keeps the stored value
 BEGIN
 	PERFORM ruststream_internal.require_owner(queue.relation);
+	PERFORM ruststream_internal.restore_spares();
 	queue.cascade := coalesce(given_cascade, (ruststream_internal.queue_of(queue.relation)).cascade, false);
 	PERFORM ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid

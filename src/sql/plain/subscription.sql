@@ -69,6 +69,7 @@ BEGIN
 	IF name IS NULL OR queue IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'name and queue must not be null';
 	END IF;
+	PERFORM ruststream_internal.restore_spares();
 	PERFORM ruststream_internal.sweep();
 	PERFORM ruststream_internal.follow_queue_name(name, queue);
 	PERFORM ruststream_internal.renew_column_numbers(queue);
@@ -204,8 +205,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
+	s ruststream_internal.subscription;
 BEGIN
+	PERFORM ruststream_internal.restore_spares();
+	s := ruststream_internal.subscription_locked(name);
 	PERFORM ruststream_internal.note_pause(s, false);
 	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		PERFORM ruststream_internal.renew_column_numbers(s.queue);

@@ -105,6 +105,10 @@ AS $$
 DECLARE
 	s pg_catalog.record;
 BEGIN
+	-- Only the plain edition has this table.
+	IF to_regclass('ruststream_internal.spare') IS NOT NULL THEN
+		PERFORM ruststream_internal.restore_spares();
+	END IF;
 	FOR s IN SELECT v.name, v.address, v.paused FROM ruststream_internal.visible_subscription AS v
 		WHERE v.copied AND v.is_member AND NOT v.is_reassigned ORDER BY v.id
 	LOOP
