@@ -68,6 +68,15 @@ class Rederiving(TransactionTestCase):
         migrate("shop", "0002")
         self.assertEqual(migrate("--verbosity=0"), "")
 
+    def test_migrate_prints_the_notice_of_create_queue(self):
+        create = """
+            CREATE SCHEMA open;
+            ALTER DEFAULT PRIVILEGES IN SCHEMA open GRANT INSERT ON TABLES TO PUBLIC;
+            SELECT ruststream.create_queue('open.mail')
+        """
+        self.add_migration(RunSQL(create, "DROP SCHEMA open CASCADE"))
+        self.assertRegex(migrate(), r"NOTICE: default privileges .*open.mail: PUBLIC")
+
     def test_a_replaced_materialized_view_has_one_subscription(self):
         create = "CREATE MATERIALIZED VIEW most AS SELECT max({}) FROM shop_order"
         drop = "DROP MATERIALIZED VIEW most"

@@ -266,3 +266,13 @@ def test_a_queue_refuses_unsuitable_settings(setting):
     with pytest.raises(TypeError, match=next(iter(setting))):
         pg_ruststream.queue("refused", **setting)
     assert "refused" not in pg_ruststream.api.definitions.queues
+
+
+def test_apply_warns_once_of_default_privileges(db, connection, caplog):
+    db.execute("DROP SCHEMA IF EXISTS ruststream_tasks CASCADE")
+    db.execute("ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO pg_monitor")
+    pg_ruststream.apply(connection)
+    pg_ruststream.apply(connection)
+    [record] = caplog.records
+    assert record.levelname == "WARNING"
+    assert ": pg_monitor. Run REVOKE" in record.getMessage()

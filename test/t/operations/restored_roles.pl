@@ -235,7 +235,7 @@ is(names('partial', 'NOT copied'), 'chosen jobs see tick total', 'the other subs
 $session->disconnect;
 
 restore('pg_dump --inserts --exclude-table="jobs*" plain', 'partial_plain');
-is(names('partial_plain', 'true'), 'chosen mail taken', 'the plain edition needs --inserts for that');
+is(names('partial_plain', 'true'), 'chosen mail taken', 'with --inserts, the plain edition has them before resume');
 
 # Here a stranger's subscription has the id of "see", and the name of a schedule.
 my $id = sql($superuser, 'extension', q{SELECT id FROM ruststream_internal.subscription WHERE name = 'see'});
