@@ -248,7 +248,7 @@ SET ruststream.trace = on;
 CALL ruststream.drain('hygiene', 1);
 RESET ruststream.trace;
 
--- a cancelled call: the running delivery is undone, and its attempt is not counted
+-- a cancelled call: the running delivery is undone, and has failed
 CREATE TABLE effect (id text);
 CREATE FUNCTION sleep(p jsonb, d ruststream.delivery) RETURNS void
 LANGUAGE plpgsql AS $$
@@ -257,7 +257,7 @@ BEGIN
 	CREATE TEMP TABLE IF NOT EXISTS hygiene_sleep (id int);
 	PERFORM pg_advisory_lock(9), set_config('work_mem', '9MB', false);
 	IF p->>'do' = 'sleep' THEN
-		PERFORM pg_sleep(1000);
+		PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(1000);
 	END IF;
 EXCEPTION WHEN OTHERS THEN
 	RAISE NOTICE 'not reached: a cancel is not among the others';
@@ -266,9 +266,9 @@ DELETE FROM jobs;
 DELETE FROM ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('hygiene', handler => 'sleep');
 INSERT INTO jobs (id, payload) VALUES (1, '{}'), (2, '{"do": "sleep"}'), (3, '{}');
-SET statement_timeout = '300ms';
+SET client_min_messages = error;
 CALL ruststream.drain('hygiene');
-RESET statement_timeout;
+RESET client_min_messages;
 -- the deliveries before the cancel are committed
 SELECT id, attempt FROM jobs WHERE id > 1 ORDER BY id;
 SELECT * FROM effect WHERE id <> '1';
@@ -276,7 +276,7 @@ SELECT count(*) FROM ruststream.failure WHERE subscription = 'hygiene';
 SELECT kind, what FROM session WHERE kind <> 'setting' OR what ~ 'work_mem=9';
 -- the session can continue
 SELECT ruststream.alter_subscription('hygiene', handler => 'run');
-UPDATE jobs SET payload = '{"do": "SELECT 1"}';
+UPDATE jobs SET payload = '{"do": "SELECT 1"}', retry_after = now();
 CALL ruststream.drain('hygiene');
 SELECT count(*) FROM jobs;
 

@@ -24,6 +24,7 @@ BEGIN
 	END IF;
 	CASE payload->>'how'
 		WHEN 'sleep' THEN PERFORM pg_sleep(3600);
+		WHEN 'cancel' THEN PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(3600);
 		WHEN 'loop' THEN
 			LOOP
 				NULL;
@@ -115,12 +116,10 @@ SELECT ruststream.alter_subscription('jobs', timeout => '0');
 SELECT * FROM notes ORDER BY id;
 TRUNCATE notes;
 
--- A cancel of the session is not a failure, and ends the drain.
+-- A cancel of the session is a failure too, and ends the drain.
 SELECT ruststream.alter_subscription('jobs', timeout => '1 hour');
-SELECT ruststream.publish('jobs', '{"how": "sleep"}');
-SET statement_timeout = '100ms';
+SELECT ruststream.publish('jobs', '{"how": "cancel"}');
 CALL ruststream.drain('jobs');
-RESET statement_timeout;
 SELECT id, attempt FROM jobs;
 SELECT count(*) FROM notes;
 DELETE FROM jobs;

@@ -213,6 +213,7 @@ typedef struct RsClaimedRow
 	TimestampTz due;          /* its retry_after; DT_NOBEGIN if the queue has no such column */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
 	TimestampTz old_lease;    /* its locked_until before the claim; DT_NOBEGIN: none */
+	bool has_expired;         /* this claim has recorded the expiry of that lease */
 	TransactionId xmin;       /* of its ordering group's candidate; see cutoff.c */
 	Oid table_oid;            /* row lock form: the row's location at the time of the claim */
 	ItemPointerData tid;
@@ -261,6 +262,9 @@ typedef struct RsDelivery
 	ErrorData *error;         /* why the delivery failed, in the claim's memory */
 	rs_attempt_status status; /* whether the handler answered, or where the error was raised */
 	bool is_given_up;         /* the handler was not called: see give_up.c */
+	bool is_lost;       /* the reason for that is one lost attempt, and not too many crashes */
+	bool is_recorded;   /* that attempt has been recorded and counted as an expired lease */
+	bool cannot_repeat; /* the handler has begun, and rs_starts_once is true */
 
 	/* How the row is settled (delivery/settle/settle.c, recover.c). */
 	rs_settlement settlement;

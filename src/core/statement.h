@@ -81,7 +81,7 @@
 	X(RS_OP_RETRY, "retry")                                                                        \
 	X(RS_OP_RELEASE, "release")     /* lease form: retry a row by clearing its lease */            \
 	X(RS_OP_HAND_BACK, "hand_back") /* lease form: undo a claim, with its attempt */               \
-	X(RS_OP_UNCOUNT, "uncount")     /* advisory lock form: take back the attempt of a claim */     \
+	X(RS_OP_UNCOUNT, "uncount")     /* take back the attempt that a claim has counted */           \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
 	X(RS_OP_MOVE_GROUP, "move_group")                                                              \
 	X(RS_OP_LIST_BUNDLE, "list_bundle") /* client: the ids of a row's bundle */                    \

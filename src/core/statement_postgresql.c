@@ -584,11 +584,11 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						"[attempt:, " TAKE_BACK_ATTEMPT "]" THIS_ROW UNPROCESSED OWNS_ROW},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
-	/* The same for the advisory lock form, in which a claim has only counted the attempt. */
+	/* Only take back the attempt.  In the advisory lock form, a claim has changed nothing else. */
 	[RS_OP_UNCOUNT] = {.statements = {"UPDATE {table} AS ruststream_row SET " TAKE_BACK_ATTEMPT
 										  THIS_ROW UNPROCESSED OWNS_ROW},
 					   .needs = RS_ROLE_ATTEMPT,
-					   .forms = RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
+					   .forms = RS_IN_FORM(RS_FORM_LEASE) | RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row

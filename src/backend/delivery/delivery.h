@@ -36,8 +36,8 @@
 
 /*
  * Claim, deliver and settle one row, or several rows in one commit, but at most max_rows.  If the
- * subscription is broken or drain's caller was cancelled, roll back and raise an error.  The caller
- * must be outside any transaction of ours.
+ * subscription is broken or drain's caller was cancelled, end the transaction and raise an error.
+ * The caller must be outside any transaction of ours.
  */
 extern RsDelivered rs_deliver(RsEngine *engine, int64 max_rows);
 
@@ -85,16 +85,16 @@ extern void rs_decode_batch(RsClaim *claim);
 
 /*
  * Make claim->call, and store the answer or error in the call and its deliveries.  Raise an error
- * only if it is transient, or if the task or drain's caller was cancelled.  The delivery's
- * transaction stays open.  The savepoint also stays open if the settlement has to undo the
- * handler's writes.
+ * only if it is no failure of the task: it is transient, the task was cancelled, or the session
+ * excuses a cancel of drain's caller.  The delivery's transaction stays open.  The savepoint also
+ * stays open if the settlement has to undo the handler's writes.
  */
 extern void rs_handle(RsClaim *claim);
 
 /* Copy the caught error into the claim's memory, and add earlier->message to the copy's detail. */
 extern ErrorData *rs_keep_error(RsEngine *engine, const ErrorData *earlier);
 
-/* Return true if drain's caller was cancelled, which is not a failure of the delivery. */
+/* Return true if drain's caller was cancelled, which ends the CALL. */
 extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error);
 
 /* ------------------------------------------------------------- interrupt.c */

@@ -47,6 +47,7 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 	engine->claim_context =
 		AllocSetContextCreate(engine->context, "ruststream claim", ALLOCSET_DEFAULT_SIZES);
 	engine->subscription_id = subscription_id;
+	engine->stop_key.isnull = true;
 	SpinLockInit(&engine->pruning.mutex);
 	engine->claims.backoff.until = DT_NOEND;
 	SpinLockInit(&engine->claims.backoff.failing.mutex);

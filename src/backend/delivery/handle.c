@@ -118,6 +118,8 @@ rs_decode_batch(RsClaim *claim)
 	{
 		RsDelivery *delivery = &claim->deliveries[i];
 
+		if (delivery->is_given_up)
+			continue;
 		/* The handler takes the rows as they are: only their headers are decoded. */
 		if (claim->engine->subscription->handler.takes_delivery)
 			decode_row(delivery);
@@ -145,11 +147,16 @@ run(void *arg)
 	RsCall *call = &claim->call;
 	const RsSubscription *subscription = claim->engine->subscription;
 
-	/* Decode only after rs_give_up's check, because decoding a large payload may crash, too. */
+	/* Decode only after the check of give_up.c, because decoding may crash, too. */
 	claim->stage = RS_STAGE_DECODE;
 	if (!claim->is_batch)
 		rs_handler_decode(subscription, claim->current);
 	claim->stage = RS_STAGE_HANDLER;
+	if (rs_starts_once(subscription))
+	{
+		for (int i = 0; i < call->count; i++)
+			call->deliveries[i]->cannot_repeat = true;
+	}
 	rs_trace_step(claim->engine, RS_STEP_HANDLER, "");
 
 	/* The deferred triggers of the handler's writes count as part of the handler. */
@@ -181,8 +188,7 @@ run_handler(RsClaim *claim)
 	ErrorContextCallback callback = {
 		.previous = error_context_stack, .callback = handler_error_context, .arg = &claim->call};
 
-	/* This never gives up on a batch of several rows. */
-	if (rs_give_up(claim->call.deliveries[0]))
+	if (claim->call.deliveries[0]->is_given_up)
 	{
 		claim->call.answer = claim->call.deliveries[0]->answer;
 		return;
@@ -299,6 +305,21 @@ keep_row_for_cancel(RsClaim *claim)
 		commit_interrupted_claim(claim);
 }
 
+/*
+ * Return true if the call's error is a failure of its tasks, even if it is transient or a cancel of
+ * drain's caller.
+ */
+static bool
+is_charged(const RsClaim *claim, TimestampTz begun)
+{
+	const RsEngine *engine = claim->engine;
+
+	if (claim->call.deliveries[0]->cannot_repeat)
+		return true;
+	return claim->stage == RS_STAGE_HANDLER && rs_is_callers_cancel(engine, claim->call.error) &&
+		   !engine->session->excuses_cancel(engine, begun);
+}
+
 void
 rs_handle(RsClaim *claim)
 {
@@ -348,5 +369,10 @@ rs_handle(RsClaim *claim)
 		keep_row_for_cancel(claim);
 		ReThrowError(claim->call.error);
 	}
-	raise_unless_failure(engine, claim->call.error);
+	if (claim->call.error == NULL)
+		return;
+	if (!is_charged(claim, begun))
+		raise_unless_failure(engine, claim->call.error);
+	else if (rs_is_callers_cancel(engine, claim->call.error))
+		claim->cancel = claim->call.error;
 }

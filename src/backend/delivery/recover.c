@@ -105,13 +105,18 @@ rs_release_row(RsDelivery *delivery)
 	rs_unlock_key(delivery->engine, delivery);
 }
 
-/* Release a row after the caller's cancel, and take back the attempt of its committed claim. */
+/*
+ * Release a row, and take back the attempt of its committed claim.  If the handler must not start
+ * again, leave the attempt counted, so that the next claim ends the task (give_up.c).
+ */
 static void
 hand_back(RsDelivery *delivery)
 {
 	const RsSubscription *subscription = delivery->engine->subscription;
 
-	if (delivery->lease.is_leased || delivery->lock.set.count > 0)
+	if (delivery->cannot_repeat)
+		rs_release_row(delivery);
+	else if (delivery->lease.is_leased || delivery->lock.set.count > 0)
 	{
 		delivery->settlement = rs_hand_back(&subscription->queue.table, &subscription->policy);
 		(void) try_to_settle(delivery, /* settles */ true, /* records */ false);
@@ -134,6 +139,7 @@ settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 	const RsSubscription *subscription = delivery->engine->subscription;
 	const rs_table *table = &subscription->queue.table;
 
+	delivery->is_recorded = false; /* the delivery has a new error */
 	delivery->settlement = rs_settle(table, &subscription->policy, status, RS_OUTCOME_ACK,
 									 /* has_answer_delay */ false, delivery->row.attempt);
 	if (!try_to_settle(delivery, /* settles */ true, /* records */ true))
@@ -386,7 +392,7 @@ rs_recover(RsClaim *claim)
 	if (claim->is_interrupted)
 	{
 		pg_usleep(YIELD_MSEC * 1000L);
-		release_all(claim);
+		hand_back_all(claim);
 		if (claim->committed > 0)
 			return (RsDelivered){.progress = RS_PROGRESS_DELIVERED, .count = claim->committed};
 		return again;
@@ -411,7 +417,11 @@ rs_recover(RsClaim *claim)
 	}
 	if (is_transient && !count_transient(claim))
 	{
-		release_all(claim);
+		/* A task with a single start must not lose it before its handler has begun. */
+		if (rs_starts_once(engine->subscription))
+			hand_back_all(claim);
+		else
+			release_all(claim);
 		return again;
 	}
 	if (!is_transient && claim->shares_commit && claim->is_batch)

@@ -8,9 +8,9 @@
  * restarts.  So the counts are in shared memory.  The postmaster writes them to a file after a
  * crash or at shutdown, before it frees that memory.
  *
- * Only a delivery that ended its process itself counts.  When one process crashes, the server tells
- * all others to quit.  The exit of a process does not count if it was told to quit, or if another
- * process has terminated it (signals.c).
+ * Only a delivery that ended its process itself counts as a crash.  When one process crashes, the
+ * server tells all others to quit.  If a process was told to quit, or was terminated (signals.c),
+ * the row's entry only describes the loss, so that the next claim can settle it (give_up.c).
  *
  * Parallel workers and the autonomous session of a handler also belong to its delivery.  If one of
  * them crashes, the process that delivers is only told to quit.  So these helpers store their pids
@@ -37,6 +37,7 @@
 #include "storage/proc.h"
 
 #include "backend/compat.h"
+#include "backend/shmem/databases.h"
 #include "backend/shmem/slots.h"
 
 #define CRASHES_FILE PGSTAT_STAT_PERMANENT_DIRECTORY "/ruststream.crashes"
@@ -98,22 +99,40 @@ replaced_by(const RsCrashCount *list, Oid owner)
 	return RS_MAX_CRASH_COUNTS - 1;
 }
 
-/* Count the delivery in a slot.  The caller holds the lock, or is the only process left. */
-static void
-add(RsCrashCount *list, const RsSlot *slot)
+/* Return a copy of an entry, or zeroes if the list does not have it. */
+static RsCrashCount
+get(const RsCrashCount *list, const RsCrashCount *wanted)
 {
-	RsCrashCount entry = {.database = slot->entry.database,
+	int number = find(list, wanted);
+
+	return number < RS_MAX_CRASH_COUNTS ? list[number] : (RsCrashCount){0};
+}
+
+/* Describe the loss of the delivery in a slot. */
+static RsCrashCount
+loss_of(const RsSlot *slot, RsLossCause cause)
+{
+	return (RsCrashCount){.database = slot->entry.database,
 						  .subscription = slot->subscription,
 						  .owner = slot->entry.owner,
 						  .rows = slot->rows,
-						  .id_hash = slot->id_hash};
-	int number = find(list, &entry);
+						  .id_hash = slot->id_hash,
+						  .loss = {.cause = cause, .attempt = slot->attempt}};
+}
 
-	if (number < RS_MAX_CRASH_COUNTS && OidIsValid(list[number].database))
-		entry.count = list[number].count;
-	else
-		number = replaced_by(list, entry.owner);
-	entry.count += Max(entry.rows, 1);
+/* Add a loss to the list.  The caller holds the lock, or is the only process left. */
+static void
+add(RsCrashCount *list, RsCrashCount entry)
+{
+	RsCrashCount batch = {
+		.database = entry.database, .subscription = entry.subscription, .rows = 2};
+	RsCrashCount old = get(list, &entry);
+	int number = OidIsValid(old.database) ? find(list, &entry) : replaced_by(list, entry.owner);
+
+	entry.loss.is_repeated = OidIsValid(old.database) || get(list, &batch).count > 0;
+	entry.count = old.count;
+	if (entry.rows > 1 || entry.loss.cause == RS_LOST_BY_ITSELF)
+		entry.count += Max(entry.rows, 1);
 	memmove(&list[1], &list[0], sizeof(RsCrashCount) * number);
 	list[0] = entry;
 }
@@ -124,7 +143,7 @@ add(RsCrashCount *list, const RsSlot *slot)
  * Write the list to its file.  The postmaster calls this before it frees shared memory, after a
  * crash (code 1) or at shutdown.
  *
- * After a crash, it first counts the deliveries whose processes were not told to quit.  The crash
+ * It first adds the deliveries that a crash or an immediate shutdown has interrupted.  The crash
  * may have damaged shared memory, so this function trusts no array length or pointer that is stored
  * there.
  */
@@ -134,12 +153,14 @@ save(int code, Datum arg)
 	FILE *file;
 	bool written;
 
-	for (int i = 0; code != 0 && i < rs_max_workers + RS_SESSION_SLOTS; i++)
+	for (int i = 0; i < rs_max_workers + RS_SESSION_SLOTS; i++)
 	{
 		RsSlot *slot = &rs_shared->slot[i];
 
-		if (rs_slot_has_crashed(slot))
-			add(rs_shared->crashes, slot);
+		if (code != 0 && rs_slot_has_crashed(slot))
+			add(rs_shared->crashes, loss_of(slot, RS_LOST_BY_ITSELF));
+		else if (slot->has_quit)
+			add(rs_shared->crashes, loss_of(slot, RS_LOST_TO_OTHER));
 	}
 	if (is_empty())
 		return;
@@ -287,18 +308,23 @@ my_delivery(void)
 						  .id_hash = rs_my_slot->id_hash};
 }
 
-static int
-count_of(const RsCrashCount *crashes)
+static RsCrashCount
+look_up(const RsCrashCount *wanted)
 {
-	int number;
-	int count = 0;
+	RsCrashCount entry;
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	number = find(rs_shared->crashes, crashes);
-	if (number < RS_MAX_CRASH_COUNTS)
-		count = rs_shared->crashes[number].count;
+	entry = get(rs_shared->crashes, wanted);
 	LWLockRelease(rs_shared->lock);
-	return count;
+	return entry;
+}
+
+/* Return the search key for the entry of a row. */
+static RsCrashCount
+row_of(int32 subscription, const char *id)
+{
+	return (RsCrashCount){
+		.database = MyDatabaseId, .subscription = subscription, .id_hash = rs_id_hash(id)};
 }
 
 /* Return the search key for the entry that all batches of a subscription share. */
@@ -317,7 +343,7 @@ reset(const RsCrashCount *crashes)
 {
 	int number;
 
-	if (count_of(crashes) == 0)
+	if (!OidIsValid(look_up(crashes).database))
 		return;
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	number = find(rs_shared->crashes, crashes);
@@ -336,30 +362,103 @@ rs_crashes_of_row(void)
 		return 0;
 	mine = my_delivery();
 	/* It is unknown which row of a batch has ended the process. */
-	return mine.rows > 1 ? 0 : count_of(&mine);
+	return mine.rows > 1 ? 0 : look_up(&mine).count;
 }
 
 void
 rs_crashes_reset(int32 subscription, const char *id)
 {
-	RsCrashCount crashes = {.database = MyDatabaseId, .subscription = subscription};
+	RsCrashCount crashes;
 	RsCrashCount batch = batch_of(subscription);
 
 	if (is_empty())
 		return;
-	crashes.id_hash = rs_id_hash(id);
+	crashes = row_of(subscription, id);
 	reset(&crashes);
 	reset(&batch);
 }
 
-void
-rs_crashes_blame_delivery(void)
+/* A copy of the claimed rows, because an exiting process may have freed the claim already. */
+static struct
 {
-	Assert(rs_my_slot != NULL);
+	uint64 id_hash;
+	int64 attempt;
+} claimed[RS_MAX_CRASH_COUNTS];
+static int claimed_count = 0;
 
+void
+rs_crashes_note_claim(const RsDelivery *deliveries, int count)
+{
+	claimed_count = Min(count, RS_MAX_CRASH_COUNTS);
+	for (int i = 0; i < claimed_count; i++)
+	{
+		claimed[i].id_hash = rs_id_hash(deliveries[i].row.id_text);
+		claimed[i].attempt = deliveries[i].row.attempt;
+	}
+}
+
+void
+rs_crashes_note_exit(RsLossCause cause)
+{
+	const RsDatabase *database;
+
+	if (rs_my_slot == NULL || (!rs_my_slot->delivering && claimed_count == 0))
+		return;
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	add(rs_shared->crashes, rs_my_slot);
+	/* We terminate our own workers for commands such as ALTER DATABASE .. RENAME. */
+	database = rs_database_find(MyDatabaseId);
+	if (cause == RS_LOST_IN_SHUTDOWN || (database != NULL && database->closing != 0))
+	{
+		for (int i = 0; i < claimed_count; i++)
+		{
+			RsCrashCount entry = loss_of(rs_my_slot, RS_LOST_IN_SHUTDOWN);
+
+			entry.rows = 1;
+			entry.id_hash = claimed[i].id_hash;
+			entry.loss.attempt = claimed[i].attempt;
+			add(rs_shared->crashes, entry);
+		}
+	}
+	else if (rs_my_slot->delivering)
+		add(rs_shared->crashes, loss_of(rs_my_slot, cause));
 	LWLockRelease(rs_shared->lock);
+}
+
+RsLoss
+rs_crashes_take_loss(int32 subscription, const char *id, int *crashes)
+{
+	RsCrashCount entry = {0};
+
+	if (!is_empty())
+	{
+		RsCrashCount wanted = row_of(subscription, id);
+
+		entry = look_up(&wanted);
+	}
+	if (entry.loss.cause != RS_NOT_LOST)
+	{
+		int number;
+
+		LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+		number = find(rs_shared->crashes, &entry);
+		if (number < RS_MAX_CRASH_COUNTS)
+			rs_shared->crashes[number].loss.cause = RS_NOT_LOST;
+		LWLockRelease(rs_shared->lock);
+	}
+	*crashes = entry.count;
+	return entry.loss;
+}
+
+bool
+rs_crashes_has_loss(int32 subscription, const char *id, int64 attempt)
+{
+	RsCrashCount wanted = row_of(subscription, id);
+	RsLoss loss;
+
+	if (is_empty())
+		return false;
+	loss = look_up(&wanted).loss;
+	return loss.cause != RS_NOT_LOST && loss.attempt == attempt;
 }
 
 bool
@@ -367,7 +466,7 @@ rs_batch_has_crashed(int32 subscription)
 {
 	RsCrashCount batch = batch_of(subscription);
 
-	return !is_empty() && count_of(&batch) > 0;
+	return !is_empty() && look_up(&batch).count > 0;
 }
 
 void
@@ -378,9 +477,13 @@ rs_crashes_reset_all(int32 subscription)
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	for (int i = RS_MAX_CRASH_COUNTS - 1; i >= 0; i--)
 	{
-		const RsCrashCount *crashes = &rs_shared->crashes[i];
+		RsCrashCount *crashes = &rs_shared->crashes[i];
 
-		if (crashes->database == MyDatabaseId && crashes->subscription == subscription)
+		if (crashes->database != MyDatabaseId || crashes->subscription != subscription)
+			continue;
+		crashes->count = 0;
+		/* Keep a loss for which the row's next claim still has to account. */
+		if (crashes->rows > 1 || crashes->loss.cause == RS_NOT_LOST)
 			drop(rs_shared->crashes, i);
 	}
 	LWLockRelease(rs_shared->lock);

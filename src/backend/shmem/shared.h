@@ -196,6 +196,7 @@ typedef struct RsSlot
 	RsWorkerState state;
 	TimestampTz since;
 	bool delivering;
+	bool has_quit;        /* the postmaster has told it to quit during the delivery of a task */
 	char id[RS_ID_BYTES]; /* the row's id, truncated if it is long */
 	uint64 id_hash;       /* the hash of the complete id */
 	int64 attempt;
@@ -368,6 +369,7 @@ typedef struct RsCrashCount
 	int rows;  /* the batch size; greater than 1 only in the shared entry for batches */
 	int count; /* the row's consecutive crashes; for batches, see above */
 	uint64 id_hash;
+	RsLoss loss;
 } RsCrashCount;
 
 /* The last crash.  The postmaster keeps it while shared memory is created again. */

@@ -109,12 +109,39 @@ extern uint32 rs_wait_event_autonomous(void);
 
 /* --------------------------------------------------------------- crashes.c */
 
+/* Why a delivery has lost its process.  RS_LOST_TO_OTHER and later causes are failures. */
+typedef enum RsLossCause
+{
+	RS_NOT_LOST,
+	RS_LOST_IN_SHUTDOWN,
+	RS_LOST_TO_OTHER, /* the session was terminated, or another process has crashed */
+	RS_LOST_BY_ITSELF
+} RsLossCause;
+
+/* A row's last delivery that has lost its process. */
+typedef struct RsLoss
+{
+	RsLossCause cause; /* RS_NOT_LOST once a claim has accounted for it */
+	bool is_repeated;  /* the row or its batch had been lost before */
+	int64 attempt;
+} RsLoss;
+
+/* Remember the rows whose attempts a claim has counted, in case of a shutdown.  0 forgets them. */
+extern void rs_crashes_note_claim(const RsDelivery *deliveries, int count);
+
+/* Record that this process exits, if it is delivering. */
+extern void rs_crashes_note_exit(RsLossCause cause);
+
+/* Return a row's last loss, only once.  Set *crashes to the number of its consecutive crashes. */
+extern RsLoss rs_crashes_take_loss(int32 subscription, const char *id, int *crashes);
+
+/* Return true if rs_crashes_take_loss would return the loss of this attempt. */
+extern bool rs_crashes_has_loss(int32 subscription, const char *id, int64 attempt);
+
 /*
- * rs_crashes_blame_delivery records that the current delivery is making this process exit.
- * rs_crashes_of_row returns how many consecutive deliveries of the current row have crashed their
- * process.  It returns 0 for a batch, because any row of the batch could be the cause.
+ * Return how many consecutive deliveries of the current row have crashed their process.  Return 0
+ * for a batch, because any row of the batch could be the cause.
  */
-extern void rs_crashes_blame_delivery(void);
 extern int rs_crashes_of_row(void);
 
 /* Reset a row's crash count.  Call this when the process has survived a delivery. */

@@ -52,7 +52,7 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 
 	rs_wake_neighbour();
 	rs_stats_state(RS_WORKER_DELIVERING);
-	rs_signals_watch_exit();
+	rs_signals_watch_exit(/* is_task */ false);
 	rs_stats_delivery_begin(&shown, keys);
 	if (keys > 1)
 		was_fatal = rs_batch_has_crashed(subscription->id);

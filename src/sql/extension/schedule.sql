@@ -58,3 +58,18 @@ CREATE OR REPLACE FUNCTION ruststream_internal.next_time(schedule text, time_zon
 RETURNS timestamptz
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_next_time';
+
+-- Take back the attempt that record_run_start has counted for a claim that only continues the previous attempt.
+CREATE OR REPLACE FUNCTION ruststream_internal.uncount_run(row_id text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET jit = off
+AS $$
+DECLARE
+	run ruststream_internal.schedule_run := ruststream_internal.last_run(row_id);
+BEGIN
+	UPDATE ruststream_internal.schedule_run AS r SET attempts = r.attempts - 1
+	WHERE r.name = run.name AND r.number = run.number AND r.attempts > 1;
+END $$;

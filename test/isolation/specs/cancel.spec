@@ -154,7 +154,7 @@ permutation more hold1 leases cancell free1 show failures
 permutation hold1 drain(cancel1) begin cancel1(*) reset idle rollback show failures free1
 # A caller that is no member of the owner interrupts nothing.
 permutation stranger hold1 drain cancel1(drain) free1 reset show
-# A cancel of the whole session does not count as a failure of the delivery.
+# A cancel of the whole session counts as a failure of the delivery.
 permutation hold1 drain backend show failures free1
 # A table without an outcome.  The views show only the beginning of a long id.
 permutation hold1 kept(free1) cancelkept free1 idle show failures

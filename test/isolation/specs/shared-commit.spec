@@ -71,7 +71,7 @@ step show
 # processed.  Only these three rows are locked, so another delivery takes the fourth.
 permutation close first free show one free show open(first) show
 
-# A cancel in the middle rolls back all of them.  No attempt is counted.
+# A cancel in the middle fails the running delivery, commits the earlier ones, and releases the rest.
 permutation close first one cancel(first) free show open
 
 # If max_commit_wait is over after the first delivery, the commit follows immediately and

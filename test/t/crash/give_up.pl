@@ -91,8 +91,8 @@ BEGIN
 	END LOOP;
 END $$;
 SELECT ruststream.create_queue('neighbour', retention => '0'), ruststream.create_queue('neighbour_leased', form => 'lease', retention => '0');
-SELECT ruststream.subscribe('neighbour', 'neighbour', 'wait_for_finish'),
-	ruststream.subscribe('neighbour_leased', 'neighbour_leased', 'wait_for_finish', lease => '1 s');
+SELECT ruststream.subscribe('neighbour', 'neighbour', 'wait_for_finish', retry_delay => '0'),
+	ruststream.subscribe('neighbour_leased', 'neighbour_leased', 'wait_for_finish', lease => '1 s', retry_delay => '0');
 INSERT INTO neighbour (payload) VALUES ('{}');
 INSERT INTO neighbour_leased (payload) VALUES ('{}');
 SQL
@@ -224,7 +224,8 @@ SQL
 	}
 	is(ends($name), $case->{ends}, "$name: the row was delivered $case->{ends} times");
 	is( sql("SELECT f.sqlstate, f.message, f.id = q.id::text FROM ruststream.failure AS f
-			LEFT JOIN $name AS q ON true WHERE f.subscription = '$name' AND f.sqlstate <> '55R01'"),
+			LEFT JOIN $name AS q ON true WHERE f.subscription = '$name' AND f.sqlstate <> '55R01' AND f.message !~ 'session was lost'"
+		),
 		'57P02|the task has crashed its worker too often|t',
 		"$name: the failure is recorded");
 }
@@ -280,7 +281,7 @@ is(ends('batch'), 4, 'batch: this took one additional delivery');
 sql(<<'SQL');
 SELECT ruststream.create_queue('drained', retention => '0');
 UPDATE ruststream_internal.queue SET outcome_column = NULL WHERE relation = 'drained'::regclass;
-SELECT ruststream.subscribe('drained', 'drained', 'handle', workers => 0);
+SELECT ruststream.subscribe('drained', 'drained', 'handle', workers => 0, retry_delay => '0');
 INSERT INTO drained (payload) VALUES ('{"end": "kill"}'), ('{}');
 SQL
 foreach my $how (qw(kill exit terminate))
@@ -300,12 +301,14 @@ is(sql('SELECT id FROM drained'), '1', 'drain: the row is quarantined, and the o
 like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}),
 	qr/^quarantined$/, 'drain: status shows that a row is quarantined');
 
-# Deliveries that were running during a crash of another process do not count.
+# Deliveries that were running during a crash of another process have failed, but have not crashed.
 is(sql(q{SELECT count(*) FROM neighbour, neighbour_leased}), '1', 'the other deliveries have not ended yet');
-is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighbour%' AND sqlstate <> '55R01'}),
-	'0', 'the other deliveries have not failed');
+is( sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighbour%' AND sqlstate <> '55R01' AND message !~ 'session was lost'}
+	),
+	'0',
+	'the other deliveries were not given up');
 
-# Deliveries that are terminated, or interrupted by a shutdown, do not count either.
+# Deliveries that are terminated, or interrupted by a shutdown, have not crashed either.
 my $runs = q{SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription LIKE 'neighbour%'};
 foreach (1 .. 4)
 {

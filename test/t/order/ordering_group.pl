@@ -73,10 +73,11 @@ BEGIN
 	RETURN CASE WHEN d.id::bigint % 5 = 0 AND d.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END;
 END $$;
 SQL
-ask("SELECT ruststream.subscribe('$_', '$_', 'work', group_name => '*', workers => 3, lease => '2 s', poll_interval => '"
+# A lost session is a failure, and only on_error => 'retry' keeps a failed task in its place.
+ask("SELECT ruststream.subscribe('$_', '$_', 'work', group_name => '*', on_error => 'retry', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'fifo_leased' ? '1 s' : '1 day') . "')")
   foreach @fifo;
-ask("SELECT ruststream.subscribe('$_', '$_', 'work', fair => '$_' = 'keys_fair', workers => 3, lease => '2 s', poll_interval => '"
+ask("SELECT ruststream.subscribe('$_', '$_', 'work', fair => '$_' = 'keys_fair', on_error => 'retry', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'keys_leased' ? '1 s' : '1 day') . "')")
   foreach @keys;
 wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");

@@ -140,7 +140,7 @@ is(app('SELECT attempt, pid FROM done WHERE id = 101'),
 is($node->safe_psql('postgres', "SELECT attempt, sqlstate FROM ruststream.failure WHERE id = '101'"),
 	'1|57014', 'the cancelled delivery is recorded as a failure');
 
-# The delivery of a terminated worker does not count.
+# With row locks, a task's first lost session does not count.
 app(q{INSERT INTO blocked VALUES (102);
 	INSERT INTO jobs (id, payload) OVERRIDING SYSTEM VALUE VALUES (102, '{}')});
 wait_until($node, $in_work);

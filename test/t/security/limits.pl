@@ -56,7 +56,7 @@ SQL
 	as_role($_, <<"SQL") foreach qw(greedy modest);
 CREATE SEQUENCE ${_}_calls;
 CREATE FUNCTION ${_}_quit(jsonb) RETURNS void LANGUAGE sql AS \$\$ SELECT nextval('${_}_calls'), pg_terminate_backend(pg_backend_pid()); SELECT pg_sleep(60) \$\$;
-SELECT ruststream.subscribe('$_', ruststream.create_queue('$_'), '${_}_quit', workers => 0), ruststream.publish('$_', '{}');
+SELECT ruststream.subscribe('$_', ruststream.create_queue('$_'), '${_}_quit', workers => 0, retry_delay => '0'), ruststream.publish('$_', '{}');
 SQL
 	my $drain =
 	  sub { $node->psql('postgres', "$_[1] CALL ruststream.drain('$_[0]')", extra_params => [ '-U', $_[0] ]) };

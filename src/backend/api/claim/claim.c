@@ -208,7 +208,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	rs_advance_round(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
 	{
-		const RsDelivery *delivery = &claim.deliveries[i];
+		RsDelivery *delivery = &claim.deliveries[i];
 
 		rs_record_expired(engine, &delivery->row);
 		rs_stats_count_for(engine->subscription_id);

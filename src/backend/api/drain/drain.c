@@ -25,11 +25,13 @@
 #include "miscadmin.h"
 #include "nodes/parsenodes.h"
 #include "storage/latch.h"
+#include "storage/lock.h"
 #include "tcop/pquery.h"
 #include "utils/builtins.h"
 #include "utils/memutils.h"
 #include "utils/portal.h"
 #include "utils/snapmgr.h"
+#include "utils/timeout.h"
 
 /* Delete old failures at least once in this many deliveries. */
 #define PRUNE_DELIVERIES 1000
@@ -201,6 +203,42 @@ drain_rollback_procedure(void)
 	rs_drain_restore_settings();
 }
 
+/* ------------------------------------------------------------------- cancels */
+
+/* When the running call has used half of its statement_timeout; DT_NOEND: it has none. */
+static TimestampTz half_time;
+
+TimestampTz
+rs_drain_half_time(void)
+{
+	TimestampTz start = get_timeout_start_time(STATEMENT_TIMEOUT);
+
+	if (!get_timeout_active(STATEMENT_TIMEOUT))
+		return DT_NOEND;
+	return start + (get_timeout_finish_time(STATEMENT_TIMEOUT) - start) / 2;
+}
+
+/* Return true if another session holds the exclusive advisory lock on this key. */
+static bool
+is_locked_by_other(uint64 key)
+{
+	LOCKTAG tag;
+	int holders;
+
+	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, (uint32) (key >> 32), (uint32) key, 1);
+	(void) GetLockConflicts(&tag, ShareLock, &holders);
+	return holders > 0;
+}
+
+/* Excuse a handler if earlier tasks have used up the timer, or if its worker is stopping. */
+static bool
+drain_excuses_cancel(const RsEngine *engine, TimestampTz begun)
+{
+	if (begun > half_time && !get_timeout_active(STATEMENT_TIMEOUT))
+		return true;
+	return !engine->stop_key.isnull && is_locked_by_other(DatumGetUInt64(engine->stop_key.value));
+}
+
 /* ---------------------------------------------------------------- privileges */
 
 static void
@@ -287,6 +325,7 @@ const RsSession rs_drain_session = {
 	.check = drain_check,
 	.loaded = drain_loaded,
 	.rethrows_cancel = true,
+	.excuses_cancel = drain_excuses_cancel,
 	.is_process = false,
 	.clean_within = rs_drain_is_clean,
 	.remember_claimed = rs_drain_remember_claimed,
@@ -570,6 +609,7 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 	ErrorData *volatile error = NULL;
 	ListCell *cell;
 
+	half_time = rs_drain_half_time();
 	connect_spi(NULL);
 	rs_drain_remember_session(PortalContext);
 	rs_signals_take();

@@ -35,6 +35,9 @@ extern int32 rs_drain_find_subscription(const char *name);
  */
 extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines);
 
+/* Return the middle of the running statement_timeout by the wall clock, or DT_NOEND. */
+extern TimestampTz rs_drain_half_time(void);
+
 /* Delete old failures between two deliveries, because there may be no supervisor that does it. */
 extern void rs_drain_prune_failures(RsEngine *engine);
 

@@ -126,6 +126,14 @@ update_engines(Work *work)
 	SPI_commit();
 }
 
+/* Return false after half of statement_timeout, because a handler could then have too little time.
+ */
+static bool
+may_claim(void)
+{
+	return GetCurrentTimestamp() < rs_drain_half_time();
+}
+
 /*
  * Deliver until no row is due, or until the time slice ends.  Return the time of the next time
  * slice.
@@ -153,11 +161,13 @@ run_slice(RsEngine *engine)
 		result = rs_deliver(engine, PG_INT64_MAX);
 		is_busy =
 			result.progress == RS_PROGRESS_DELIVERED || result.progress == RS_PROGRESS_TRANSIENT;
-	} while (is_busy && rs_steady_now() < end);
+	} while (is_busy && rs_steady_now() < end && may_claim());
 	rs_drain_prune_failures(engine);
 	if (result.progress == RS_PROGRESS_QUIET)
 		rs_engine_forget_subscription(engine);
-	if (is_busy || result.progress == RS_PROGRESS_QUIET)
+	if (is_busy)
+		return rs_steady_now();
+	if (result.progress == RS_PROGRESS_QUIET)
 		return end;
 	/* While all claims pause, as after a full disk, the subscription is not loaded again. */
 	if (engine->subscription == NULL)
@@ -214,6 +224,8 @@ serve_all(void *arg)
 		{
 			RsEngine *engine = lfirst(cell);
 
+			if (!may_claim())
+				break;
 			if (engine->claims.skipped.all_until <= rs_steady_now() && !try_slice(work, engine))
 				engine->claims.skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
 		}
@@ -226,14 +238,15 @@ serve_all(void *arg)
 
 /*
  * ruststream.work(duration, subscription, schedules): deliver for one or all subscriptions of
- * the caller until the time is over.  Each of them has at least one time slice.  Errors: 25001
- * inside a transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of
- * drain.
+ * the caller until the time is over.  Each of them has at least one time slice, unless half of
+ * statement_timeout passes first.  Errors: 25001 inside a transaction block, 25006 read-only, 42501
+ * after SET ROLE, and with a name those of drain.
  */
 Datum
 rs_sql_work(PG_FUNCTION_ARGS)
 {
 	Work work = {0};
+	TimestampTz half_time = rs_drain_half_time();
 
 	rs_drain_check_call(fcinfo, "work");
 	/* A time slice would only warn, and the caller would stay connected to a demoted server. */
@@ -248,6 +261,8 @@ rs_sql_work(PG_FUNCTION_ARGS)
 						GetUserNameFromId(GetUserId(), false)));
 	work.deadline = rs_steady_now() + rs_interval_microseconds(PG_GETARG_INTERVAL_P(0), "duration",
 															   0, RS_MAX_INTERVAL);
+	if (half_time != DT_NOEND)
+		work.deadline = Min(work.deadline, rs_steady_time(half_time));
 	if (!PG_ARGISNULL(1))
 	{
 		work.named =
@@ -336,7 +351,10 @@ rs_sql_serve(PG_FUNCTION_ARGS)
 	row = rs_subscription_row_by_id(work.named);
 	if (row != NULL && is_served(&work, row))
 	{
-		work.engines = list_make1(lasting_engine(work.named));
+		RsEngine *engine = lasting_engine(work.named);
+
+		engine->stop_key = fcinfo->args[1];
+		work.engines = list_make1(engine);
 		rs_drain_run(serve_one, &work, &work.engines);
 		wait_ms = Int32GetDatum(TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll));
 	}

@@ -32,7 +32,8 @@ typedef struct RsClaim
 {
 	RsEngine *engine;
 	RsStage stage;
-	ErrorData *error; /* the error that aborted the current transaction */
+	ErrorData *error;  /* the error that aborted the current transaction */
+	ErrorData *cancel; /* a cancel of drain's caller, which is raised after the settlement */
 
 	/* ruststream.claim sets these. */
 	bool only_peeks;   /* the caller rolls the claim back */
@@ -190,6 +191,10 @@ extern void rs_read_row(const RsEngine *engine, int row, RsClaimedRow *claimed);
 extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
 
+/* Return a copy of a whole row of the queue with another value, if the column still has this type.
+ */
+extern Datum rs_replace_column(Datum row, AttrNumber column, Oid type, Datum value);
+
 /*
  * Claim due rows, store them in "deliveries", and return their number.  This executes for_payloads
  * if the handler takes only the payload, and for_rows otherwise.
@@ -287,8 +292,11 @@ extern void rs_signals_suspect(void);
 /* Restore our signal handlers before the session waits. */
 extern void rs_signals_restore(void);
 
-/* If a delivery makes this process exit, count a crash for its row, before the rollback. */
-extern void rs_signals_watch_exit(void);
+/*
+ * If this process exits during a delivery, tell crashes.c why, before the rollback.  For the run of
+ * a view, which is no task, only a crash of its own counts.
+ */
+extern void rs_signals_watch_exit(bool is_task);
 
 /* -------------------------------------------------------------- sendable.c */
 

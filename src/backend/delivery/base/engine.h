@@ -37,6 +37,12 @@ typedef struct RsSession
 	void (*check)(const RsSubscription *subscription);
 
 	/*
+	 * With rethrows_cancel: return true if the cancel of a handler that has begun at this time is
+	 * not the failure of its task.
+	 */
+	bool (*excuses_cancel)(const struct RsEngine *engine, TimestampTz begun);
+
+	/*
 	 * clean_within removes the handler's session state between two deliveries that share a
 	 * transaction.  It returns false if some state remains that only "clean" can remove.
 	 * remember_claimed (may be NULL) records the advisory locks of a claim, so that clean_within
@@ -275,6 +281,7 @@ typedef struct RsEngine
 	bool is_polling;   /* it expects no row: only poll_interval has passed */
 	bool only_peeks;   /* ignore rate_limit, and roll back a claim that finds a row */
 	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
+	NullableDatum stop_key;     /* the advisory lock that shows that serve's caller is stopping */
 	rs_delay_cycle delays;      /* of a drain without max_attempts */
 } RsEngine;
 

@@ -18,6 +18,7 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
+#include "utils/typcache.h"
 
 /* ------------------------------------------------------------------- values */
 
@@ -326,4 +327,21 @@ rs_query_candidates(RsEngine *engine, rs_operation operation, const RsValues *va
 		read_candidate(engine, i, &candidates[i]);
 	SPI_freetuptable(SPI_tuptable);
 	return found;
+}
+
+Datum
+rs_replace_column(Datum row, AttrNumber column, Oid type, Datum value)
+{
+	HeapTupleHeader header = DatumGetHeapTupleHeader(row);
+	HeapTupleData tuple = {.t_len = HeapTupleHeaderGetDatumLength(header), .t_data = header};
+	TupleDesc tupdesc = lookup_rowtype_tupdesc_copy(HeapTupleHeaderGetTypeId(header),
+													HeapTupleHeaderGetTypMod(header));
+	int number = column;
+	bool isnull = false;
+
+	/* An ALTER TABLE may have changed the type since the load. */
+	if (getBaseType(SPI_gettypeid(tupdesc, column)) != getBaseType(type))
+		return row;
+	return heap_copy_tuple_as_datum(
+		heap_modify_tuple_by_cols(&tuple, tupdesc, 1, &number, &value, &isnull), tupdesc);
 }

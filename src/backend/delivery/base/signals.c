@@ -36,6 +36,7 @@
  */
 #define RESTORE_MSEC 100
 
+static bool server_is_stopping(void);
 static void terminated(int signal_number, siginfo_t *info, void *context);
 static void alarmed(int signal_number, siginfo_t *info, void *context);
 static void told_to_quit(int signal_number, siginfo_t *info, void *context);
@@ -55,6 +56,7 @@ static bool handler_has_run = false; /* a task's handler ran since the last rs_s
 static TimestampTz restored_at = 0;
 
 static volatile sig_atomic_t terminated_by_other = false;
+static volatile sig_atomic_t delivers_tasks = false;
 
 void
 rs_signals_pass_on(const struct sigaction *action, int signal_number, siginfo_t *info,
@@ -88,8 +90,11 @@ terminated(int signal_number, siginfo_t *info, void *context)
 static void
 told_to_quit(int signal_number, siginfo_t *info, void *context)
 {
-	if (rs_my_slot != NULL)
+	if (rs_my_slot != NULL && rs_my_slot->delivering)
+	{
+		rs_my_slot->has_quit = delivers_tasks;
 		rs_my_slot->delivering = false;
+	}
 	call_session(signal_number, info, context);
 }
 
@@ -111,19 +116,25 @@ alarmed(int signal_number, siginfo_t *info, void *context)
 static void
 count_exit(int code, Datum arg)
 {
-	if (rs_my_slot != NULL && rs_my_slot->delivering && !terminated_by_other &&
-		!ClientConnectionLost && PostmasterIsAlive())
-		rs_crashes_blame_delivery();
+	if (!PostmasterIsAlive())
+		return;
+	if (server_is_stopping())
+		rs_crashes_note_exit(RS_LOST_IN_SHUTDOWN);
+	else if (!terminated_by_other && !ClientConnectionLost)
+		rs_crashes_note_exit(RS_LOST_BY_ITSELF);
+	else if (delivers_tasks)
+		rs_crashes_note_exit(RS_LOST_TO_OTHER);
 }
 
 void
-rs_signals_watch_exit(void)
+rs_signals_watch_exit(bool is_task)
 {
 	static bool registered = false;
 
 	if (!registered)
 		before_shmem_exit(count_exit, (Datum) 0);
 	registered = true;
+	delivers_tasks = is_task;
 }
 
 void

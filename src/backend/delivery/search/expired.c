@@ -15,14 +15,11 @@
 #include "backend/delivery/search/search.h"
 #include "backend/shmem/shmem.h"
 
-#include "access/htup_details.h"
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
-#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
-#include "utils/typcache.h"
 
 /* A lost attempt that this transaction has recorded. */
 typedef struct Expired
@@ -107,7 +104,7 @@ was_running(const RsQueue *queue, const RsClaimedRow *row)
 }
 
 void
-rs_record_expired(RsEngine *engine, const RsClaimedRow *row)
+rs_record_expired(RsEngine *engine, RsClaimedRow *row)
 {
 	static const ErrorData error = {
 		.sqlerrcode = RS_ERRCODE_LEASE_LOST,
@@ -120,6 +117,10 @@ rs_record_expired(RsEngine *engine, const RsClaimedRow *row)
 		return;
 	lost = (RsDelivery){.engine = engine, .row = *row};
 	lost.row.attempt = Max(row->attempt - 1, 1);
+	/* If we know what has happened to the worker, give_up.c accounts for that. */
+	if (rs_crashes_has_loss(engine->subscription_id, row->id_text, lost.row.attempt))
+		return;
+	row->has_expired = true;
 	rs_failure_record(engine->subscription, &lost, &error);
 	engine->has_recorded_failures = true;
 	count_at_commit(engine->subscription, lost.row.attempt);
@@ -146,40 +147,24 @@ rs_revoke_expired(RsEngine *engine, const RsValues *values)
 	return revoked;
 }
 
-/* Return a copy of a whole row of the queue, with another locked_until. */
-static Datum
-with_lease(const RsQueue *queue, Datum row, TimestampTz lease)
-{
-	HeapTupleHeader header = DatumGetHeapTupleHeader(row);
-	HeapTupleData tuple = {.t_len = HeapTupleHeaderGetDatumLength(header), .t_data = header};
-	TupleDesc tupdesc = lookup_rowtype_tupdesc_copy(HeapTupleHeaderGetTypeId(header),
-													HeapTupleHeaderGetTypMod(header));
-	int column = queue->attnum[RS_ROLE_LOCKED_UNTIL];
-	Datum value = TimestampTzGetDatum(lease);
-	bool isnull = false;
-
-	/* An ALTER TABLE may have changed the type since the load. */
-	if (getBaseType(SPI_gettypeid(tupdesc, column)) != TIMESTAMPTZOID)
-		return row;
-	return heap_copy_tuple_as_datum(
-		heap_modify_tuple_by_cols(&tuple, tupdesc, 1, &column, &value, &isnull), tupdesc);
-}
-
 void
 rs_show_revoked_lease(RsEngine *engine, const List *revoked, RsClaimedRow *row)
 {
 	MemoryContext save;
 	ListCell *cell;
 
-	if (engine->subscription->handler.input == RS_INPUT_PAYLOAD)
-		return;
 	save = MemoryContextSwitchTo(engine->claim_context);
 	foreach (cell, revoked)
 	{
 		const RsClaimedRow *old = lfirst(cell);
 
-		if (strcmp(old->id_text, row->id_text) == 0)
-			row->input = with_lease(&engine->subscription->queue, row->input, old->old_lease);
+		if (strcmp(old->id_text, row->id_text) != 0)
+			continue;
+		row->has_expired = old->has_expired;
+		if (engine->subscription->handler.input != RS_INPUT_PAYLOAD)
+			row->input = rs_replace_column(row->input,
+										   engine->subscription->queue.attnum[RS_ROLE_LOCKED_UNTIL],
+										   TIMESTAMPTZOID, TimestampTzGetDatum(old->old_lease));
 	}
 	MemoryContextSwitchTo(save);
 }

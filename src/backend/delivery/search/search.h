@@ -271,7 +271,7 @@ extern void rs_advance_round(const RsClaim *claim, int count);
 /* --------------------------------------------------------------- expired.c */
 
 /* Record a failure if the claim of this row has replaced the expired lease of a worker. */
-extern void rs_record_expired(RsEngine *engine, const RsClaimedRow *row);
+extern void rs_record_expired(RsEngine *engine, RsClaimedRow *row);
 
 /* Clear and record the expired leases of an ordering group, and return their RsClaimedRows. */
 extern List *rs_revoke_expired(RsEngine *engine, const RsValues *values);

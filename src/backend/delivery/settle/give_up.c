@@ -3,7 +3,12 @@
  * give_up.c
  *	  Stop delivering rows that keep ending their process, or that cannot become dead letters.
  *
- * The delivery of a row may end its process.  The row is then claimed again, so it could crash the
+ * A delivery that loses its process cannot settle its row, so the row's next claim does that.  It
+ * takes the place of the lost attempt, and fails without a call of the handler.  The backoff and
+ * max_attempts then apply as usual.  After a task's first loss, the handler runs immediately
+ * instead, because the task is rarely the cause.  An orderly shutdown costs no attempt.
+ *
+ * The delivery of a row may also end its process itself, and so it could crash the
  * server repeatedly.  After max_attempts consecutive crashes (three if it is not set), the
  * row becomes a dead letter without another call of its handler.  If there is no dead-letter
  * destination, or the move also ends the process, the row is quarantined.  It stays in the queue
@@ -25,6 +30,7 @@
 #include "catalog/pg_type_d.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
+#include "utils/lsyscache.h"
 #include "utils/snapmgr.h"
 
 #define DEFAULT_LIMIT 3
@@ -33,16 +39,90 @@
 #define MAX_QUARANTINED 1000
 
 bool
-rs_give_up(RsDelivery *delivery)
+rs_starts_once(const RsSubscription *subscription)
+{
+	return subscription->handler.is_procedure && subscription->policy.max_attempts == 1;
+}
+
+static ErrorData *
+loss_error(const RsEngine *engine)
+{
+	return rs_make_error(
+		engine, ERRCODE_CRASH_SHUTDOWN,
+		"the handler's session was lost before the task was settled", NULL,
+		"Look for a terminated session, a timeout or a crash in the server's log.");
+}
+
+/* Record a lost attempt for which no settlement follows. */
+static void
+record_loss(const RsDelivery *delivery, int64 attempt)
+{
+	RsEngine *engine = delivery->engine;
+	RsDelivery lost = {.row.id_text = delivery->row.id_text, .row.attempt = attempt};
+
+	rs_failure_record(engine->subscription, &lost, loss_error(engine));
+	engine->has_recorded_failures = true;
+	rs_stats_count(RS_COUNT_FAILED);
+	rs_stats_score(engine->subscription_id,
+				   rs_health_event_of_expiry(attempt, engine->subscription->policy.max_attempts),
+				   engine->subscription->kind == RS_FOR_SCHEDULE);
+}
+
+/* Take back the attempt that this claim has counted, so that it continues the previous attempt. */
+static void
+continue_attempt(RsDelivery *delivery)
+{
+	RsEngine *engine = delivery->engine;
+	const RsSubscription *subscription = engine->subscription;
+	const RsQueue *queue = &subscription->queue;
+	RsClaimedRow *row = &delivery->row;
+	RsValues values;
+
+	if (engine->form->counted_attempts == 0 || row->attempt <= 1)
+		return;
+	rs_delivery_values(engine, delivery, &values);
+	/* rs_start_leases sets the token only after the commit. */
+	rs_value_set(&values, RS_PARAM_TOKEN,
+				 TimestampTzGetDatum(delivery->claimed_at + subscription->lease));
+	if (rs_execute(engine->plans, RS_OP_UNCOUNT, &values) == 0)
+		return;
+	row->attempt--;
+	if (subscription->kind == RS_FOR_SCHEDULE)
+	{
+		NullableDatum id = {CStringGetTextDatum(row->id_text)};
+
+		PushActiveSnapshot(GetTransactionSnapshot());
+		(void) rs_call_as_extension("uncount_run", 1, &id);
+		PopActiveSnapshot();
+	}
+	if (subscription->handler.input != RS_INPUT_PAYLOAD)
+	{
+		MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+		Oid type = getBaseType(queue->type[RS_ROLE_ATTEMPT]);
+		Datum attempt = type == INT8OID ? Int64GetDatum(row->attempt) : Int32GetDatum(row->attempt);
+
+		row->input = rs_replace_column(row->input, queue->attnum[RS_ROLE_ATTEMPT], type, attempt);
+		MemoryContextSwitchTo(save);
+	}
+}
+
+/* Return true if claims have counted all attempts of the row before this one. */
+static bool
+is_over_cap(const RsDelivery *delivery)
+{
+	int cap = delivery->engine->subscription->policy.max_attempts;
+
+	return cap > 0 && delivery->row.attempt > cap;
+}
+
+/* Return true, and set the answer, if the row's deliveries have crashed their process too often. */
+static bool
+give_up(RsDelivery *delivery, int crashes)
 {
 	const rs_policy *policy = &delivery->engine->subscription->policy;
-	int crashes = rs_crashes_of_row();
-	bool has_cap = policy->max_attempts > 0;
-	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
-	/* With leases and advisory locks, "attempt" counts crashes as well as failures. */
-	bool is_over_cap = has_cap && delivery->row.attempt > policy->max_attempts;
+	int limit = policy->max_attempts > 0 ? policy->max_attempts : DEFAULT_LIMIT;
 
-	if (crashes == 0 || (crashes < limit && !is_over_cap) || RS_DEFECT("never_give_up"))
+	if (crashes == 0 || (crashes < limit && !is_over_cap(delivery)))
 		return false;
 	/* A crash beyond the limit means that the move to the dead letters has crashed, too. */
 	delivery->is_quarantined = !policy->has_dead_letter || crashes > limit;
@@ -50,6 +130,61 @@ rs_give_up(RsDelivery *delivery)
 		(RsAnswer){.outcome = delivery->is_quarantined ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
 	delivery->is_given_up = true;
 	return true;
+}
+
+/* Let this delivery fail in place of the lost one.  Only max_attempts can end the task. */
+static void
+fail_lost_attempt(RsDelivery *delivery)
+{
+	const RsSubscription *subscription = delivery->engine->subscription;
+
+	continue_attempt(delivery);
+	delivery->answer.outcome =
+		rs_on_settle_error(&subscription->queue.table, &subscription->policy);
+	delivery->is_given_up = delivery->is_lost = true;
+	delivery->is_recorded = delivery->row.has_expired;
+}
+
+/* Return true if the row has had no other attempt since the lost one, and is still the same run. */
+static bool
+follows(const RsDelivery *delivery, const RsLoss *loss)
+{
+	const RsEngine *engine = delivery->engine;
+
+	return engine->subscription->queue.attnum[RS_ROLE_ATTEMPT] == 0 ||
+		   delivery->row.attempt - engine->form->counted_attempts == loss->attempt;
+}
+
+void
+rs_check_lost_attempt(RsDelivery *delivery)
+{
+	const RsSubscription *subscription = delivery->engine->subscription;
+	int crashes;
+	RsLoss loss = rs_crashes_take_loss(subscription->id, delivery->row.id_text, &crashes);
+
+	if (RS_DEFECT("never_give_up"))
+		return;
+	if (loss.cause == RS_LOST_IN_SHUTDOWN && follows(delivery, &loss))
+		continue_attempt(delivery);
+	if (give_up(delivery, crashes))
+		return;
+	if (loss.cause >= RS_LOST_TO_OTHER)
+	{
+		bool runs_now = loss.attempt == 1 && !loss.is_repeated && !is_over_cap(delivery) &&
+						subscription->kind == RS_FOR_QUEUE;
+
+		if (follows(delivery, &loss) && !runs_now)
+		{
+			fail_lost_attempt(delivery);
+			return;
+		}
+		/* With a row lock, a second loss would undo the record. */
+		if (!delivery->engine->form->locks_rows && !delivery->row.has_expired)
+			record_loss(delivery, loss.attempt);
+	}
+	/* These rules need only the row, so they also hold for batches, and after a power failure. */
+	if (is_over_cap(delivery) && (delivery->row.has_expired || rs_starts_once(subscription)))
+		fail_lost_attempt(delivery);
 }
 
 static void
@@ -69,9 +204,13 @@ describe_quarantine(const RsDelivery *delivery, ErrorData *error)
 ErrorData *
 rs_give_up_error(const RsDelivery *delivery)
 {
-	ErrorData *error = rs_make_error(delivery->engine, ERRCODE_CRASH_SHUTDOWN,
-									 "the task has crashed its worker too often",
-									 "The server's log has the cause of each crash.", NULL);
+	ErrorData *error;
+
+	if (delivery->is_lost)
+		return loss_error(delivery->engine);
+	error = rs_make_error(delivery->engine, ERRCODE_CRASH_SHUTDOWN,
+						  "the task has crashed its worker too often",
+						  "The server's log has the cause of each crash.", NULL);
 
 	if (delivery->is_quarantined)
 		describe_quarantine(delivery, error);

@@ -147,11 +147,14 @@ delay_of(const RsDelivery *delivery)
 static void
 record_run_end(const RsDelivery *delivery)
 {
-	bool is_error = delivery->error != NULL;
+	/* A run that is handed back waits for its next start, as after a snooze. */
+	bool hands_back = delivery->settlement.hands_back;
+	rs_outcome outcome = hands_back ? RS_OUTCOME_SNOOZE : delivery->settlement.outcome;
+	bool is_error = delivery->error != NULL && !hands_back;
 	const char *message = is_error ? delivery->error->message : delivery->answer.reason;
 	NullableDatum arguments[] = {
 		{CStringGetTextDatum(delivery->row.id_text)},
-		{CStringGetTextDatum(rs_outcome_word(delivery->settlement.outcome))},
+		{CStringGetTextDatum(rs_outcome_word(outcome))},
 		{BoolGetDatum(is_error)},
 		{message != NULL ? CStringGetTextDatum(message) : (Datum) 0, message == NULL},
 	};
@@ -238,6 +241,8 @@ rs_record_failure(const RsDelivery *delivery)
 	ErrorData answered = {.sqlerrcode = ERRCODE_SUCCESSFUL_COMPLETION};
 	const ErrorData *failure = delivery->error;
 
+	if (delivery->is_recorded)
+		return;
 	if (failure == NULL)
 	{
 		if (delivery->answer.reason == NULL || delivery->answer.outcome == RS_OUTCOME_ACK ||
@@ -453,20 +458,25 @@ rs_count_delivery(const RsDelivery *delivery)
 	rs_health_event event =
 		rs_health_event_of(&delivery->settlement, delivery->error != NULL,
 						   delivery->answer.reason != NULL, delivery->row.attempt);
+	bool has_lost_lease = delivery->is_unsettled && delivery->error != NULL &&
+						  delivery->error->sqlerrcode == RS_ERRCODE_LEASE_LOST;
 
-	/* Do this also for a row that was given up, because it may be redriven or resumed. */
-	rs_crashes_reset(subscription->id, delivery->row.id_text);
+	/*
+	 * Do this also for a row that was given up, because it may be redriven or resumed.  But the
+	 * backoff after a lost attempt does not end a series of crashes.
+	 */
+	if (!delivery->is_lost || rs_outcome_ends(delivery->settlement.outcome))
+		rs_crashes_reset(subscription->id, delivery->row.id_text);
 
 	/* The claim that finds an expired lease scores it. */
-	if (!delivery->is_unsettled || delivery->error == NULL ||
-		delivery->error->sqlerrcode != RS_ERRCODE_LEASE_LOST)
+	if (!has_lost_lease && !delivery->is_recorded)
 		rs_stats_score(subscription->id, event, subscription->kind == RS_FOR_SCHEDULE);
 	rs_stats_count(RS_COUNT_DELIVERIES);
 	if (rs_was_two_phase())
 		rs_stats_count(RS_COUNT_TWO_PHASE);
 	if (!delivery->is_unsettled)
 		rs_stats_count(counter[delivery->settlement.outcome]);
-	if (delivery->error != NULL)
+	if (delivery->error != NULL && !delivery->is_recorded)
 		rs_stats_count(RS_COUNT_FAILED);
 	if (delivery->status == RS_ATTEMPT_DECODE_ERROR)
 		rs_stats_count(RS_COUNT_DECODE_FAILED);

@@ -31,10 +31,16 @@ extern void rs_ack_batch(const RsClaim *claim);
 
 /* --------------------------------------------------------------- give_up.c */
 
-/* Return true, and set its answer, if the row's deliveries have crashed their process too often. */
-extern bool rs_give_up(RsDelivery *delivery);
+/* Return true if the handler has one attempt, and a rollback cannot undo it. */
+extern bool rs_starts_once(const RsSubscription *subscription);
 
-/* Return the error to record for a row for which rs_give_up returned true. */
+/*
+ * Account for an earlier delivery of the row that has lost its process, in the claim's transaction.
+ * If the handler must not run now, set is_given_up and the answer.
+ */
+extern void rs_check_lost_attempt(RsDelivery *delivery);
+
+/* Return the error to record for a delivery with is_given_up. */
 extern ErrorData *rs_give_up_error(const RsDelivery *delivery);
 
 /*

@@ -1,0 +1,186 @@
+# What interruptions cost in the extension, beyond the table of interruptions.pl: advisory locks,
+# batches, procedures with one attempt, and the cancels that are excused.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use IPC::Run;
+use RuststreamTest;
+use Test::More;
+
+my $node = new_node('attempts');
+my %forms = (
+	row_lock => q{form => 'row_lock'},
+	lease => q{form => 'lease'},
+	advisory => q{form => 'advisory_lock', lock_key => 'NAME-{id}'});
+my @sessions;
+
+sub sql
+{
+	my ($sql) = @_;
+	return $node->safe_psql('postgres', $sql);
+}
+
+# Create a queue with two tasks for a batch, or else one.  Its handler counts its starts, and runs $body.
+sub create
+{
+	my ($name, $form, $routine, $options, $body) = @_;
+	my $queue = $forms{$form} =~ s/NAME/$name/r;
+	my ($rows, $type) = $options =~ /batch_size/ ? (2, "${name}[]") : (1, $name);
+	my $returns = $routine eq 'FUNCTION' ? 'RETURNS void' : '';
+
+	$body //= 'PERFORM pg_sleep(3600)';
+	$options .= q{, lease => '1 s'} if $form eq 'lease';
+	$options .= ', transactional => false' if $rows > 1 || !$returns;
+	$options .= q{, retry_delay => '1 h'} if $options !~ /retry_delay/;
+	sql(<<"SQL");
+SELECT ruststream.create_queue('$name', $queue);
+CREATE SEQUENCE ${name}_starts;
+CREATE $routine ${name}_run(task $type) $returns LANGUAGE plpgsql AS \$\$
+BEGIN
+	PERFORM nextval('${name}_starts');
+	$body;
+END \$\$;
+SELECT ruststream.subscribe('$name', '$name', '${name}_run', workers => 0, $options);
+INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, $rows);
+SQL
+	return $name;
+}
+
+sub wait_for_leases
+{
+	my ($name) = @_;
+	return wait_until($node,
+		"SELECT count(*) = 0 FROM $name AS t WHERE (to_jsonb(t) ->> 'locked_until')::timestamptz > now()");
+}
+
+# Run a statement in a new session, and return when it sleeps.
+sub start
+{
+	my ($name, $statement) = @_;
+
+	$statement //= "CALL ruststream.work('1 h', '$name')";
+	push @sessions,
+	  IPC::Run::start([ 'psql', '-X', '-d', $node->connstr('postgres') . " application_name=$name", '-c', $statement ],
+		'>&', '/dev/null');
+	return wait_until($node,
+		"SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = '$name' AND wait_event = 'PgSleep'");
+}
+
+# Cancel or terminate that session, and wait until it has exited.
+sub interrupt
+{
+	my ($name, $how) = @_;
+	my $session = "FROM pg_stat_activity WHERE application_name = '$name'";
+
+	sql("SELECT pg_${how}_backend(pid) $session");
+	return wait_until($node, "SELECT count(*) = 0 $session");
+}
+
+sub drain
+{
+	my ($name) = @_;
+
+	wait_for_leases($name);
+	return sql("CALL ruststream.drain('$name')");
+}
+
+# Return the number of starts, the failures, and each task's outcome or next attempt.
+sub result
+{
+	my ($name) = @_;
+	return sql(<<"SQL");
+SELECT last_value, (SELECT string_agg(sqlstate, ' ' ORDER BY at) FROM ruststream.failure WHERE subscription = '$name'),
+	(SELECT string_agg(coalesce(outcome::text, CASE WHEN retry_after > now() THEN 'delayed ' ELSE 'due ' END || attempt), ', ' ORDER BY id) FROM $name)
+FROM ${name}_starts
+SQL
+}
+
+# Cancels
+
+start('poller', 'SELECT pg_advisory_xact_lock(-7), pg_sleep(3600)');
+foreach my $form (sort keys %forms)
+{
+	my $name = create("cancel_$form", $form, 'FUNCTION', 'batch_size => 2');
+
+	start($name, "CALL ruststream_internal.serve('$name', -7, NULL)");
+	interrupt($name, 'cancel');
+	is(result($name), '1||due 1, due 1', "$form: a worker that stops hands its batch back");
+	start($name, "CALL ruststream_internal.serve('$name', 7, NULL)");
+	interrupt($name, 'cancel');
+	is(result($name), '2|57014 57014|delayed 2, delayed 2', "$form: another cancel fails the batch");
+}
+
+create('late', 'row_lock', 'FUNCTION', 'max_attempts => 1');
+my (undef, undef, $errors) = $node->psql('postgres',
+	q{SET statement_timeout = '2 s'; DO $$ BEGIN PERFORM pg_sleep(1.01); CALL ruststream.drain('late'); END $$});
+like($errors, qr/statement timeout/, 'statement_timeout ends drain');
+is(result('late'), '1||due 1', 'a handler that begins after half of statement_timeout is excused');
+is($node->psql('postgres', q{SET statement_timeout = '6 s'; CALL ruststream.work('1 h')}),
+	0, 'work returns before statement_timeout');
+
+# Lost sessions
+
+my %failures = (row_lock => '57P02|delayed 2', lease => '57P02 57P02|delayed 3', advisory => '57P02 57P02|delayed 3');
+foreach my $form (sort keys %forms)
+{
+	my $name = create("lost_$form", $form, 'FUNCTION', q{on_error => 'discard'});
+
+	foreach (1 .. 2)
+	{
+		start($name);
+		interrupt($name, 'terminate');
+	}
+	drain($name);
+	is(result($name), "2|$failures{$form}", "$form: a lost task waits for its backoff, despite on_error");
+}
+
+create('lost_batch', 'lease', 'FUNCTION', 'batch_size => 2, max_attempts => 1');
+start('lost_batch');
+interrupt('lost_batch', 'terminate');
+drain('lost_batch');
+is(result('lost_batch'), '1|55R01 55R01|dead, dead', 'a lost session counts for all rows of a batch');
+
+create('slow', 'lease', 'FUNCTION', 'max_attempts => 5');
+start('slow');
+sql(q{SELECT pg_sleep(1.1)});
+wait_until($node, 'SELECT locked_until > now() FROM slow');
+is(result('slow'), '1||due 2', 'a handler that is slower than its lease keeps its task');
+interrupt('slow', 'cancel');
+
+# One attempt is one start
+
+create('transient', 'advisory', 'PROCEDURE', 'max_attempts => 1', 'COMMIT; RAISE serialization_failure');
+drain('transient');
+is(result('transient'), '1|40001|dead', 'a transient failure does not repeat a procedure with one attempt');
+
+create('stopped', 'lease', 'PROCEDURE', 'max_attempts => 1');
+start('stopped', q{CALL ruststream_internal.serve('stopped', -7, NULL)});
+interrupt('stopped', 'cancel');
+is(result('stopped'), '1|57014|dead', 'a worker that stops does not hand such a task back');
+
+# A shutdown
+
+foreach my $form (qw(lease advisory))
+{
+	start(create("once_$form", $form, 'PROCEDURE', 'batch_size => 2, max_attempts => 1'));
+	start(
+		create(
+			"free_$form", $form, 'FUNCTION',
+			'batch_size => 2, max_attempts => 1',
+			"ASSERT task[2].attempt = 1; PERFORM pg_sleep(3600) WHERE currval('free_${form}_starts') = 1"));
+}
+$node->restart;
+foreach my $form (qw(lease advisory))
+{
+	my $state = $form eq 'lease' ? '55R01' : '57P02';
+
+	drain("${_}_$form") foreach qw(once free);
+	is(result("once_$form"), "1|$state $state|dead, dead", "$form: a shutdown ends a procedure's only attempt");
+	is(result("free_$form"), '2||completed, completed', "$form: it costs the batch of a function no attempt");
+}
+
+$_->finish foreach @sessions;
+$node->stop;
+done_testing();
