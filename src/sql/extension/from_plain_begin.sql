@@ -49,7 +49,7 @@ BEGIN
 					AND v.relnamespace IN (internal, 'ruststream'::regnamespace)));
 
 	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter,
-		ruststream_internal.backdated, ruststream_internal.spare;
+		ruststream_internal.backdated, ruststream_internal.claim_record, ruststream_internal.spare;
 	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
 		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error,
 		ruststream_internal.health, ruststream_internal.floor, ruststream_internal.search_range;

@@ -366,6 +366,7 @@ BEGIN
 		FOR UPDATE SKIP LOCKED
 	LOOP
 		DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = deleted;
+		DELETE FROM ruststream_internal.claim_record AS r WHERE r.subscription_id = deleted;
 		DELETE FROM ruststream_internal.backdated AS b WHERE b.subscription_id = deleted;
 		DELETE FROM ruststream_internal.counter AS c WHERE c.subscription_id = deleted;
 		DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = deleted;

@@ -60,23 +60,10 @@ BEGIN
 	LOOP
 		EXECUTE format('CLOSE %I', cursor);
 	END LOOP;
-	RETURN deliveries;
-END $$;
-
--- Count a delivery that has ended, and warn of its failure.
-CREATE OR REPLACE FUNCTION ruststream_internal.report(
-	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
-RETURNS ruststream_internal.state
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF (d.error).code IS NOT NULL THEN
-		state := ruststream_internal.warn(state, s, (d.error).code, format(
-			'subscription "%s": delivery of row %s failed (attempt %s): %s',
-			s.name, d.id, d.attempt, (d.error).message));
+	IF pg_my_temp_schema() <> 0 THEN
+		PERFORM ruststream_internal.drop_temporary_objects(state.temporary_objects);
 	END IF;
-	RETURN ruststream_internal.conclude(state, s, d);
+	RETURN deliveries;
 END $$;
 
 -- Let the next steps release the leases or keys of the state's deliveries, without a failure.
@@ -91,6 +78,7 @@ BEGIN
 	-- Rows with keys need a settlement only after a cancel, which takes back their attempts.
 	IF (state.deliveries[1]).lease IS NULL AND NOT (has_keys AND ruststream_internal.is_cancel(state.error)) THEN
 		state.step := CASE WHEN state.reserved_until IS NULL THEN 'claim' ELSE 'unlock' END;
+		state.may_have_left_records := state.may_have_left_records OR has_keys;
 		RETURN state;
 	END IF;
 	FOR i IN 1 .. cardinality(state.deliveries) LOOP
@@ -104,8 +92,9 @@ END $$;
  * Choose the next step after the deliveries of the state were rolled back.  "failed" has the deliveries that were being
  * handled, or the one that was being settled.
  *
- * After a transient failure, the rows are claimed again.  After any other failure, the responsible rows are settled in
- * a new transaction.  If several deliveries shared the transaction, claims take one row at a time to find that row.
+ * After a transient failure or an excused interruption, the rows are claimed again.  After any other failure, the
+ * responsible rows are settled in a new transaction.  If several deliveries shared the transaction, claims take one row
+ * at a time to find that row.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.recover(
 	state ruststream_internal.state, s ruststream_internal.subscription, failed ruststream_internal.delivery[],
@@ -120,12 +109,7 @@ DECLARE
 	-- A lock timeout is the task's failure only in its handler.
 	is_transient boolean := ruststream_internal.is_transient(error) OR error.code = '55P03' AND NOT is_in_handler;
 BEGIN
-	IF ruststream_internal.is_cancel(error) THEN
-		state.error := error;
-		-- The next CALL of work begins with other rows, in case this one always takes too long.
-		failed[1].error := error;
-		failed[1].outcome := 'unsettled';
-		state.cursor := ruststream_internal.advance(state.cursor, s, failed[1], is_drain => NOT state.is_work);
+	IF state.is_excused THEN
 		RETURN ruststream_internal.release(state);
 	ELSIF is_transient THEN
 		state.events := state.events || 'transient'::text;
@@ -155,6 +139,43 @@ BEGIN
 END $$;
 
 /*
+ * Claim rows of the row lock form, and return the state with the deliveries that may start.  If there are none although
+ * the state is not idle, the claim has met a suspect task (session_loss.sql), and the next step claims again.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_locked(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	start ruststream_internal.position := (state.cursor).last_row;
+	d ruststream_internal.delivery;
+BEGIN
+	IF state.recorded_rows IS NULL THEN
+		state := ruststream_internal.claim(state, s, queue, ruststream_internal.claim_limit(state, s, queue));
+	ELSE
+		state := ruststream_internal.claim(
+			state, s, queue, state.recorded_rows, held => ruststream_internal.recorded_by_others(s));
+		state.recorded_rows := NULL;
+	END IF;
+	IF state.traces THEN
+		PERFORM ruststream_internal.trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+	END IF;
+	state.is_idle := state.deliveries IS NULL;
+	FOREACH d IN ARRAY coalesce(state.deliveries, '{}') LOOP
+		-- Most tasks are new, and need no closer look.
+		CONTINUE WHEN d.xids IS NULL AND d.attempt = 1 AND NOT s.coalescing AND NOT state.follows_crash;
+		state := ruststream_internal.screen_suspects(state, s, queue);
+		IF state.recorded_rows > 0 THEN
+			state.cursor.last_row := start;
+		END IF;
+		EXIT;
+	END LOOP;
+	RETURN state;
+END $$;
+
+/*
  * The step "handle", and the step "claim" of the row lock form.  Each row is settled before the next handler runs,
  * because that handler may read the queue, or publish a task with the same id.
  *
@@ -173,6 +194,8 @@ DECLARE
 	began pg_catalog.timestamptz := clock_timestamp();
 	version pg_catalog.tid := (SELECT o.ctid FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
 	stage pg_catalog.text := 'claim';
+	call_began pg_catalog.timestamptz;
+	has_records boolean := NOT locks_rows;
 	call ruststream_internal.delivery[];
 	d ruststream_internal.delivery;
 	done ruststream_internal.delivery[] := '{}';
@@ -180,41 +203,45 @@ DECLARE
 BEGIN
 	BEGIN
 		IF locks_rows THEN
-			state := ruststream_internal.claim(state, s, queue, ruststream_internal.claim_limit(state, s, queue));
-			IF state.traces THEN
-				PERFORM ruststream_internal.trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
-			END IF;
-			state.is_idle := state.deliveries IS NULL;
+			state := ruststream_internal.claim_locked(state, s, queue);
+			has_records := state.may_have_left_records;
 			-- The memo that was written last counts, so after a slow handler it would set the round back.
 			IF s.fair THEN
 				PERFORM ruststream_internal.advance_round(s, queue, state.deliveries);
 			END IF;
 		END IF;
 		FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) BY coalesce(s.batch_size, 1) LOOP
-			stage := 'handler';
 			call := state.deliveries[i : i + coalesce(s.batch_size, 1) - 1];
+			call_began := clock_timestamp();
+			stage := 'handler';
+			IF has_records THEN
+				PERFORM ruststream_internal.mark_started(s, call);
+			END IF;
 			IF state.traces AND locks_rows THEN
 				PERFORM ruststream_internal.trace_step('SAVEPOINT ruststream_claim');
 			END IF;
 			call := ruststream_internal.handle(state, s.id, call, ends => state.traces IS NOT true);
 			d := call[1];
-			error := d.error;
 			-- In a batch, the first rows may not have reached the handler.
 			IF s.batch_size IS NOT NULL THEN
-				error := (SELECT c.error FROM unnest(call) AS c WHERE (c.error).code IS NOT NULL
-					ORDER BY c.status = 'error' DESC LIMIT 1);
+				d := coalesce((SELECT c FROM unnest(call) AS c WHERE (c.error).code IS NOT NULL
+					ORDER BY c.status = 'error' DESC LIMIT 1), d);
 			END IF;
+			error := d.error;
 			-- An earlier handler has changed this row, so the next claim must read it again.
 			EXIT WHEN locks_rows AND d.status = 'lost' AND s.batch_size IS NULL;
 			IF error.code IS NOT NULL THEN
-				IF ruststream_internal.is_transient(error) OR ruststream_internal.is_cancel(error) THEN
+				state := ruststream_internal.note_interruption(state, s, d, error, call_began, is_first => i = 1);
+				IF d.is_overdue THEN
+					call := ruststream_internal.fail_overdue(s, call);
+				ELSIF state.is_excused OR ruststream_internal.is_transient(error) THEN
 					RAISE SQLSTATE 'RS000';
 				END IF;
 			END IF;
 			-- An earlier delivery has made all constraints immediate, and SQL cannot undo that.  The handler can turn
 			-- a violation into any error or outcome.  So repeat the task alone before that counts.
 			IF i > 1 AND (error.code IS NOT NULL OR is_transactional AND (d.answer).action <> 'ack') THEN
-				IF EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred) THEN
+				IF (state.error).code IS NULL AND EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred) THEN
 					state.single_rows := cardinality(done) + 1; -- each report below subtracts one
 					EXIT;
 				END IF;
@@ -239,10 +266,15 @@ BEGIN
 				END IF;
 				IF d.outcome = 'lost' THEN
 					RAISE SQLSTATE 'RS000';
+				ELSIF has_records THEN
+					PERFORM ruststream_internal.close_record(s, d);
 				END IF;
 				done := done || d;
 			END LOOP;
 			EXIT WHEN i = cardinality(state.deliveries) OR clock_timestamp() - began >= s.max_commit_wait;
+			-- The timer has fired, or would leave the next handler less than its timeout.
+			EXIT WHEN (state.error).code IS NOT NULL
+				OR s.timeout IS NOT NULL AND state.stop_key IS NOT NULL AND clock_timestamp() >= state.slice_end;
 			EXIT WHEN NOT EXISTS (
 				SELECT FROM ruststream_internal.subscription AS o WHERE o.id = s.id AND o.ctid = version);
 			-- A deferred trigger would fire in the middle of the next handler.  Unlike a foreign key, it could then do
@@ -263,14 +295,20 @@ BEGIN
 					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT,
 					error.context = PG_EXCEPTION_CONTEXT;
 			END IF;
-			IF stage = 'handler' AND SQLSTATE NOT IN ('RS000', '57014') THEN
+			IF stage = 'handler' AND SQLSTATE <> 'RS000' THEN
 				-- Unless the ack has failed, it was our own code around the handler, and no row is at fault.
 				-- Only the context tells them apart.  A separate call for the ack would slow down each task.
-				IF error.context !~ ('ruststream_internal[.]operate_' || s.id) THEN
+				IF SQLSTATE NOT IN ('57014', '40001') AND error.context !~ ('ruststream_internal[.]operate_' || s.id)
+				THEN
 					RAISE;
 				END IF;
 				stage := 'settlement';
 				d := call[1];
+			END IF;
+			-- An interrupted settlement counts too, because a trigger of the queue can always be too slow.
+			IF SQLSTATE = '57014' THEN
+				state := ruststream_internal.note_interruption(
+					state, s, d, error, call_began, is_first => cardinality(done) = 0);
 			END IF;
 			IF state.traces THEN
 				PERFORM ruststream_internal.trace_step('ROLLBACK');
@@ -297,7 +335,7 @@ BEGIN
 	IF locks_rows AND s.fair AND cardinality(done) < cardinality(state.deliveries) THEN
 		PERFORM ruststream_internal.advance_round(s, queue, done);
 	END IF;
-	IF locks_rows AND NOT state.is_idle THEN
+	IF locks_rows AND state.deliveries IS NOT NULL THEN
 		state.row_limit := CASE
 			WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
 				THEN greatest(cardinality(done), 1)
@@ -360,6 +398,9 @@ BEGIN
 		PERFORM set_config('synchronous_commit', 'off', true);
 		state.step := 'take';
 	ELSE
+		state := ruststream_internal.record_claims(state, s, queue);
+	END IF;
+	IF state.deliveries IS NOT NULL AND queue.lock_key IS NULL THEN
 		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries),
 			ruststream_internal.operate(state, s, 'check', NULL);
 		IF s.fair THEN
@@ -389,7 +430,6 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
 		CONTINUE WHEN NOT ruststream_internal.take(state, s, d);
-		PERFORM ruststream_internal.stamp(state, s, queue, ARRAY[d]);
 		taken := taken || d;
 	END LOOP;
 	state.deliveries := taken;
@@ -399,7 +439,13 @@ BEGIN
 		state.is_idle := s.queue = 'ruststream.schedule'::regclass;
 		RETURN state;
 	END IF;
-	PERFORM ruststream_internal.operate(state, s, 'check', NULL);
+	state := ruststream_internal.record_claims(state, s, queue);
+	taken := state.deliveries;
+	IF taken IS NULL THEN
+		state.step := 'claim';
+		RETURN state;
+	END IF;
+	PERFORM ruststream_internal.stamp(state, s, queue, taken), ruststream_internal.operate(state, s, 'check', NULL);
 	IF state.traces THEN
 		PERFORM ruststream_internal.trace_step(t.step)
 		FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
@@ -425,8 +471,10 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY state.deliveries[:count] LOOP
 		-- The row was gone before the handler could start.
-		IF d.status = 'lost' THEN
-			CONTINUE WHEN d.lease IS NULL;
+		IF d.status = 'lost' AND d.lease IS NULL THEN
+			PERFORM ruststream_internal.close_record(s, d);
+			CONTINUE;
+		ELSIF d.status = 'lost' THEN
 			d := ruststream_internal.lose(s, d);
 		-- The ack has found no task, but the rollback has brought it back.
 		ELSIF d.outcome = 'lost' AND d.lease IS NULL AND ruststream_internal.operate(state, s, 'withdrawn', d) = 0 THEN
@@ -437,6 +485,7 @@ BEGIN
 				'Return an outcome instead. With advisory locks, such a change looks like a cancel.', NULL);
 		END IF;
 		d := ruststream_internal.settle_apart(state, s, queue, d, is_external => false);
+		PERFORM ruststream_internal.close_record(s, d);
 		IF d.status <> 'release' THEN
 			state := ruststream_internal.report(state, s, d);
 		END IF;
@@ -456,6 +505,48 @@ BEGIN
 		END IF;
 	END IF;
 	RETURN state;
+END $$;
+
+/*
+ * Return the deliveries of the step "settle" with renewed leases, if these expire soon.  No transaction holds the
+ * leases between two steps, so another session could take the tasks of a slow handler then.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.renew_leases(
+	state ruststream_internal.state, s ruststream_internal.subscription)
+RETURNS ruststream_internal.delivery[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+AS $$
+DECLARE
+	length interval := make_interval(secs => ceil(ruststream_internal.seconds(s.lease)));
+	-- The renewal of a large batch takes time too.
+	until pg_catalog.timestamptz := clock_timestamp() + length + cardinality(state.deliveries) * interval '1 ms';
+	d ruststream_internal.delivery;
+	renewed ruststream_internal.delivery[];
+BEGIN
+	IF (state.deliveries[1]).lease > clock_timestamp() + length / 2 THEN
+		RETURN state.deliveries;
+	END IF;
+	FOREACH d IN ARRAY state.deliveries LOOP
+		-- Another claim would have deleted the record.
+		UPDATE ruststream_internal.claim_record AS r SET lease = until
+		WHERE r.subscription_id = s.id AND r.key = ruststream_internal.record_key(s.coalescing, d)
+			AND r.pid = pg_backend_pid();
+		IF FOUND AND (d.ordering_group IS NULL OR s.workers_per_key > 1
+			OR ruststream_internal.operate(state, s, 'overtaken', d) = 0)
+		THEN
+			-- If the row is gone, the live lease tells the settlement that the task was cancelled.
+			PERFORM ruststream_internal.operate(state, s, 'extend', d, until);
+			d.lease := until;
+		END IF;
+		renewed := renewed || d;
+	END LOOP;
+	PERFORM ruststream_internal.mark_started(s, renewed), ruststream_internal.operate(state, s, 'check', NULL);
+	RETURN renewed;
+EXCEPTION
+	WHEN OTHERS OR assert_failure THEN
+		RETURN state.deliveries; -- the settlement meets the same trigger or lock, and records the error
 END $$;
 
 -- Return the isolation level of the handler's transaction.  Errors: 0A000 if it does not fit a lease.
@@ -495,6 +586,9 @@ DECLARE
 	watched pg_catalog.text;
 	level pg_catalog.text;
 	is_open boolean := false;
+	-- work serves other subscriptions while a table is locked.  serve cannot keep a delivery for its next CALL.
+	waits boolean := NOT state.is_work OR state.stop_key IS NOT NULL AND state.step <> 'claim';
+	has_leases boolean := queue.locked_until_column IS NOT NULL;
 	result ruststream_internal.state;
 	error ruststream_internal.error;
 BEGIN
@@ -518,15 +612,18 @@ BEGIN
 		RETURN state;
 	END IF;
 
+	IF has_leases AND state.step <> 'claim' THEN
+		PERFORM ruststream_internal.hold_leases(s.queue, state.deliveries);
+	END IF;
 	-- Watch before the check, so that no change is missed.
-	watched := ruststream_internal.watch(s.id, waits => NOT state.is_work);
+	watched := ruststream_internal.watch(s.id, waits);
 	IF (watched = state.watched) IS NOT true THEN
 		-- The subscription may have changed while we waited for the lock.
 		s := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
 		queue := ruststream_internal.queue_of(s.queue);
 		IF s.id IS NULL OR state.step = 'claim' AND s.paused THEN
 			RETURN state;
-		ELSIF NOT ruststream_internal.open(s, queue, waits => NOT state.is_work) THEN
+		ELSIF NOT ruststream_internal.open(s, queue, waits) THEN
 			-- Generate the functions in a short transaction of their own, which sees all earlier commits.
 			IF state.level = 'read committed' THEN
 				PERFORM ruststream_internal.generate(s.name);
@@ -560,6 +657,9 @@ BEGIN
 		WHEN state.step = 'take' THEN ruststream_internal.take_candidates(state, s, queue)
 		WHEN state.step = 'handle' OR locks_rows THEN ruststream_internal.deliver(state, s, queue)
 		ELSE ruststream_internal.claim_ahead(state, s, queue) END;
+	IF has_leases AND result.step = 'settle' THEN
+		result.deliveries := ruststream_internal.renew_leases(result, s);
+	END IF;
 	PERFORM ruststream_internal.citus_fence();
 	IF queue.lock_key IS NOT NULL AND result.step IN ('handle', 'settle') THEN
 		result := ruststream_internal.reserve(result);
@@ -573,9 +673,14 @@ EXCEPTION
 		GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
 			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 		state.is_undone := true;
+		state.recorded_rows := NULL;
 		IF error.code = '55P03' AND state.is_work AND NOT is_open THEN
 			-- The table is locked.  work repeats this step in a later time slice.
 			state.is_idle := true;
+			RETURN state;
+		ELSIF ruststream_internal.is_cancel(error) AND state.step = 'settle' AND (state.error).code IS NULL THEN
+			-- The handler has finished, so write its result before the CALL ends.
+			state.error := error;
 			RETURN state;
 		ELSIF ruststream_internal.is_transient(error) AND state.step IN ('claim', 'take') THEN
 			state.has_claimed := true;

@@ -42,7 +42,7 @@ BEGIN
 	SELECT count(*) INTO leases FROM {other_leases};
 	IF leases >= {workers_per_key} THEN
 		SELECT leases - count(*) INTO leases FROM (
-			SELECT FROM {other_leases} AND q.{locked_until} <= now {lock_rows}) AS expired;
+			SELECT FROM {other_leases} AND {has_expired} {lock_rows}) AS expired;
 	END IF;]]
 	IF id IS NULL OR leases >= {workers_per_key} THEN
 		RAISE SQLSTATE 'RS000';

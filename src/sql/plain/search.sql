@@ -138,6 +138,7 @@ DECLARE
 	is_due boolean;
 	level bigint;
 	bundle {id_type}[];
+	[[coalescing: xids pg_catalog.xid[];]]
 	[[lease: leases bigint;]]
 	result ruststream_internal.delivery;
 BEGIN
@@ -162,7 +163,7 @@ BEGIN
 	SELECT count(*) INTO leases FROM {table} AS q WHERE head IS NOT NULL AND {leased_of_ordering_group};
 	IF leases > 0 AND leases > (
 		SELECT count(*) FROM (SELECT FROM {table} AS q
-			WHERE {leased_of_ordering_group} AND q.{locked_until} <= now {lock_rows}) AS expired)
+			WHERE {leased_of_ordering_group} AND {has_expired} {lock_rows}) AS expired)
 	THEN
 		head := NULL;
 	END IF;]]
@@ -171,6 +172,8 @@ BEGIN
 	IF head IS NOT NULL AND (
 		SELECT true FROM {table} AS q WHERE {of_key} AND q.{attempt} = 2 AND q.{retry_after} > now {key_order} LIMIT 1
 	) IS NULL THEN
+		-- Read xmax before our own lock replaces it.
+		[[row_lock: xids := (SELECT {xids} FROM {table} AS q WHERE q.{id} = head LIMIT 1);]]
 		bundle := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_key} {due} {key_order} {lock_rows});
 	END IF;
 	IF cardinality(bundle) > 0 THEN
@@ -186,6 +189,7 @@ BEGIN
 	IF NOT FOUND THEN
 		RAISE SQLSTATE 'RS000';
 	END IF;
+	[[coalescing: result.xids := xids;]]
 	RETURN result;
 EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN

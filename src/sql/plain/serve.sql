@@ -35,12 +35,50 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	-- A time slice begins handlers for 100 ms, and the last one still has to be claimed and settled.
+	margin_ms CONSTANT integer := 500;
 	timeout interval := (ruststream_internal.subscription_found(subscription)).timeout;
 BEGIN
 	IF timeout IS NOT NULL THEN
 		PERFORM set_config('statement_timeout',
-			least(ceil(ruststream_internal.seconds(timeout) * 1000) + 500, 2147483647)::text, false);
+			least(ceil(ruststream_internal.seconds(timeout) * 1000) + margin_ms, 2147483647)::text, false);
 	END IF;
+END $$;
+
+-- Check the call of serve, and return its first state.
+CREATE OR REPLACE FUNCTION ruststream_internal.begin_serving(
+	subscription text, stop_key bigint, timer interval, path text)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	state ruststream_internal.state := ruststream_internal.new_state(
+		(ruststream_internal.subscription_found(subscription)).id, is_work => true, path => path);
+BEGIN
+	PERFORM ruststream_internal.require('stop_key', stop_key), ruststream_internal.refuse_read_only('work'),
+		ruststream_internal.check_caller(NULL);
+	state.stop_key := stop_key;
+	state.timer := timer;
+	RETURN state;
+END $$;
+
+-- Return the milliseconds for which a subscription needs no further time slice.
+CREATE OR REPLACE FUNCTION ruststream_internal.pause_after_slice(state ruststream_internal.state)
+RETURNS integer
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF state.broken_at IS NOT NULL THEN
+		RETURN 1000;
+	ELSIF state.limited_until IS NOT NULL THEN
+		-- The limit may be raised meanwhile, so ask again after a second.
+		RETURN greatest(least(extract(epoch FROM state.limited_until - clock_timestamp()), 1), 0) * 1000;
+	ELSIF state.is_idle AND NOT state.has_delivered THEN
+		RETURN 100;
+	END IF;
+	RETURN 0;
 END $$;
 
 /*
@@ -52,14 +90,14 @@ CREATE OR REPLACE PROCEDURE ruststream_internal.serve(subscription text, stop_ke
 LANGUAGE plpgsql
 AS $$
 DECLARE
+	timer interval := ruststream_internal.statement_timer();
 	state ruststream_internal.state;
 BEGIN
+	-- The timer keeps running.  Commit this first, or an error would leave the setting to a pooler's next client.
 	RESET statement_timeout;
 	COMMIT;
-	PERFORM ruststream_internal.check_caller(NULL);
-	state := ruststream_internal.new_state(
-		(ruststream_internal.subscription_found(subscription)).id, true, pg_catalog.current_setting('search_path'));
-	CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
-	wait_ms := CASE WHEN state.broken_at IS NOT NULL THEN 1000
-		WHEN state.is_idle AND NOT state.has_delivered THEN 100 ELSE 0 END;
+	state := ruststream_internal.begin_serving(
+		subscription, stop_key, timer, pg_catalog.current_setting('search_path'));
+	CALL ruststream_internal.run_slice(state, pg_catalog.statement_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+	wait_ms := ruststream_internal.pause_after_slice(state);
 END $$;

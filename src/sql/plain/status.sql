@@ -115,11 +115,11 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF queue.locked_until_column IS NULL OR queue.headers_column IS NULL THEN
-		RETURN coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::pg_catalog.timestamptz');
+		RETURN coalesce(ruststream_internal.lease_expiry(queue), 'NULL::pg_catalog.timestamptz');
 	END IF;
 	RETURN format('CASE WHEN q.%1$I IS NOT NULL '
-		'AND ruststream_internal.release_reason(pg_catalog.concat(q.%2$I), q.%1$I) IS NULL THEN q.%1$I END',
-		queue.locked_until_column, queue.headers_column);
+		'AND ruststream_internal.release_reason(pg_catalog.concat(q.%2$I), q.%1$I) IS NULL THEN %3$s END',
+		queue.locked_until_column, queue.headers_column, ruststream_internal.lease_expiry(queue));
 END $$;
 
 -- Return the condition that a worker runs row "q" at the time $1.  Without leases, a lock of handle() shows that.
@@ -534,7 +534,7 @@ BEGIN
 		RETURN QUERY
 			SELECT DISTINCT ON (r.id)
 				l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END, r.attempt,
-				coalesce(a.xact_start, clock_timestamp()), r.lease, 1
+				coalesce(a.xact_start, clock_timestamp()), nullif(r.lease, 'infinity'), 1
 			FROM jsonb_to_recordset(first_rows)
 					AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)
 				LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = r.locker

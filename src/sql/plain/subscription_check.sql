@@ -95,12 +95,7 @@ BEGIN
 		RAISE invalid_parameter_value USING MESSAGE = problem, HINT = hint;
 	END IF;
 
-	IF s.timeout IS NOT NULL THEN
-		RAISE feature_not_supported USING
-			MESSAGE = 'timeout needs the extension',
-			DETAIL = 'PostgreSQL cannot cancel a handler from within the CALL that runs it.',
-			HINT = 'Leave out timeout. statement_timeout limits the whole CALL.';
-	ELSIF s.rate_limit IS NOT NULL AND form <> 'lease' THEN
+	IF s.rate_limit IS NOT NULL AND form <> 'lease' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'rate_limit needs the extension, or a queue of the lease form',
 			DETAIL = 'The plain SQL edition counts a claim when it commits, which must be before the handler runs.',

@@ -86,7 +86,7 @@ BEGIN
 			AND (q.%6$I = 2 AND q.%I > clock_timestamp()%s) LIMIT 1',
 			queue.id_column, ruststream_internal.only(queue.relation), ruststream_internal.own_rows(s, queue),
 			queue.partition_key_column, task.ordering_group, queue.attempt_column, queue.retry_after_column,
-			' OR q.' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
+			' OR ' || ruststream_internal.lease_expiry(queue) || ' > clock_timestamp()')
 		INTO id USING coalesce(s.quarantined, '{}');
 END $$;
 
@@ -167,7 +167,7 @@ BEGIN
 			queue.id_column, own_rows, ordering_group_column, task.ordering_group,
 			' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
 			unprocessed, ruststream_internal.claim_order(queue), due,
-			' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
+			' OR ' || ruststream_internal.lease_expiry(queue) || ' > clock_timestamp()')
 		INTO task.first_id
 		USING task.ordering_group_holder,
 			ARRAY(SELECT unnest(s.quarantined) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
@@ -242,9 +242,9 @@ BEGIN
 	IF running >= group_locks AND non_worker_pid IS NOT NULL THEN
 		RETURN ruststream_internal.locked('partition_key', non_worker_pid, 'the partition key of task ' || task.id);
 	ELSIF queue.locked_until_column IS NOT NULL THEN
-		EXECUTE format('SELECT count(*) FROM %s AS q WHERE %s AND q.%I = %L AND q.%I > $1%s',
+		EXECUTE format('SELECT count(*) FROM %s AS q WHERE %s AND q.%I = %L AND %s > $1%s',
 			ruststream_internal.only(queue.relation), ruststream_internal.is_named(queue.relation),
-			queue.partition_key_column, task.ordering_group, queue.locked_until_column,
+			queue.partition_key_column, task.ordering_group, ruststream_internal.lease_expiry(queue),
 			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL')
 		INTO running USING clock_timestamp();
 	END IF;
@@ -332,6 +332,13 @@ BEGIN
 		RETURN ARRAY['running',
 			format('Process %s has claimed task %s, maybe together with others, and runs them now.',
 				task.holder, task.id),
+			NULL];
+	ELSIF task.locked_until <= clock_timestamp()
+		AND ruststream_internal.lease_is_held(queue.relation, task.locked_until)
+	THEN
+		RETURN ARRAY['running',
+			format('The handler of task %s has been running for longer than its lease, and keeps the task. '
+				'The view ruststream.running_delivery names the process.', task.id),
 			NULL];
 	ELSIF ruststream_internal.is_delivering(task.key_holder) THEN
 		-- An advisory lock does not show which task or queue its holder is processing.

@@ -19,6 +19,10 @@ BEGIN
 	state.step := 'claim';
 	state.level := 'read committed';
 	state.has_claimed := false;
+	state.timer := ruststream_internal.statement_timer();
+	-- A DO block may have called drain before.
+	state.has_earlier_tasks := clock_timestamp() - statement_timestamp() > state.timer / 2;
+	state.temporary_objects := ruststream_internal.temporary_objects();
 	IF is_work THEN
 		state.cursor := jsonb_populate_record(state.cursor,
 			coalesce(ruststream_internal.recall(subscription_id, 'returns'), '{}')::jsonb
@@ -89,6 +93,12 @@ BEGIN
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
 		PERFORM ruststream_internal.count(id, state.events, state.acked, state.failed_after);
 	END IF;
+	PERFORM ruststream_internal.tidy_records(state);
+	IF state.timer IS NOT NULL AND state.has_claimed THEN
+		PERFORM ruststream_internal.remember(id, 'excused', CASE WHEN state.is_excused THEN '' END);
+	END IF;
+	state.may_have_left_records := NULL;
+	state.recorded_rows := NULL;
 	state.has_delivered := state.events IS NOT NULL OR state.acked IS NOT NULL;
 	state.events := NULL;
 	state.acked := NULL;
@@ -107,12 +117,16 @@ DECLARE
 	began pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 	is_resting boolean;
 BEGIN
+	state.slice_end := until;
+	CALL ruststream_internal.begin_poll();
+	state.follows_crash := ruststream_internal.follows_crash(state.subscription_id);
 	CALL ruststream_internal.end_transaction(undo => false, level => state.level);
 	LOOP
 		state := ruststream_internal.step(state);
 		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
 			AND ((state.error).code IS NOT NULL OR state.cycle_times OPERATOR(pg_catalog.>=) 5
-				OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
+				OR state.has_claimed AND state.recorded_rows IS NULL
+					AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) state.slice_end);
 		IF state.is_undone
 			OR state.level OPERATOR(pg_catalog.<>) pg_catalog.current_setting('default_transaction_isolation')
 		THEN
@@ -330,12 +344,33 @@ BEGIN
 	RETURN clock_timestamp() + least(greatest((clock_timestamp() - began) * 45, '100 ms'), poll_interval, '1 s');
 END $$;
 
+/*
+ * Sort the due subscriptions for a CALL whose statement_timeout may not leave time for all of them.  An excused task
+ * comes first, so that it gets the whole timer.  Then come the subscriptions that have waited longest.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.sort_for_timer(due integer[])
+RETURNS integer[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN ARRAY(
+		SELECT u.id FROM unnest(due) WITH ORDINALITY AS u (id, place)
+		ORDER BY ruststream_internal.recall(u.id, 'excused') IS NULL,
+			(SELECT max(c.since) FROM ruststream_internal.counter AS c WHERE c.subscription_id = u.id) NULLS FIRST,
+			u.place);
+END $$;
+
+-- With a statement_timeout, work returns after half of it, so that the last handler has the other half.
 CREATE OR REPLACE PROCEDURE ruststream.work(
 	duration interval, subscription text DEFAULT NULL, schedules boolean DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) duration;
+	half_time pg_catalog.timestamptz := pg_catalog.statement_timestamp()
+		OPERATOR(pg_catalog.+) (ruststream_internal.statement_timer() OPERATOR(pg_catalog./) 2);
+	until pg_catalog.timestamptz := LEAST(pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) duration, half_time);
+	has_earlier_tasks boolean := false;
 	path pg_catalog.text := pg_catalog.current_setting('search_path');
 	version pg_catalog.text := ruststream.version();
 	ids integer[] := '{}';
@@ -364,7 +399,11 @@ BEGIN
 		poll := ruststream_internal.poll(path, names, schedules);
 		is_idle := true;
 		wakes_at := until;
+		IF half_time IS NOT NULL THEN
+			poll.due := ruststream_internal.sort_for_timer(poll.due);
+		END IF;
 		FOREACH id IN ARRAY poll.due LOOP
+			EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) half_time;
 			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN
 				ids := pg_catalog.array_append(ids, id);
 				states := pg_catalog.array_append(
@@ -372,7 +411,10 @@ BEGIN
 			END IF;
 			state := states[pg_catalog.array_position(ids, id)];
 			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
-			CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+			state.has_earlier_tasks := has_earlier_tasks;
+			CALL ruststream_internal.run_slice(
+				state, LEAST(pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms', half_time));
+			has_earlier_tasks := state.has_earlier_tasks;
 			states[pg_catalog.array_position(ids, id)] := state;
 			wakes_at := LEAST(wakes_at, state.limited_until);
 			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered

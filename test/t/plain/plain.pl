@@ -92,11 +92,11 @@ is( run_as(
 (undef, $error) = run_as(
 	'app', 'DELETE FROM app.jobs',
 	insert(qw(sleep d)),
-	q{SET statement_timeout = '200 ms'},
+	q{SET statement_timeout = '3 s'},
 	q{CALL ruststream.drain('jobs')});
 like($error, qr/ERROR:  canceling statement due to statement timeout/, 'statement_timeout ends the drain');
 is(run_as('app', $waiting, q{SELECT max(attempt) FROM app.jobs}),
-	"sleep,d\n1", 'the row that timed out keeps its attempts');
+	"sleep,d\n2", 'the row that timed out has used an attempt');
 
 run_as('app', 'DELETE FROM app.jobs', <<'SQL', insert(qw(stuck e f)));
 CREATE FUNCTION app.refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'stays as it is'; END$$;

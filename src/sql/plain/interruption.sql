@@ -1,0 +1,96 @@
+/*
+ * Decide whether a cancel or a timeout is the failure of the task that it interrupts.
+ *
+ * PL/pgSQL cannot start a timer.  The only one is the statement_timeout of the whole CALL, which fires once.  So an
+ * interruption also ends the CALL, after the task has been settled.
+ */
+
+-- Return the statement_timeout of the session, or NULL if there is none.
+CREATE OR REPLACE FUNCTION ruststream_internal.statement_timer()
+RETURNS interval
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN make_interval(secs => extract(epoch FROM nullif(current_setting('statement_timeout')::interval, '0')));
+END $$;
+
+/*
+ * Return true if an interruption costs a task no attempt, because the worker shuts down, or because the task did not
+ * get its time.  "began" is the start of the task's handler.
+ *
+ * A task that is really too slow must not be excused for ever.  So the first task of a CALL has no excuse, and after a
+ * free start, half of the timer must suffice.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.is_excused(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery,
+	began timestamptz)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	had_free_start boolean := coalesce(state.transients ? d.id, false);
+	-- The timer can start a little before statement_timestamp().
+	has_timed_out boolean := clock_timestamp() - statement_timestamp() >= state.timer * 0.9;
+BEGIN
+	IF d.is_overdue THEN
+		RETURN false;
+	ELSIF NOT pg_try_advisory_xact_lock_shared(state.stop_key) THEN
+		RETURN true;
+	ELSIF has_timed_out IS NOT TRUE THEN
+		RETURN false;
+	-- Our own work has taken longer than the margin of set_timer(), as it can in a new session.
+	ELSIF state.stop_key IS NOT NULL AND s.timeout IS NOT NULL THEN
+		RETURN NOT had_free_start;
+	END IF;
+	RETURN state.has_earlier_tasks
+		AND began - statement_timestamp() > state.timer * CASE WHEN had_free_start THEN 0.5 ELSE 0.1 END;
+END $$;
+
+/*
+ * Return the state after an error of a delivery.  If the error is an interruption, the state ends the CALL, and says
+ * whether the task is excused.  is_first is false for the later deliveries of a shared commit.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.note_interruption(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery,
+	error ruststream_internal.error, began timestamptz, is_first boolean)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream_internal.is_cancel(error) THEN
+		state.error := error;
+		state.has_earlier_tasks := state.has_earlier_tasks OR NOT is_first;
+		state.is_excused := ruststream_internal.is_excused(state, s, d, began);
+	END IF;
+	RETURN state;
+END $$;
+
+-- Return the deliveries of a handler that has exceeded its timeout, with that as their error.
+CREATE OR REPLACE FUNCTION ruststream_internal.fail_overdue(
+	s ruststream_internal.subscription, deliveries ruststream_internal.delivery[])
+RETURNS ruststream_internal.delivery[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	d ruststream_internal.delivery;
+BEGIN
+	FOR i IN 1 .. cardinality(deliveries) LOOP
+		d := deliveries[i];
+		CONTINUE WHEN d.is_overdue IS NOT TRUE;
+		d.error := ROW('57014',
+			format('the handler was cancelled after its timeout of %s ms',
+				ceil(ruststream_internal.seconds(s.timeout) * 1000)),
+			CASE (d.error).code
+				WHEN '57014' THEN NULL
+				WHEN 'RS000' THEN 'The handler has returned too late, so its writes were undone.'
+				ELSE 'The handler''s own error: ' || (d.error).message END,
+			format('Raise the timeout with ruststream.alter_subscription(%L, timeout => ..).', s.name),
+			(d.error).context);
+		deliveries[i] := d;
+	END LOOP;
+	RETURN deliveries;
+END $$;

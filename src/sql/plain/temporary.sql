@@ -1,0 +1,50 @@
+/*
+ * Drop the temporary objects that a handler has created, so that the next handler can use the same names.
+ */
+
+-- Return the OIDs of the objects in this session's temporary schema.
+CREATE OR REPLACE FUNCTION ruststream_internal.temporary_objects()
+RETURNS oid[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN ARRAY(SELECT d.objid FROM pg_depend AS d
+		WHERE d.refclassid = 'pg_namespace'::regclass AND d.refobjid = pg_my_temp_schema());
+END $$;
+
+-- Drop this session's temporary objects except for those in "kept", which belong to the caller of drain or work.
+CREATE OR REPLACE FUNCTION ruststream_internal.drop_temporary_objects(kept oid[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET client_min_messages = warning
+AS $$
+DECLARE
+	commands pg_catalog.text[];
+	command pg_catalog.text;
+BEGIN
+	IF ruststream_internal.temporary_objects() <@ kept THEN
+		RETURN;
+	END IF;
+	-- A table cannot be dropped while a cursor reads it.  The commit would close these cursors anyway.
+	commands := ARRAY(SELECT format('CLOSE %I', c.name) FROM pg_cursors AS c WHERE NOT c.is_holdable AND c.name <> '');
+	IF kept = '{}' THEN
+		-- Unlike DROP, this also removes the tables of a SECURITY DEFINER function.
+		commands := commands || 'DISCARD TEMP'::text;
+	ELSE
+		commands := commands || ARRAY(
+			SELECT format('DROP %s %s CASCADE', o.type, o.identity)
+			FROM pg_depend AS d CROSS JOIN pg_identify_object(d.classid, d.objid, 0) AS o
+			WHERE d.refclassid = 'pg_namespace'::regclass AND d.refobjid = pg_my_temp_schema()
+				AND d.objid <> ALL (kept));
+	END IF;
+	FOREACH command IN ARRAY commands LOOP
+		BEGIN
+			EXECUTE command;
+		EXCEPTION
+			WHEN OTHERS THEN
+				NULL; -- the cursor belongs to a loop of the caller, or the object was dropped with another one
+		END;
+	END LOOP;
+END $$;

@@ -1,0 +1,211 @@
+# How the plain SQL edition supervises SQL handlers: slow handlers, timers, lost sessions and temporary tables.
+# interruptions.pl has the common interruptions.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use IPC::Run;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('supervision', preload => 0, extension => 0, conf => 'log_statement = none');
+my $session = $node->open_session('postgres');
+
+sub sql { return RuststreamNode::rows_of($session, $_[0]); }
+
+# Run a script in a session that may fail or exit.  Return its messages.
+sub try_script { return ($node->psql('postgres', $_[0], on_error_stop => 0))[2]; }
+
+# Start a statement in another session, and wait until a handler has reached the gate.
+sub start_until_gate
+{
+	my ($statement) = @_;
+
+	sql('SELECT pg_advisory_lock(1, 1)');
+	my $process = IPC::Run::start([ qw(psql -Xq -d), $node->connstr('postgres'), '-c', $statement ], '<', '/dev/null');
+	wait_until($node, 'SELECT count(*) = 1 FROM pg_locks WHERE NOT granted');
+	return $process;
+}
+
+sub open_gate
+{
+	sql('SELECT pg_advisory_unlock(1, 1)');
+	$_[0]->finish;
+	return;
+}
+
+# The payload of a task is the body of a DO block.
+$session->do(slurp_file(plain_script()));
+sql(<<'SQL');
+CREATE SEQUENCE starts;
+CREATE FUNCTION run(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	EXECUTE format('DO %L', 'BEGIN ' || (task #>> '{}') || '; END');
+END $$
+SQL
+my $count = q{PERFORM nextval('starts')};
+my $gate = "$count, pg_advisory_xact_lock_shared(1, 1)";
+my $hang = "$count, pg_sleep(3600)";
+my $exit = "$count, pg_terminate_backend(pg_backend_pid()), pg_sleep(3600)";
+my $drain = q{CALL ruststream.drain('jobs')};
+my $serve = q{CALL ruststream_internal.serve('jobs', 7, NULL)};
+my %forms = (row_lock => q{'row_lock'}, lease => q{'lease'}, advisory => q{'advisory_lock', lock_key => '{id}'});
+
+# Replace the queue "jobs" and its subscription, and publish some tasks.  They share a key if the queue has keys.
+sub jobs
+{
+	my ($queue, $options, @tasks) = @_;
+	my $handler = $options =~ /batch_size/ ? q{'run_all', transactional => false} : q{'run'};
+	my $key = $queue =~ /partition_key/ ? q{, partition_key => 'k'} : '';
+
+	sql(qq{DROP TABLE IF EXISTS jobs CASCADE; ALTER SEQUENCE starts RESTART;
+		SELECT ruststream.create_queue('jobs', $queue);
+		CREATE FUNCTION run_all(jobs[]) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM run(payload) FROM unnest(\$1); END';
+		SELECT ruststream.subscribe('jobs', 'jobs', $handler, lease => '1 s', $options)});
+	sql("SELECT ruststream.publish('jobs', to_jsonb(\$\$$_\$\$::text) $key)") for @tasks;
+	return;
+}
+
+# Return the number of counted starts, the outcomes, and the failures.
+sub result
+{
+	return sql(<<'SQL');
+SELECT (SELECT last_value FROM starts), (SELECT string_agg(coalesce(outcome, 'open'), ',' ORDER BY id) FROM jobs),
+	(SELECT string_agg(id || ':' || sqlstate, ',' ORDER BY at) FROM ruststream.failure WHERE subscription = 'jobs')
+SQL
+}
+
+sub await_expiry { return wait_until($node, 'SELECT bool_and(locked_until < now()) IS NOT FALSE FROM jobs'); }
+
+# ---------------------------------------------------------------- slow handlers
+
+for my $options ('max_attempts => 1', 'transactional => false', 'batch_size => 5')
+{
+	jobs(q{'lease', partition_key => true}, $options, $gate, 'NULL');
+	my $worker = start_until_gate($drain);
+	await_expiry();
+	sql('UPDATE jobs SET priority = -1 WHERE id = 2');
+	try_script(q{SET lock_timeout = '1 s'; CALL ruststream.work('0 s')});
+	is(result(), '1|open,open|', "$options: a slow handler keeps its task and its key");
+	is(sql(q{SELECT id, pid IS NOT NULL, (ruststream.why('jobs', '1')).cause FROM ruststream.running_delivery}),
+		'1|t|running', "$options: the views show that it runs");
+	open_gate($worker);
+	is(result(), '1|completed,completed|', "$options: it runs once");
+}
+
+jobs(q{'lease', retention => '0'}, 'max_attempts => 1', "CREATE TABLE effect (); $gate");
+my $worker = start_until_gate($drain);
+await_expiry();
+is(sql(q{SELECT ruststream.cancel('jobs', 1)}), 't', 'cancel does not wait for a slow handler');
+open_gate($worker);
+is(result() . sql(q{SELECT to_regclass('effect')}), '1||', 'the writes are undone, and that is no failure');
+
+# ----------------------------------------------------------------------- timers
+
+for my $form (qw(row_lock lease))
+{
+	my $limited = "SET statement_timeout = '5 s'; $drain";
+
+	jobs($forms{$form}, 'max_attempts => 1', 'PERFORM pg_sleep(0.6)', $hang);
+	like(try_script($limited), qr/statement timeout/, "$form: statement_timeout ends the CALL");
+	is(result(), '1|completed,open|', "$form: a timer that an earlier task has used costs no attempt");
+	try_script($limited);
+	is(result(), '2|completed,dead|2:57014', "$form: the next CALL gives the task the whole timer, and counts it");
+}
+
+jobs($forms{row_lock}, q{max_attempts => 1, timeout => '10 ms'}, "CREATE TABLE effect (); $count, pg_sleep(0.05)");
+unlike(try_script(q{SET statement_timeout = '6 s'; CALL ruststream.work('1 h')}),
+	qr/ERROR/, 'work returns before its statement_timeout');
+is(result() . sql(q{SELECT to_regclass('effect')}),
+	'1|dead|1:57014', 'without a timer, a handler that exceeds its timeout fails when it returns');
+
+jobs($forms{lease}, 'max_attempts => 1', $count);
+sql(<<'SQL');
+CREATE FUNCTION cancel() RETURNS trigger LANGUAGE plpgsql AS
+	'BEGIN PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(3600); END';
+CREATE TRIGGER cancel AFTER UPDATE ON jobs FOR EACH ROW WHEN (new.outcome = 'completed') EXECUTE FUNCTION cancel()
+SQL
+try_script($drain);
+is(result(), '1|dead|1:57014', 'an interrupted ack is a failure too');
+
+for my $form (sort keys %forms)
+{
+	jobs($forms{$form}, 'max_attempts => 1', $gate);
+	for (1 .. 3)
+	{
+		$worker = start_until_gate($serve);
+		sql('SELECT pg_advisory_lock(7), pg_cancel_backend(pid) FROM pg_locks WHERE NOT granted');
+		$worker->finish;
+		sql('SELECT pg_advisory_unlock_all()');
+	}
+	sql($serve);
+	is(result(), '4|completed|', "$form: the shutdowns of a worker cost no attempt");
+
+	# Each start fills a time slice.
+	jobs($forms{$form}, 'max_attempts => 1', "$count, pg_sleep(0.1); RAISE deadlock_detected");
+	sql($serve) for 1 .. 12;
+	is(result(), '10|dead|1:40P01', "$form: the tenth transient failure counts, although each has its own CALL");
+}
+
+# ---------------------------------------------------------------- lost sessions
+
+my $twice = q{max_attempts => 2, retry_delay => '0', on_error => 'discard'};
+my $shared = "$twice, deliveries_per_commit => 10, max_commit_wait => '1 min'";
+my $lost = '2:57P02,2:57P02';
+for my $case (
+	[ 'advisory locks', $forms{advisory}, $twice, [ 'NULL', $exit, 'NULL' ], "2|completed,dead,completed|$lost" ],
+	[ 'a shared commit', $forms{row_lock}, $shared, [ 'NULL', $exit, 'NULL' ], "3|completed,dead,completed|$lost" ],
+	[
+		'a handler that has changed its row',
+		$forms{row_lock}, $twice, [ 'NULL', "UPDATE jobs SET headers = '{}' WHERE id = 2; $exit" ],
+		"3|completed,dead|$lost"
+	],
+	[ 'serializable', q{isolation => 'serializable'}, $twice, [ 'NULL', $exit ], "3|completed,dead|$lost" ],
+	[
+		'coalescing', 'partition_key => true', "$twice, coalescing => true", [ 'NULL', $exit ],
+		"3|discarded,dead|$lost"
+	],
+	[
+		'a batch',
+		$forms{row_lock},
+		'max_attempts => 1, batch_size => 5',
+		[ 'NULL', $exit ],
+		'2|dead,dead|1:57P02,2:57P02'
+	])
+{
+	my ($name, $queue, $options, $tasks, $result) = @$case;
+
+	jobs($queue, $options, @$tasks);
+	for (1 .. 4)
+	{
+		try_script($drain);
+		wait_until($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE query ~ '^CALL'});
+	}
+	is(result(), $result, "$name: lost sessions are counted for the right task");
+	is(sql(q{SELECT failed FROM ruststream.stat_subscription}), 2, "$name: the counters have them");
+}
+
+jobs($forms{lease}, q{retry_delay => '1 h'}, $exit);
+try_script($drain);
+await_expiry();
+try_script($drain);
+is(sql(q{SELECT retry_after > now() + '30 min', attempt FROM jobs}), 't|2',
+	'a lost session is followed by the backoff');
+is(sql(q{SELECT count(*) FROM ruststream_internal.claim_record}), 0, 'no record of a claim is left');
+
+# ------------------------------------------------------------- temporary tables
+
+my $temporary = q{CREATE TEMP TABLE scratch (id serial PRIMARY KEY); EXECUTE 'DECLARE c CURSOR FOR TABLE scratch'};
+for my $own ('', 'CREATE TEMP TABLE own (); ')
+{
+	for my $options ($twice, $shared)
+	{
+		jobs($forms{row_lock}, $options, ("$count; $temporary") x 3);
+		my $messages = try_script("$own $drain; " . ($own && 'TABLE own'));
+		is(result() . $messages, '3|completed,completed,completed|', "$own$options: handlers reuse a temporary name");
+	}
+}
+
+done_testing();
