@@ -62,7 +62,10 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(0, qr/\A\z/, qw(create-queue jobs --unique-key)) for 1, 2;
 	gives(4, qr/already exists with other columns/, qw(create-queue jobs --form lease));
 	sql('ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO PUBLIC');
-	gives(0, qr/read or write queue \w+.exposed: PUBLIC/, qw(create-queue exposed));
+	{
+		local $ENV{PGOPTIONS} = '-c client_min_messages=notice';
+		gives(0, qr/read or write queue \w+.exposed: PUBLIC/, qw(create-queue exposed));
+	}
 	sql('ALTER DEFAULT PRIVILEGES REVOKE INSERT ON TABLES FROM PUBLIC', 'DROP TABLE exposed');
 	my @options = (qw(--form lease --groups --fifo --retention 2h --payload-type text --isolation), 'read committed');
 	my $migration = must('create-queue', $url, q{"a'\$1"}, @options, '--print');
