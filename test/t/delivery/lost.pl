@@ -96,7 +96,7 @@ BEGIN
 	END IF;
 	RETURN ruststream.dead_letter(E'hopeless\nline 1\nline 2');
 END $$;
-SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', 'lease'), 'fail', max_attempts => 1, workers => 0);
+SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', 'lease'), 'fail', max_attempts => 2, workers => 0);
 INSERT INTO jobs (id, payload) VALUES (1, '1'), (2, '2');
 SQL
 	is(sql(crash('jobs') . "CALL ruststream.drain('jobs');" . lost('jobs')), '2|1.1',
