@@ -77,6 +77,8 @@ UNION ALL SELECT 'schedule', (
 SQL
 	$node->safe_psql($database,
 		"UPDATE ruststream.schedule SET run_at = now(), due = now() WHERE id = '${case}_schedule'");
+	# An UPDATE wakes no background worker, but resume does.
+	sql($database, "SELECT ruststream.resume('${case}_schedule')");
 	return;
 }
 
