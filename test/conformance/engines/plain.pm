@@ -30,13 +30,14 @@ sub available
 	return '';
 }
 
-# The short leases of the scenarios rely on a heartbeat, which this edition lacks, so use longer leases.
-sub subscribe
+# In this edition, a live session keeps its lease.  If another worker is to take over, change the lease by hand.
+sub abandon_lease
 {
 	my ($self, $scenario) = @_;
-	my %settings = %{ $scenario->{settings} };
-	$settings{lease} =~ s/^(\d+)s$/($1 + 4) . 's'/e if $settings{lease};
-	return $self->SUPER::subscribe({ %$scenario, settings => \%settings });
+
+	return if !$self->{pid} || !grep { $_ eq 'drain' } @{ $scenario->{meanwhile} };
+	$self->sql(q{UPDATE jobs SET locked_until = locked_until - interval '1 s'});
+	return;
 }
 
 # A session keeps the plans of dropped functions, and each DDL command looks at all plans.  Each scenario drops its
