@@ -303,10 +303,10 @@ FROM ruststream_internal.visible_subscription AS s
 							THEN 'or ask ruststream.why about the open task that has this schedule as its '
 								|| 'partition key, and cancel it if it hangs'
 							WHEN n.no_workers IS DISTINCT FROM 'plain' THEN 'set timeout to limit it, or cancel it'
-							-- The plain edition has no timeout.  Its cancel interrupts nothing, and refuses schedules.
-							WHEN s.kind = 'schedule' THEN 'or interrupt its worker'
-							-- Without the pause, a worker would take the interrupted task again at once.
-							ELSE 'or pause, interrupt its worker, cancel the task, and resume'
+							-- The plain edition's cancel interrupts nothing, and refuses schedules.
+							WHEN s.kind = 'schedule' THEN 'set timeout to limit it, or interrupt its worker'
+							-- Without the pause, a worker could take the interrupted task again before the cancel.
+							ELSE 'set timeout to limit it, or pause, interrupt its worker, cancel the task, and resume'
 						END) END]
 			WHEN health.state = 'behind' THEN
 				ARRAY['behind', concat(health.wait, ': ask ruststream.why, or raise max_wait',

@@ -191,7 +191,7 @@ sub test_dead_run
 
 sub test_hung_schedule
 {
-	my $remedy = $edition eq 'plain' ? 'allow that, or interrupt its worker' : 'set timeout.*cancel';
+	my $remedy = $edition eq 'plain' ? 'set timeout to limit it, or interrupt its worker' : 'set timeout.*cancel';
 	my $session = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
 
 	sql("SELECT ruststream.schedule('hung', '1 s', 'hang')");
