@@ -100,12 +100,11 @@ def test_a_long_handler_holds_up_no_other_and_a_shutdown_hands_it_back(db, work,
 def test_a_handler_may_finish_within_the_grace(db, work, monkeypatch):
     monkeypatch.setattr("pg_ruststream.worker.heartbeat.INTERVAL", 0)
     subscribe(db, "slow", HANGS)
-    subscribe(db, "late")
     worker = work(grace=1000)
     db.until(f"count(*) = 1 {HANGING}")
     worker.stop()
-    publish(db, "late", 1)
-    db.until("sum(free_slots) = 0 FROM ruststream.external_workers")
+    subscribe(db, "late", 1)
+    db.until("count(*) = 2 AND sum(free_slots) = 0 FROM ruststream.external_workers")
     db.execute(RELEASE)
     db.until(f"count(*) = 0 {SESSIONS}")
     assert db.done() == [HANGS]
@@ -213,6 +212,15 @@ def test_a_long_handler_causes_few_further_slices(db, work, monkeypatch):
 
 
 @long
+def test_a_rate_limit_needs_no_regular_poll_for_each_task(db, work, monkeypatch):
+    # At one task per second, the test would run out of patience.
+    monkeypatch.setattr("pg_ruststream.worker.poller._MIN_POLL", 1)
+    subscribe(db, "q", *[1] * 100, form="lease", settings="rate_limit => 40")
+    work()
+    db.until("count(*) = 100 FROM done")
+
+
+@long
 def test_backlogs_take_turns_if_the_server_refuses_sessions(db, work, admin, caplog):
     db.execute(
         """CREATE OR REPLACE FUNCTION handle(n jsonb) RETURNS void LANGUAGE sql AS $$
@@ -249,6 +257,7 @@ def test_lost_connections_open_again(db, work):
 @long
 def test_the_worker_continues_after_the_move_to_the_extension(work, admin):
     url = "dbname=moving user=app"
+    admin.execute("DROP DATABASE IF EXISTS moving (FORCE)")
     admin.execute("CREATE DATABASE moving OWNER app")
     pg_ruststream.apply(url)
     with psycopg.connect(url, autocommit=True) as connection:

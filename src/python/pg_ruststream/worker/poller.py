@@ -120,6 +120,8 @@ class Poller:
             subscription.poll_interval = poll_interval_ms / 1000
             self.subscriptions[name] = subscription
             pause = min(pause, subscription.poll_interval)
+            if subscription.skipped_until > now:
+                pause = min(pause, subscription.skipped_until - now)
         self.poll_at = now + pause
 
     def send_heartbeat(self) -> None:
@@ -232,6 +234,9 @@ class Poller:
         subscription.served_at = now
         subscription.skipped_until = now + wait
         subscription.is_due = not wait
+        if wait:
+            # A rate limit may allow the next task before the next regular poll.
+            self.poll_at = min(self.poll_at, subscription.skipped_until)
         self.start_slices()
 
     def on_error(
