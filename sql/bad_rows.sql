@@ -70,17 +70,15 @@ SELECT * FROM mild;
 CREATE TABLE slow (id int PRIMARY KEY, attempt int NOT NULL DEFAULT 1);
 CREATE FUNCTION take_slow(slow) RETURNS void LANGUAGE sql AS 'SELECT';
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no end'; END $$;
-CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(60); RETURN NEW; END $$;
+CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(60); RETURN NEW; END $$;
 CREATE TRIGGER d BEFORE DELETE ON slow FOR EACH ROW EXECUTE FUNCTION refuse();
 CREATE TRIGGER u BEFORE UPDATE ON slow FOR EACH ROW EXECUTE FUNCTION linger();
 SELECT ruststream.attach_queue('slow', 'id', attempt_column => 'attempt', delete_finished => true);
 SELECT ruststream.subscribe('slow', 'slow', 'take_slow', workers => 0);
 INSERT INTO slow VALUES (1);
-SET statement_timeout = '300 ms';
 \set VERBOSITY terse
 CALL ruststream.drain('slow');
 \set VERBOSITY default
-RESET statement_timeout;
 SELECT * FROM slow;
 
 SET client_min_messages = error;

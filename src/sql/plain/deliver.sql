@@ -426,26 +426,27 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	d ruststream_internal.delivery;
+	candidates ruststream_internal.delivery[] := state.deliveries;
 	taken ruststream_internal.delivery[];
+	was_free boolean := false;
 BEGIN
-	FOREACH d IN ARRAY state.deliveries LOOP
+	FOREACH d IN ARRAY candidates LOOP
 		CONTINUE WHEN NOT ruststream_internal.take(state, s, d);
-		taken := taken || d;
+		was_free := true;
+		state.deliveries := ARRAY[d];
+		state := ruststream_internal.record_claims(state, s, queue);
+		CONTINUE WHEN state.deliveries IS NULL;
+		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries);
+		taken := taken || state.deliveries;
 	END LOOP;
 	state.deliveries := taken;
 	IF taken IS NULL THEN
 		state.step := 'claim';
 		-- The next claim sees which keys are locked, except those of schedules.
-		state.is_idle := s.queue = 'ruststream.schedule'::regclass;
+		state.is_idle := s.queue = 'ruststream.schedule'::regclass AND NOT was_free;
 		RETURN state;
 	END IF;
-	state := ruststream_internal.record_claims(state, s, queue);
-	taken := state.deliveries;
-	IF taken IS NULL THEN
-		state.step := 'claim';
-		RETURN state;
-	END IF;
-	PERFORM ruststream_internal.stamp(state, s, queue, taken), ruststream_internal.operate(state, s, 'check', NULL);
+	PERFORM ruststream_internal.operate(state, s, 'check', NULL);
 	IF state.traces THEN
 		PERFORM ruststream_internal.trace_step(t.step)
 		FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
@@ -678,8 +679,10 @@ EXCEPTION
 			-- The table is locked.  work repeats this step in a later time slice.
 			state.is_idle := true;
 			RETURN state;
-		ELSIF ruststream_internal.is_cancel(error) AND state.step = 'settle' AND (state.error).code IS NULL THEN
-			-- The handler has finished, so write its result before the CALL ends.
+		ELSIF ruststream_internal.is_cancel(error) AND state.step = 'settle' AND state.stop_key IS NOT NULL
+			AND (state.error).code IS NULL
+		THEN
+			-- A worker's timer and its shutdown are meant for the handler, so write that handler's result first.
 			state.error := error;
 			RETURN state;
 		ELSIF ruststream_internal.is_transient(error) AND state.step IN ('claim', 'take') THEN

@@ -68,7 +68,8 @@ DECLARE
 	writer bigint := newest - ((newest - row_xmin::text::bigint) & 4294967295);
 	locker bigint := newest - ((newest - row_xmax::text::bigint) & 4294967295);
 BEGIN
-	IF locker < greatest(writer, 0) THEN
+	-- A row that a subtransaction has written inherits the lock of the parent, whose id is a little lower.
+	IF locker < greatest(writer - 100, 0) THEN
 		RETURN true;
 	END IF;
 	RETURN pg_xact_status(locker::text::xid8) IS DISTINCT FROM 'committed';

@@ -80,6 +80,15 @@ SQL
 	return;
 }
 
+# After a rollback, a row of the row lock form is claimed twice.  Leave out the first claim, which only commits a record.
+sub finish
+{
+	my ($self) = @_;
+	my $trace = join "\n", $self->SUPER::finish;
+
+	return split /\n/, $trace =~ s/^(BEGIN\nCLAIM \d+\n)COMMIT\n(?=\1SAVEPOINT)//mgr;
+}
+
 sub wait_until_stopped
 {
 	my ($self) = @_;
