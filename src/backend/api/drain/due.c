@@ -20,12 +20,14 @@
 #include "backend/view_methods.h"
 
 #include "access/table.h"
+#include "catalog/pg_inherits.h"
 #include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
 #include "utils/tuplestore.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_due_handlers);
@@ -36,6 +38,32 @@ typedef struct Poll
 	bool is_due;
 } Poll;
 
+/* Return true if a partition may have a due row.  The engine lists none if the ids are unique. */
+static bool
+probe_partitions(const RsSubscription *subscription, RsRemainingRows *remaining)
+{
+	List *partitions = find_all_inheritors(subscription->queue.relid, AccessShareLock, NULL);
+	ListCell *cell;
+
+	foreach (cell, partitions)
+	{
+		Relation table;
+		const RsQueue *leaf;
+		bool found;
+
+		if (get_rel_relkind(lfirst_oid(cell)) != RELKIND_RELATION ||
+			OidIsValid(rs_try_lock_table(lfirst_oid(cell), AccessShareLock)))
+			continue;
+		table = table_open(lfirst_oid(cell), NoLock);
+		leaf = rs_leaf_queue(&subscription->queue, table);
+		found = rs_probe_index(subscription, leaf, table, rs_queue_claim_index(leaf), remaining);
+		table_close(table, NoLock);
+		if (found)
+			return true;
+	}
+	return false;
+}
+
 /* Return true if a claim may find a row. */
 static bool
 may_have_task(RsEngine *engine)
@@ -44,11 +72,15 @@ may_have_task(RsEngine *engine)
 	Relation queue;
 	bool found;
 
+	if (rs_rate_reserve(engine->subscription, 0) != 0)
+		return false;
 	if (engine->subscription->has_leaves)
 	{
 		rs_leaves_begin_search(engine);
 		return rs_leaves_choose(engine, &remaining);
 	}
+	if (get_rel_relkind(engine->subscription->queue.relid) == RELKIND_PARTITIONED_TABLE)
+		return probe_partitions(engine->subscription, &remaining);
 	queue = table_open(engine->subscription->queue.relid, NoLock);
 	found = rs_probe_queue(engine, queue, &remaining) != RS_PROBE_NONE;
 	table_close(queue, NoLock);
