@@ -40,6 +40,14 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_serve';
 
 /*
+ * Run one time slice of a drain, for "ruststream work --drain".  The caller first passes '{}' as "progress", and then
+ * the last result, until that is NULL.  stop_key is as in serve.  Errors: those of drain.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.drain_slice(subscription text, stop_key bigint, INOUT progress text)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_drain_slice';
+
+/*
  * Return the caller's subscriptions and schedules for which a worker should call serve: those in "names", or if that is
  * NULL all that want workers.  "workers" is the most sessions that one may have.  is_due is true if a time slice may
  * find work.  Only the plain edition needs has_timeout.  Errors: 25006 read-only.

@@ -56,7 +56,7 @@ BEGIN
 		|| '{report_run}'
 
 		-- Workers outside the server run SQL handlers with these, and they check their caller.
-		|| '{due_handlers, serve}'
+		|| '{drain_slice, due_handlers, serve}'
 
 		-- ruststream.unsubscribe runs as the caller.
 		|| '{unsubscribe}'

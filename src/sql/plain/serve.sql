@@ -72,10 +72,13 @@ AS $$
 BEGIN
 	IF state.broken_at IS NOT NULL THEN
 		RETURN 1000;
+	-- A poller takes a wait for an empty time slice, and asks less often after many of them.
+	ELSIF state.has_delivered THEN
+		RETURN 0;
 	ELSIF state.limited_until IS NOT NULL THEN
 		-- The limit may be raised meanwhile, so ask again after a second.
-		RETURN greatest(least(extract(epoch FROM state.limited_until - clock_timestamp()), 1), 0) * 1000;
-	ELSIF state.is_idle AND NOT state.has_delivered THEN
+		RETURN ceil(greatest(least(extract(epoch FROM state.limited_until - clock_timestamp()), 1), 0) * 1000);
+	ELSIF state.is_idle THEN
 		RETURN 100;
 	END IF;
 	RETURN 0;
@@ -100,4 +103,57 @@ BEGIN
 		subscription, stop_key, timer, pg_catalog.current_setting('search_path'));
 	CALL ruststream_internal.run_slice(state, pg_catalog.statement_timestamp() OPERATOR(pg_catalog.+) '100 ms');
 	wait_ms := ruststream_internal.pause_after_slice(state);
+END $$;
+
+-- Return the first state of a call of drain_slice.
+CREATE OR REPLACE FUNCTION ruststream_internal.resume_drain(
+	subscription text, stop_key bigint, progress text, timer interval, path text)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	state ruststream_internal.state := ruststream_internal.begin_drain(subscription, NULL, path);
+BEGIN
+	PERFORM ruststream_internal.require('stop_key', stop_key), ruststream_internal.require('progress', progress);
+	IF progress = '{}' THEN
+		PERFORM ruststream_internal.remember(state.subscription_id, 'floor', NULL); -- as in drain
+	END IF;
+	state := jsonb_populate_record(state, progress::jsonb);
+	state.stop_key := stop_key;
+	state.timer := timer;
+	RETURN state;
+END $$;
+
+-- Return the fields that the next time slice of a drain needs, or NULL if the drain has finished.
+CREATE OR REPLACE FUNCTION ruststream_internal.drain_progress(state ruststream_internal.state)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT ruststream_internal.utc_json(r)::text FROM (
+		SELECT state.cursor, state.may_wait, state.cycle_id, state.cycle_times, state.cycle_others, state.cycle_span,
+			state.single_rows, state.row_limit, state.transients, state.warnings
+	) AS r WHERE state.step IS NOT NULL);
+END $$;
+
+/*
+ * Run one time slice of a drain, for "ruststream work --drain".  The caller first passes '{}' as "progress", and then
+ * the last result, until that is NULL.  The timer and stop_key are as in serve.  Errors: those of drain.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.drain_slice(subscription text, stop_key bigint, INOUT progress text)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	timer interval := ruststream_internal.statement_timer();
+	state ruststream_internal.state;
+BEGIN
+	RESET statement_timeout;
+	COMMIT;
+	state := ruststream_internal.resume_drain(
+		subscription, stop_key, progress, timer, pg_catalog.current_setting('search_path'));
+	CALL ruststream_internal.continue_drain(
+		subscription, state, pg_catalog.statement_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+	progress := ruststream_internal.drain_progress(state);
 END $$;

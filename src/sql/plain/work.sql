@@ -148,7 +148,12 @@ BEGIN
 		PERFORM pg_catalog.set_config('search_path', state.session_path, false);
 		COMMIT;
 	END IF;
-	IF (state.error).hint OPERATOR(pg_catalog.<>) '' THEN
+	-- After an interrupted handler, drain_slice must return its progress, or the task would be tried for ever.
+	IF ruststream_internal.is_cancel(state.error) AND state.has_delivered
+		AND NOT state.is_work AND state.stop_key IS NOT NULL
+	THEN
+		state.is_idle := false;
+	ELSIF (state.error).hint OPERATOR(pg_catalog.<>) '' THEN
 		RAISE USING ERRCODE = (state.error).code, MESSAGE = (state.error).message, HINT = (state.error).hint,
 			DETAIL = CASE WHEN (state.error).detail OPERATOR(pg_catalog.<>) '' THEN (state.error).detail
 				ELSE 'The subscription cannot deliver.' END;
@@ -190,6 +195,7 @@ BEGIN
 			HINT = format('Run SELECT ruststream.resume(%L) first.', s.name);
 	END IF;
 	state.remaining := max_deliveries;
+	state.may_wait := '5 s'; -- the same as RS_DRAIN_WAIT
 	RETURN state;
 END $$;
 
@@ -223,46 +229,60 @@ BEGIN
 	END IF;
 END $$;
 
+-- Run a time slice of a drain, and wait briefly if a row will soon be due.  At the end, the state's step is NULL.
+CREATE OR REPLACE PROCEDURE ruststream_internal.continue_drain(
+	subscription text, INOUT state ruststream_internal.state, slice_end pg_catalog.timestamptz)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	until pg_catalog.timestamptz;
+	sleep interval;
+BEGIN
+	CALL ruststream_internal.run_slice(state, slice_end);
+	IF state.cycle_times OPERATOR(pg_catalog.>=) 5 THEN
+		RAISE NOTICE USING ERRCODE = '01R01',
+			MESSAGE = 'drain stops because the due tasks keep being postponed',
+			HINT = 'Call ruststream.drain again to try them now.';
+		state.step := NULL;
+		RETURN;
+	ELSIF NOT state.is_idle THEN
+		RETURN;
+	ELSIF state.remaining OPERATOR(pg_catalog.<=) 0 THEN
+		state.step := NULL;
+		RETURN;
+	END IF;
+	until := COALESCE(state.limited_until, ruststream_internal.drain_until(state.cursor));
+	sleep := GREATEST(until OPERATOR(pg_catalog.-) pg_catalog.clock_timestamp(), '0');
+	IF until IS NULL OR state.limited_until IS NULL AND sleep OPERATOR(pg_catalog.>) state.may_wait THEN
+		PERFORM ruststream_internal.report_rows_left(subscription, state.cursor);
+		IF state.remaining IS NULL THEN
+			CALL ruststream_internal.prune(state.session_path, state.subscription_id, NULL);
+		END IF;
+		state.step := NULL;
+		RETURN;
+	END IF;
+	-- pg_sleep holds a snapshot, so sleep only briefly.
+	sleep := LEAST(sleep, '100 ms');
+	PERFORM pg_catalog.pg_sleep_for(sleep);
+	IF state.limited_until IS NULL THEN
+		state.may_wait := state.may_wait OPERATOR(pg_catalog.-) sleep;
+	END IF;
+END $$;
+
 CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
 	state ruststream_internal.state;
-	until pg_catalog.timestamptz;
-	sleep interval;
-	may_wait interval := '5 s'; -- in all, for rows in their backoff; the same as RS_DRAIN_WAIT
 BEGIN
 	CALL ruststream_internal.refuse_block('drain');
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	-- A drain must also deliver the rows that its caller has just given a past due time.
 	PERFORM ruststream_internal.remember(state.subscription_id, 'floor', NULL);
-	LOOP
-		CALL ruststream_internal.run_slice(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
-		IF state.cycle_times OPERATOR(pg_catalog.>=) 5 THEN
-			RAISE NOTICE USING ERRCODE = '01R01',
-				MESSAGE = 'drain stops because the due tasks keep being postponed',
-				HINT = 'Call ruststream.drain again to try them now.';
-			RETURN;
-		END IF;
-		CONTINUE WHEN NOT state.is_idle;
-		IF state.remaining OPERATOR(pg_catalog.<=) 0 THEN
-			RETURN;
-		END IF;
-		until := COALESCE(state.limited_until, ruststream_internal.drain_until(state.cursor));
-		EXIT WHEN until IS NULL;
-		sleep := GREATEST(until OPERATOR(pg_catalog.-) pg_catalog.clock_timestamp(), '0');
-		EXIT WHEN state.limited_until IS NULL AND sleep OPERATOR(pg_catalog.>) may_wait;
-		-- pg_sleep holds a snapshot, so sleep only briefly.
-		sleep := LEAST(sleep, '100 ms');
-		PERFORM pg_catalog.pg_sleep_for(sleep);
-		IF state.limited_until IS NULL THEN
-			may_wait := may_wait OPERATOR(pg_catalog.-) sleep;
-		END IF;
+	WHILE state.step IS NOT NULL LOOP
+		CALL ruststream_internal.continue_drain(
+			subscription, state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 	END LOOP;
-	PERFORM ruststream_internal.report_rows_left(subscription, state.cursor);
-	IF max_deliveries IS NULL THEN
-		CALL ruststream_internal.prune(state.session_path, state.subscription_id, NULL);
-	END IF;
 END $$;
 
 /*

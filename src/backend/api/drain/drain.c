@@ -21,7 +21,9 @@
 #include "backend/shmem/subscriptions.h"
 #include "backend/view_methods.h"
 
+#include "access/htup_details.h"
 #include "access/xact.h"
+#include "funcapi.h"
 #include "miscadmin.h"
 #include "nodes/parsenodes.h"
 #include "storage/latch.h"
@@ -45,9 +47,10 @@
 /* A wait for rate_limit of up to this time is not worth a check for due rows. */
 #define SHORT_WAIT (USECS_PER_SEC / 10)
 
-#define ERRCODE_ROWS_LEFT MAKE_SQLSTATE('0', '1', 'R', '0', '1') /* RS_STATE_ROWS_LEFT */
+#define ERRCODE_ROWS_LEFT MAKE_SQLSTATE('0', '1', 'R', '0', '1')
 
 PG_FUNCTION_INFO_V1(rs_sql_drain);
+PG_FUNCTION_INFO_V1(rs_sql_drain_slice);
 
 /* ------------------------------------------------------- extension of leases */
 
@@ -381,8 +384,10 @@ tidy_after_error(RsEngine *engine)
 typedef struct Drain
 {
 	RsEngine engine;
-	int64 limit;  /* negative: none */
-	int64 waited; /* the microseconds that it has waited for rows in their backoff */
+	int64 limit;           /* negative: none */
+	int64 waited;          /* the microseconds that it has waited for rows in their backoff */
+	TimestampTz slice_end; /* DT_NOEND: one call does all the work */
+	bool is_suspended;     /* the time slice has ended before the drain */
 } Drain;
 
 /* Wait for the end of a row's backoff.  Return false instead if that would exceed RS_DRAIN_WAIT. */
@@ -504,6 +509,9 @@ deliver_all(void *arg)
 			case RS_PROGRESS_QUIET:
 				return;
 		}
+		drain->is_suspended = continues && rs_steady_now() >= drain->slice_end;
+		if (drain->is_suspended)
+			return;
 	}
 	if (!continues)
 		report_rows_left(engine);
@@ -582,11 +590,22 @@ rs_drain_check_subscription(int32 id)
 }
 
 void
-rs_drain_resume(const RsSubscription *subscription)
+rs_drain_begin_slice(RsEngine *engine)
 {
-	check_can_deliver(subscription);
-	rs_stats_attach(subscription);
-	drain_loaded(subscription);
+	drain_begin(RS_ISOLATION_READ_COMMITTED);
+	MemoryContextSwitchTo(TopTransactionContext);
+	if (engine->subscription != NULL && rs_engine_is_outdated(engine))
+		rs_engine_forget_subscription(engine);
+	if (engine->subscription == NULL)
+		rs_drain_check_subscription(engine->subscription_id);
+	else
+	{
+		check_can_deliver(engine->subscription);
+		rs_stats_attach(engine->subscription);
+		drain_loaded(engine->subscription);
+	}
+	MemoryContextSwitchTo(PortalContext);
+	drain_commit();
 }
 
 int32
@@ -665,7 +684,7 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 Datum
 rs_sql_drain(PG_FUNCTION_ARGS)
 {
-	Drain drain = {.limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1)};
+	Drain drain = {.limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1), .slice_end = DT_NOEND};
 	List *engines = list_make1(&drain.engine);
 	int32 id;
 
@@ -683,4 +702,81 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 	drain.engine.is_drain = true;
 	rs_drain_run(deliver_all, &drain, &engines);
 	PG_RETURN_VOID();
+}
+
+/* ------------------------------------------------------ a drain in time slices */
+
+/*
+ * Return the drain that a worker has begun in this session, or a new one.  Behind a pooler, each
+ * session has its own, so a failing row gets more tries, but the drain still finishes.
+ */
+static Drain *
+lasting_drain(int32 id, int64 stop_key)
+{
+	static List *drains = NIL;
+	MemoryContext save;
+	Drain *drain;
+	ListCell *cell;
+
+	foreach (cell, drains)
+	{
+		drain = lfirst(cell);
+		if (!drain->is_suspended || DatumGetInt64(drain->engine.stop_key.value) != stop_key)
+		{
+			drains = foreach_delete_current(drains, cell);
+			rs_engine_free(&drain->engine);
+			pfree(drain);
+		}
+		else if (drain->engine.subscription_id == id)
+			return drain;
+	}
+	save = MemoryContextSwitchTo(TopMemoryContext);
+	drain = palloc0(sizeof(Drain));
+	drain->limit = -1;
+	rs_engine_init(&drain->engine, &rs_drain_session, id, TopMemoryContext);
+	drain->engine.is_drain = true;
+	drain->engine.stop_key = (NullableDatum){.value = Int64GetDatum(stop_key)};
+	drains = lappend(drains, drain);
+	MemoryContextSwitchTo(save);
+	return drain;
+}
+
+static void
+deliver_slice(void *arg)
+{
+	Drain *drain = arg;
+
+	drain->is_suspended = false;
+	rs_drain_begin_slice(&drain->engine);
+	drain->slice_end = rs_steady_now() + RS_DRAIN_SLICE;
+	deliver_all(drain);
+}
+
+/* ruststream_internal.drain_slice(subscription, stop_key, INOUT progress): see deliver.sql. */
+Datum
+rs_sql_drain_slice(PG_FUNCTION_ARGS)
+{
+	TupleDesc descriptor;
+	List *engines;
+	Drain *drain;
+	Datum progress;
+	bool is_finished;
+	int32 id;
+
+	rs_drain_check_call(fcinfo, "drain");
+	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null",
+					   PG_ARGISNULL(0) ? "subscription" : "stop_key"));
+	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
+		elog(ERROR, "return type must be a row type");
+	id = rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
+	drain = lasting_drain(id, PG_GETARG_INT64(1));
+	engines = list_make1(&drain->engine);
+	rs_drain_run(deliver_slice, drain, &engines);
+
+	progress = CStringGetTextDatum("{}");
+	is_finished = !drain->is_suspended;
+	PG_RETURN_DATUM(
+		HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), &progress, &is_finished)));
 }

@@ -23,8 +23,11 @@ extern void rs_drain_check_call(FunctionCallInfo fcinfo, const char *name);
 /* Raise an error if this session cannot deliver for the subscription. */
 extern void rs_drain_check_subscription(int32 id);
 
-/* Do the same for a subscription that is still loaded, and let the session's slot show it. */
-extern void rs_drain_resume(const RsSubscription *subscription);
+/* A busy subscription keeps the session for this long, before the next one has its time slice. */
+#define RS_DRAIN_SLICE (USECS_PER_SEC / 10)
+
+/* Repeat that check for a time slice, and let the session's slot show the subscription. */
+extern void rs_drain_begin_slice(RsEngine *engine);
 
 /* Return the id of a subscription.  Raise 42501 if the caller may not see its errors. */
 extern int32 rs_drain_find_subscription(const char *name);

@@ -30,9 +30,6 @@
 PG_FUNCTION_INFO_V1(rs_sql_serve);
 PG_FUNCTION_INFO_V1(rs_sql_work);
 
-/* A busy subscription keeps the session for this long, before the next one has its time slice. */
-#define TIME_SLICE (USECS_PER_SEC / 10)
-
 /* Skip a subscription for this long if it cannot deliver. */
 #define BROKEN_COOLDOWN (10 * USECS_PER_SEC)
 
@@ -40,11 +37,16 @@ PG_FUNCTION_INFO_V1(rs_sql_work);
 #define IDLE_WAIT_MSEC 100
 #define BROKEN_WAIT_MSEC 1000
 
+#define ERRCODE_CANNOT_DELIVER MAKE_SQLSTATE('0', '1', 'R', '0', '2') /* RS_STATE_CANNOT_DELIVER   \
+																	   */
+
 typedef struct Work
 {
 	int32 named; /* the only subscription to serve, or 0 */
 	bool serves_schedules;
 	bool serves_others;
+	const char *polled_name; /* serve: the name that its caller has passed; NULL in work */
+	bool has_delivered;
 	TimestampTz deadline;
 	TimestampTz next_poll; /* when a row may be due, unless a transaction publishes earlier */
 	List *engines;         /* in PortalContext */
@@ -139,26 +141,18 @@ may_claim(void)
  * slice.
  */
 static TimestampTz
-run_slice(RsEngine *engine)
+run_slice(Work *work, RsEngine *engine)
 {
-	TimestampTz end = rs_steady_now() + TIME_SLICE;
+	TimestampTz end = rs_steady_now() + RS_DRAIN_SLICE;
 	RsDelivered result;
 	bool is_busy;
 
-	rs_drain_session.begin(RS_ISOLATION_READ_COMMITTED);
-	MemoryContextSwitchTo(TopTransactionContext);
-	if (engine->subscription != NULL && rs_engine_is_outdated(engine))
-		rs_engine_forget_subscription(engine);
-	if (engine->subscription != NULL)
-		rs_drain_resume(engine->subscription);
-	else
-		rs_drain_check_subscription(engine->subscription_id);
-	MemoryContextSwitchTo(PortalContext);
-	rs_drain_session.commit();
+	rs_drain_begin_slice(engine);
 	do
 	{
 		CHECK_FOR_INTERRUPTS();
 		result = rs_deliver(engine, PG_INT64_MAX);
+		work->has_delivered |= result.progress == RS_PROGRESS_DELIVERED;
 		is_busy =
 			result.progress == RS_PROGRESS_DELIVERED || result.progress == RS_PROGRESS_TRANSIENT;
 	} while (is_busy && rs_steady_now() < end && may_claim());
@@ -175,6 +169,19 @@ run_slice(RsEngine *engine)
 	return rs_next_poll(engine, &result.remaining);
 }
 
+/* Report why serve cannot deliver.  A poller tries each second, so warn only once per minute. */
+static void
+warn_poller(RsEngine *engine, const char *name, const ErrorData *error)
+{
+	if (rs_steady_now() < engine->next_warning)
+		return;
+	engine->next_warning = rs_steady_now() + USECS_PER_MINUTE;
+	ereport(WARNING, errcode(ERRCODE_CANNOT_DELIVER),
+			errmsg("subscription \"%s\" cannot deliver: %s", name, error->message),
+			error->detail != NULL ? errdetail_internal("%s", error->detail) : 0,
+			error->hint != NULL ? errhint("%s", error->hint) : 0);
+}
+
 /*
  * Run a time slice.  If the subscription cannot deliver, report a warning, so that others continue,
  * and return false.
@@ -186,7 +193,7 @@ try_slice(Work *work, RsEngine *engine)
 
 	PG_TRY();
 	{
-		TimestampTz next = run_slice(engine);
+		TimestampTz next = run_slice(work, engine);
 
 		work->next_poll = Min(work->next_poll, next);
 	}
@@ -199,7 +206,10 @@ try_slice(Work *work, RsEngine *engine)
 		error = rs_keep_error(engine, NULL);
 		rs_drain_session.rollback();
 		error->elevel = WARNING;
-		ThrowErrorData(error);
+		if (work->polled_name != NULL)
+			warn_poller(engine, work->polled_name, error);
+		else
+			ThrowErrorData(error);
 		FreeErrorData(error);
 		rs_engine_forget_subscription(engine);
 		can_deliver = false;
@@ -317,11 +327,14 @@ serve_one(void *arg)
 {
 	Work *work = arg;
 
-	if (try_slice(work, linitial(work->engines)))
+	if (!try_slice(work, linitial(work->engines)))
+		work->next_poll = TimestampTzPlusMilliseconds(rs_steady_now(), BROKEN_WAIT_MSEC);
+	/* A poller takes a wait for an empty time slice, and asks less often after many of them. */
+	else if (work->has_delivered)
+		work->next_poll = rs_steady_now();
+	else
 		work->next_poll =
 			Min(work->next_poll, TimestampTzPlusMilliseconds(rs_steady_now(), IDLE_WAIT_MSEC));
-	else
-		work->next_poll = TimestampTzPlusMilliseconds(rs_steady_now(), BROKEN_WAIT_MSEC);
 }
 
 /*
@@ -353,6 +366,7 @@ rs_sql_serve(PG_FUNCTION_ARGS)
 	{
 		RsEngine *engine = lasting_engine(work.named);
 
+		work.polled_name = text_to_cstring(PG_GETARG_TEXT_PP(0));
 		engine->stop_key = fcinfo->args[1];
 		work.engines = list_make1(engine);
 		rs_drain_run(serve_one, &work, &work.engines);
