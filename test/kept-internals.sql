@@ -12,13 +12,22 @@ SELECT subscription, kind, queue, owner, state, explanation, workers, workers_wa
 	capped, oldest, rate, delivered, failed, last_error, last_error_at, progress, time_left, last_periodic_refresh_at
 FROM ruststream_internal.full_status;
 SELECT subscription, target, view, key, target_lag, refresh_interval FROM ruststream_internal.visible_target;
-SELECT id, name, kind, queue, workers, paused, owner, is_own, is_reassigned, address, target
+SELECT id, name, kind, queue, workers, paused, owner, is_own, is_claimed, is_reassigned, address, target
 FROM ruststream_internal.visible_subscription;
 SELECT ready FROM ruststream_internal.depth(1) WHERE false;
 SELECT name, type, functions FROM ruststream_internal.options();
 SELECT ruststream_internal.citus_kind('pg_class'::regclass),
 	ruststream_internal.header('{}'::json, 'name'),
 	ruststream_internal.release_reason('{}'::text, now());
+
+-- "ruststream work" and Python's worker run SQL handlers with these.
+SELECT name, workers, is_due, has_timeout, poll_interval_ms FROM ruststream_internal.due_handlers('{}') WHERE false;
+SELECT 'ruststream_internal.serve(text, bigint, integer)'::regprocedure,
+	'ruststream_internal.drain_slice(text, bigint, text)'::regprocedure;
+\if :is_extension
+\else
+SELECT ruststream_internal.set_timer('name') WHERE false;
+\endif
 
 -- Clients recognize ruststream_derive and the plain SQL edition by the existence of these tables.
 \if :is_extension

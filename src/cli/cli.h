@@ -150,6 +150,9 @@ struct pg_result;
 extern int show_explanation(const request *asked, const struct pg_result *result);
 
 /* work_thread.c */
+#define MAX_WORKERS 64
+#define PROBLEM_SIZE 1024
+
 typedef enum work_stage
 {
 	STAGE_RUNNING,
@@ -163,31 +166,34 @@ typedef struct work_thread
 	const request *asked;
 	pthread_t thread;
 	bool is_started;
-	bool serves_schedules;     /* PostgreSQL, without a name: schedules instead of queues */
-	int code;                  /* its exit code */
-	char problem[1024];        /* the last error message that it printed */
-	ruststream_worker *worker; /* SQLite and MySQL: the running worker, or NULL */
-	_Atomic int64_t delivered; /* excludes the running worker's own count */
+	int code;                   /* its exit code */
+	char problem[PROBLEM_SIZE]; /* the last error message that it printed */
+	ruststream_worker *worker;  /* SQLite and MySQL: the running worker, or NULL */
+	_Atomic int64_t delivered;  /* excludes the running worker's own count */
 	_Atomic int64_t failed;
 	_Atomic bool is_serving;     /* PostgreSQL: it claims tasks for a program or a URL */
 	ruststream_delivery **tasks; /* that this handler is running */
 	int task_count;
 	_Atomic int slots; /* the number of calls that it can run in parallel */
-	char name[];       /* of the subscription; on PostgreSQL, "" means all */
+	char name[];       /* of the subscription; "" for the poller of SQL handlers */
 } work_thread;
 
 extern _Atomic work_stage stage;
 extern pthread_mutex_t running_tasks_mutex; /* guards tasks and task_count of all threads */
 extern void set_running_tasks(work_thread *me, ruststream_delivery **tasks, int count);
-/* Remember a thread's problem, and return true if it differs from the previous one. */
-extern bool is_new_problem(work_thread *me, const char *message);
+/* Store a problem in "last", of PROBLEM_SIZE.  Return true if it differs from the previous one. */
+extern bool is_new_problem(char *last, const char *message);
+extern void init_condition(pthread_cond_t *condition); /* its waits use the monotonic clock */
 
 /* work.c */
 extern int run_work(const request *asked, ruststream *db);
 
 /* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
-extern int work_postgres(work_thread *thread, bool only_checks);
+extern int work_postgres(work_thread *thread, const char *name, bool only_checks);
 extern void check_postgres_url(const request *asked); /* exit if it is invalid */
+
+/* poller_postgres.c: run SQL handlers until the stage changes.  Return an exit code. */
+extern int run_poller(work_thread *thread);
 
 /* session_postgres.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
  */
@@ -196,6 +202,11 @@ extern struct pg_conn *connect_postgres(const request *asked);
 /* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */
 extern void start_heartbeats(work_thread *threads);
 extern void end_heartbeats(void); /* after all threads have ended */
+/* Report this process with the given subscriptions, and free them. */
+extern void send_heartbeat(struct pg_conn *connection, struct json_t *subscriptions);
+/* The first delay lets the workers connect, and spares a short drain any heartbeat. */
+#define FIRST_HEARTBEAT_SECONDS 1
+#define HEARTBEAT_SECONDS 10
 
 /* serve/ */
 extern int run_serve(const request *asked, ruststream *db);

@@ -1,11 +1,12 @@
 /*-------------------------------------------------------------------------
  *
  * heartbeat_postgres.c
- *	  Report the process of "ruststream work --exec" or "--url" to ruststream.external_workers.
+ *	  Report the process of "ruststream work" to ruststream.external_workers.
  *
- * One thread reports all workers.  It connects for each heartbeat, because their sessions can stay
- * in a transaction as long as a program runs.  It never holds a mutex while it waits for the
- * server, so a heartbeat that fails or hangs delays no task.
+ * With --exec or --url, one thread reports all workers.  It connects for each heartbeat, because
+ * their sessions can stay in a transaction as long as a program runs.  It never holds a mutex while
+ * it waits for the server, so a heartbeat that fails or hangs delays no task.  The poller of SQL
+ * handlers sends its heartbeats itself.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,10 +17,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* In seconds.  The first delay lets the workers connect, and spares a short drain any heartbeat. */
-#define FIRST_DELAY 1
-#define INTERVAL 10
-#define SIGN_OFF_TIME 1
+#define SIGN_OFF_SECONDS 1
 
 /* Guards the two flags. */
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
@@ -29,7 +27,7 @@ static bool has_ended;
 
 static pthread_t reporter;
 static bool is_started;
-static time_t started_at;
+static _Atomic time_t started_at;
 
 static void
 set_flag(bool *flag)
@@ -84,21 +82,14 @@ describe(const work_thread *threads, const char *name)
 }
 
 /* Send one heartbeat.  The workers report an unreachable server, and the server logs its errors. */
-static void
-send_heartbeat(const work_thread *threads)
+void
+send_heartbeat(PGconn *connection, json_t *subscriptions)
 {
-	const request *asked = threads->asked;
-	PGconn *connection = connect_postgres(asked);
-	json_t *subscriptions = json_object();
 	char host[256] = "";
 	char pid[24];
 	char start[24];
-	char *report;
+	char *report = json_dumps(subscriptions, JSON_COMPACT);
 
-	for (int i = 0; i < asked->word_count; i++)
-		(void) json_object_set_new(subscriptions, asked->words[i],
-								   describe(threads, asked->words[i]));
-	report = json_dumps(subscriptions, JSON_COMPACT);
 	(void) gethostname(host, sizeof(host) - 1);
 	(void) snprintf(pid, sizeof(pid), "%d", (int) getpid());
 	(void) snprintf(start, sizeof(start), "%lld", (long long) started_at);
@@ -108,21 +99,34 @@ send_heartbeat(const work_thread *threads)
 						 "SELECT ruststream.heartbeat($1, $2, pg_catalog.to_timestamp($3), $4)", 4,
 						 NULL, (const char *const[]){host, pid, start, report}, NULL, NULL, 0));
 	PQclear(PQexec(connection, "COMMIT"));
-	PQfinish(connection);
 	free(report);
 	json_decref(subscriptions);
+}
+
+static void
+report_threads(const work_thread *threads)
+{
+	const request *asked = threads->asked;
+	PGconn *connection = connect_postgres(asked);
+	json_t *subscriptions = json_object();
+
+	for (int i = 0; i < asked->word_count; i++)
+		(void) json_object_set_new(subscriptions, asked->words[i],
+								   describe(threads, asked->words[i]));
+	send_heartbeat(connection, subscriptions);
+	PQfinish(connection);
 }
 
 static void *
 run_reporter(void *threads)
 {
-	if (!await_flag(&must_end, FIRST_DELAY))
+	if (!await_flag(&must_end, FIRST_HEARTBEAT_SECONDS))
 	{
 		do
-			send_heartbeat(threads);
-		while (!await_flag(&must_end, INTERVAL));
+			report_threads(threads);
+		while (!await_flag(&must_end, HEARTBEAT_SECONDS));
 		/* All workers have ended, so this heartbeat signs off. */
-		send_heartbeat(threads);
+		report_threads(threads);
 	}
 	set_flag(&has_ended);
 	return NULL;
@@ -132,15 +136,11 @@ void
 start_heartbeats(work_thread *threads)
 {
 	const request *asked = threads->asked;
-	pthread_condattr_t attributes;
 
+	started_at = time(NULL);
 	if (!is_postgres(asked) || option_program(asked) == NULL)
 		return;
-	pthread_condattr_init(&attributes);
-	pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC);
-	pthread_cond_init(&flag_changed, &attributes);
-	pthread_condattr_destroy(&attributes);
-	started_at = time(NULL);
+	init_condition(&flag_changed);
 	is_started = pthread_create(&reporter, NULL, run_reporter, threads) == 0;
 }
 
@@ -151,6 +151,6 @@ end_heartbeats(void)
 		return;
 	set_flag(&must_end);
 	/* If the server does not answer, the thread ends with the process, and its rows expire. */
-	if (await_flag(&has_ended, SIGN_OFF_TIME))
+	if (await_flag(&has_ended, SIGN_OFF_SECONDS))
 		pthread_join(reporter, NULL);
 }

@@ -297,7 +297,7 @@ static const option_text work_options[] = {
 	{"exec", "COMMAND", "PostgreSQL: run a program for each task of the named subscriptions"},
 	{"url", "URL", "PostgreSQL: send each task in a POST request instead"},
 	{"http-headers", "LIST", "PostgreSQL: as in Authorization=RUSTSTREAM_HEADER_X,.."},
-	{"workers", "N", "PostgreSQL: number of sessions per named subscription; default 1"},
+	{"workers", "N", "PostgreSQL: most sessions, default 10; with --exec or --url: per name, 1"},
 	{"batch-size", "N", "PostgreSQL: tasks per program"},
 	{"concurrency", "N", "PostgreSQL, with --url: parallel requests per worker; default 10"},
 	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},

@@ -152,7 +152,7 @@ claim_more(void *arg)
 		return false;
 	if (fill_slots(self))
 		return me->count > 0;
-	if (is_new_problem(me->thread, me->error.message))
+	if (is_new_problem(me->thread->problem, me->error.message))
 		show_notice(NULL, rs_format_error(&me->error).text);
 	if (me->error.code == RUSTSTREAM_UNAVAILABLE)
 		PQreset(me->connection);

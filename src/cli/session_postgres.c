@@ -47,7 +47,7 @@ await_result(const worker *me)
 	{
 		if (poll(&server, 1, RS_CANCEL_INTERVAL_MS) > 0 && !PQconsumeInput(me->connection))
 			break;
-		if (may_cancel && stage == STAGE_INTERRUPTED)
+		if (may_cancel && stage == STAGE_INTERRUPTED && !me->defers_cancel)
 		{
 			PGcancel *cancel = PQgetCancel(me->connection);
 			char ignored[256];
@@ -60,25 +60,30 @@ await_result(const worker *me)
 	return PQgetResult(me->connection);
 }
 
-/* Execute sql, which may be several statements if parameters is NULL.  Return false on error. */
-bool
-run_sql(worker *me, const char *sql, const char *const *parameters)
+/* Send sql without waiting for its result.  Return false on error. */
+static bool
+send_sql(const worker *me, const char *sql, const char *const *parameters)
 {
 	int count = 0;
-	bool is_sent;
-	PGresult *next;
 
 	while (parameters != NULL && parameters[count] != NULL)
 		count++;
 	if (option_flag(me->thread->asked, "trace"))
 		dprintf(STDOUT_FILENO, "%s\n", sql);
+	if (count == 0 && PQpipelineStatus(me->connection) == PQ_PIPELINE_OFF)
+		return PQsendQuery(me->connection, sql);
+	return PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0);
+}
+
+/* Execute sql, which may be several statements if parameters is NULL.  Return false on error. */
+bool
+run_sql(worker *me, const char *sql, const char *const *parameters)
+{
+	PGresult *next;
+
 	PQclear(me->result);
 	me->result = NULL;
-	if (count == 0)
-		is_sent = PQsendQuery(me->connection, sql);
-	else
-		is_sent = PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0);
-	if (!is_sent)
+	if (!send_sql(me, sql, parameters))
 		return store_error(me);
 	while ((next = await_result(me)) != NULL)
 	{
@@ -88,6 +93,58 @@ run_sql(worker *me, const char *sql, const char *const *parameters)
 	if (PQresultStatus(me->result) != PGRES_FATAL_ERROR)
 		return true;
 	return store_error(me);
+}
+
+/*
+ * Execute statements, up to one whose sql is NULL, in one round trip.  Keep the last result that
+ * has columns.  Return false on error, after which the caller must close the session.
+ */
+bool
+run_pipeline(worker *me, const statement *statements)
+{
+	bool is_sent = PQenterPipelineMode(me->connection);
+	bool has_failed = false;
+	bool has_ended = false;
+
+	PQclear(keep_result(me));
+	for (const statement *one = statements; is_sent && one->sql != NULL; one++)
+		is_sent = send_sql(me, one->sql, one->parameters);
+	if (!is_sent || !PQpipelineSync(me->connection))
+		return store_error(me);
+	while (!has_ended && PQstatus(me->connection) == CONNECTION_OK)
+	{
+		PGresult *next = await_result(me);
+		ExecStatusType status = PQresultStatus(next);
+
+		/* NULL separates the results of two statements. */
+		if (next == NULL)
+			continue;
+		has_ended = status == PGRES_PIPELINE_SYNC;
+		if (has_failed || (status != PGRES_TUPLES_OK && status != PGRES_FATAL_ERROR))
+		{
+			PQclear(next);
+			continue;
+		}
+		PQclear(me->result);
+		me->result = next;
+		has_failed = status == PGRES_FATAL_ERROR;
+	}
+	if (has_failed || !has_ended || !PQexitPipelineMode(me->connection))
+		return store_error(me);
+	return true;
+}
+
+/* Print the last error if it is new, and return its exit code.  Our own cancel is no error. */
+int
+report_error(const worker *me, char *last_problem)
+{
+	int code = exit_code(me->error.code);
+
+	if (stage == STAGE_INTERRUPTED && has_state(me, QUERY_CANCELED))
+		return EXIT_DONE;
+	if (is_new_problem(last_problem, me->error.message))
+		print_error(me->thread->asked, code, me->error.message, me->error.hint, me->error.state);
+	return code;
 }
 
 /* Return the last result, which the caller must clear. */
@@ -101,8 +158,8 @@ keep_result(worker *me)
 }
 
 /*
- * Print a notice.  arg is the worker, or NULL.  In the plain SQL edition, each CALL of work warns
- * of each broken subscription, so skip such a warning if the previous CALL gave it too.
+ * Print a notice.  arg is the worker, or NULL.  Each time slice of a broken subscription may warn
+ * of the same cause, so only store such a warning.
  */
 static void
 print_notice(void *arg, const PGresult *notice)
@@ -111,15 +168,10 @@ print_notice(void *arg, const PGresult *notice)
 	const char *message = PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY);
 	const char *state = PQresultErrorField(notice, PG_DIAG_SQLSTATE);
 
-	if (me != NULL && state != NULL && strcmp(state, RS_STATE_ROWS_LEFT) == 0)
-		me->has_left_rows = true;
 	if (me != NULL && state != NULL && strcmp(state, RS_STATE_CANNOT_DELIVER) == 0)
-	{
-		(void) json_object_set_new_nocheck(me->problems[0], message, json_true());
-		if (json_object_get(me->problems[1], message) != NULL)
-			return;
-	}
-	show_notice(NULL, message);
+		(void) snprintf(me->warning, sizeof(me->warning), "%s", message);
+	else
+		show_notice(NULL, message);
 }
 
 PGconn *
@@ -153,6 +205,14 @@ open_session(worker *me)
 	if (has_state(me, UNDEFINED_TABLE))
 		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "", NOT_INSTALLED_HINT, NOT_INSTALLED);
 	return false;
+}
+
+void
+close_session(worker *me)
+{
+	PQclear(keep_result(me));
+	PQfinish(me->connection);
+	me->connection = NULL;
 }
 
 /* The columns of the query in load_settings(). */

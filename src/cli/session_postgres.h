@@ -28,6 +28,12 @@
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
+typedef struct statement
+{
+	const char *sql;
+	const char *const *parameters; /* may be NULL */
+} statement;
+
 typedef struct task
 {
 	ruststream_delivery delivery;
@@ -45,13 +51,13 @@ typedef struct worker
 	PGresult *result; /* of the last statement */
 	rs_error error;   /* of the last statement that failed */
 	bool drains;
-	bool has_left_rows;  /* a CALL of drain has reported that only rows in their backoff remain */
-	const char *program; /* a command or a URL; NULL: the subscription's function */
-	int64_t batch_size;  /* 0: one task at a time */
+	atomic_bool defers_cancel;  /* an interrupt does not cancel its statement yet */
+	char warning[PROBLEM_SIZE]; /* why a subscription cannot deliver; the pool prints it */
+	const char *program;        /* a command or a URL; NULL: the subscription's function */
+	int64_t batch_size;         /* 0: one task at a time */
 	const char *http_headers;
-	int64_t timeout;     /* 0: none */
-	rs_slots slots;      /* the running tasks, if the handler is a URL */
-	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
+	int64_t timeout; /* 0: none */
+	rs_slots slots;  /* the running tasks, if the handler is a URL */
 	rs_log_limit *log_limit;
 	rs_delay_cycle delays; /* of a drain without max_attempts */
 
@@ -79,8 +85,11 @@ typedef struct worker
 extern const rs_listener notices;
 extern bool has_state(const worker *me, const char *state);
 extern bool run_sql(worker *me, const char *sql, const char *const *parameters);
+extern bool run_pipeline(worker *me, const statement *statements);
+extern int report_error(const worker *me, char *last_problem);
 extern PGresult *keep_result(worker *me);
 extern bool open_session(worker *me);
+extern void close_session(worker *me);
 extern bool load_settings(worker *me, const char *name);
 
 #endif /* RUSTSTREAM_SESSION_POSTGRES_H */

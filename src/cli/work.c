@@ -36,6 +36,13 @@ static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 
 /* --------------------------------------------------------------- a worker */
 
+/* Return true for SQL handlers on PostgreSQL.  One thread then serves all subscriptions. */
+static bool
+has_poller(const request *asked)
+{
+	return is_postgres(asked) && option_program(asked) == NULL;
+}
+
 static void
 print_trace(void *arg, const char *text)
 {
@@ -75,8 +82,10 @@ work_once(work_thread *me)
 	ruststream_code code;
 
 #ifdef RS_WITH_POSTGRES
+	if (has_poller(me->asked))
+		return run_poller(me);
 	if (is_postgres(me->asked))
-		return work_postgres(me, false);
+		return work_postgres(me, me->name, false);
 #endif
 	code = ruststream_open(me->asked->url, &db);
 	if (db == NULL)
@@ -89,7 +98,7 @@ work_once(work_thread *me)
 	set_worker(me, worker);
 	if (code == RUSTSTREAM_OK && stage == STAGE_RUNNING)
 		code = ruststream_worker_run(worker, how);
-	if (code != RUSTSTREAM_OK && is_new_problem(me, ruststream_message(db)))
+	if (code != RUSTSTREAM_OK && is_new_problem(me->problem, ruststream_message(db)))
 		(void) show_error(me->asked, db);
 	set_worker(me, NULL);
 	ruststream_worker_close(worker);
@@ -107,6 +116,9 @@ run_thread(void *arg)
 	{
 		me->code = work_once(me);
 		if (me->code == EXIT_DONE || me->code == EXIT_NOT_FOUND || option_flag(me->asked, "drain"))
+			break;
+		/* The poller connects again itself, because its handlers may still be running. */
+		if (has_poller(me->asked))
 			break;
 		(void) sleep(1);
 	}
@@ -190,25 +202,20 @@ choose_from_tables(const request *asked)
 static int
 choose_from_arguments(const request *asked)
 {
-	int64_t workers = option_number(asked, "workers", 1, 64, 1);
+	int64_t workers = option_number(asked, "workers", 1, MAX_WORKERS, 1);
 	int result = EXIT_DONE;
 
-	/* Without names, one set of threads serves all subscriptions. */
 	for (int i = 0; i < MAX(asked->word_count, 1) && result == EXIT_DONE; i++)
 	{
-		add_threads(asked, asked->word_count > 0 ? asked->words[i] : "", workers);
-#ifdef RS_WITH_POSTGRES
-		result = work_postgres(threads, true);
-#endif
-	}
-	/* Schedules get their own sessions, so that a slow one does not stop the queues. */
-	if (asked->word_count == 0 && !option_flag(asked, "drain"))
-	{
-		for (int i = 0; i < workers; i++)
-		{
+		const char *name = optional_word(asked, i);
+
+		if (name != NULL && !has_poller(asked))
+			add_threads(asked, name, workers);
+		else if (threads == NULL)
 			add_threads(asked, "", 1);
-			threads->serves_schedules = true;
-		}
+#ifdef RS_WITH_POSTGRES
+		result = work_postgres(threads, name, true);
+#endif
 	}
 	return result;
 }
@@ -238,7 +245,7 @@ print_counts(const request *asked, bool is_final)
 	int64_t all_failed = 0;
 
 	/* If the handlers are SQL functions on PostgreSQL, only the server can count deliveries. */
-	if (is_postgres(asked) && !option_flag(asked, "exec") && !option_flag(asked, "url"))
+	if (has_poller(asked))
 		return;
 	pthread_mutex_lock(&mutex);
 	for (const work_thread *one = threads; one != NULL; one = one->next)

@@ -3,9 +3,9 @@
  * work_postgres.c
  *	  ruststream work postgres://..: a worker for the extension or the plain SQL edition.
  *
- * If the handler is an SQL function, the worker only keeps calling ruststream.work or drain.  If
- * it is a program, the worker calls claim, extend, settle, release and wait.  requests_postgres.c
- * does that for a URL.
+ * If the handler is a program, the worker calls claim, extend, settle, release and wait.
+ * requests_postgres.c does that for a URL.  For SQL handlers, this file only checks the arguments,
+ * and poller_postgres.c does the work.
  *
  * An error that does not concern a single task closes the session, because a failed CALL may leave
  * settings and locks behind.  work.c then starts the worker again.
@@ -14,130 +14,6 @@
  */
 #include "cli/requests_postgres.h"
 #include "cli/task_postgres.h"
-
-#include <unistd.h>
-
-/* Keep each CALL short, because a worker can stop cleanly only between calls. */
-#define CALL_TIME (RS_SECOND / 4)
-#define MAX_CALL_DELIVERIES 1024
-
-/* -------------------------------------------------------------- functions */
-
-/* Drain a subscription in short calls, until nothing is due or the worker is stopped. */
-static bool
-drain(worker *me, const char *name)
-{
-	int64_t counted = -1;
-	int limit = 1;
-
-	/* Each further CALL would try the rows in their backoff again, and wait for them again. */
-	me->has_left_rows = false;
-	while (stage == STAGE_RUNNING && !me->has_left_rows)
-	{
-		int64_t started = rs_monotonic();
-		char number[16];
-
-		if (!run_sql(me,
-					 "SELECT pg_catalog.sum(deliveries OPERATOR(pg_catalog.-) retried"
-					 " OPERATOR(pg_catalog.-) delayed)"
-					 " FROM ruststream.stat_subscription"
-					 " WHERE subscription OPERATOR(pg_catalog.=) " LISTED_NAME,
-					 PARAMETERS(name)))
-			return false;
-		/*
-		 * If the last CALL counted no progress, finish with an unlimited drain.  Rows may remain
-		 * because the server keeps no counters, or because each CALL begins with the same rows,
-		 * which keep coming back.
-		 */
-		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
-			return run_sql(me, "CALL ruststream.drain($1)", PARAMETERS(name));
-		counted = atoll(PQgetvalue(me->result, 0, 0));
-		(void) snprintf(number, sizeof(number), "%d", limit);
-		if (!run_sql(me, "CALL ruststream.drain($1, $2)", PARAMETERS(name, number)))
-			return false;
-		if (rs_monotonic() - started > CALL_TIME)
-			limit = (limit + 1) / 2;
-		else if (limit < MAX_CALL_DELIVERIES)
-			limit *= 2;
-	}
-	return true;
-}
-
-/*
- * Wait until a schedule exists, because work would poll ten times as often in the plain SQL
- * edition.  Also return on a demoted server, so that the error of work ends the session.
- */
-static bool
-await_schedule(worker *me)
-{
-	while (stage == STAGE_RUNNING)
-	{
-		if (!run_sql(me,
-					 "SELECT WHERE pg_catalog.current_setting('transaction_read_only')::boolean"
-					 " OR EXISTS (SELECT FROM ruststream.subscriptions"
-					 " WHERE kind OPERATOR(pg_catalog.=) 'schedule')",
-					 NULL))
-			return false;
-		if (PQntuples(me->result) > 0)
-			break;
-		me->thread->problem[0] = '\0';
-		(void) sleep(1);
-	}
-	return true;
-}
-
-/*
- * Deliver for one subscription, or if name is NULL for all queues or all schedules.  Repeated calls
- * of drain would not do, because each one tries the failing rows again, whatever their backoff.
- */
-static bool
-serve_functions(worker *me, const char *name)
-{
-	const char *call;
-
-	if (name != NULL)
-		call = "CALL ruststream.work('1 s', $1)";
-	else if (me->thread->serves_schedules)
-		call = "CALL ruststream.work('1 s', schedules => true)";
-	else
-		call = "CALL ruststream.work('1 s', schedules => false)";
-	if (me->thread->serves_schedules && !await_schedule(me))
-		return false;
-	while (stage == STAGE_RUNNING)
-	{
-		json_decref(me->problems[1]);
-		me->problems[1] = me->problems[0];
-		me->problems[0] = json_object();
-		if (!run_sql(me, call, PARAMETERS(name)))
-			return false;
-		me->thread->problem[0] = '\0';
-	}
-	return true;
-}
-
-static bool
-drain_all(worker *me)
-{
-	PGresult *names;
-	bool is_done = true;
-
-	/* In the plain SQL edition, the owner's members deliver too, and drain refuses other roles. */
-	if (!run_sql(me,
-				 "SET LOCAL jit = off;" /* compiling these views can take seconds */
-				 " SELECT s.name FROM ruststream.subscriptions AS s"
-				 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
-				 " WHERE (s.handler IS NOT NULL OR s.queue IS NULL)"
-				 " AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
-				 " OR pg_catalog.to_regclass('ruststream_internal.memo') IS NOT NULL)"
-				 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY s.name",
-				 NULL))
-		return false;
-	names = keep_result(me);
-	for (int i = 0; i < PQntuples(names) && is_done; i++)
-		is_done = drain(me, PQgetvalue(names, i, 0));
-	PQclear(names);
-	return is_done;
-}
 
 /* --------------------------------------------------------------- programs */
 
@@ -325,32 +201,23 @@ read_options(worker *me, const request *asked)
 		me->thread->slots = 1;
 }
 
-/* Deliver for a subscription, or for all if name is NULL, as the options say. */
+/* Deliver the tasks of a subscription to a program or a URL. */
 static bool
 serve(worker *me, const char *name)
 {
-	if (me->program != NULL)
-	{
-		assert(name != NULL); /* read_options requires it */
-		me->log_limit = rs_log_limit_open(me->thread->asked->url, name);
-		if (me->log_limit == NULL)
-			return rs_out_of_memory(&me->error);
-		if (rs_is_http(me->program))
-			return serve_url(me);
-		return serve_program(me, name);
-	}
-	if (!me->drains)
-		return serve_functions(me, name);
-	if (name != NULL)
-		return drain(me, name);
-	return drain_all(me);
+	assert(me->program != NULL && name != NULL);
+	me->log_limit = rs_log_limit_open(me->thread->asked->url, name);
+	if (me->log_limit == NULL)
+		return rs_out_of_memory(&me->error);
+	if (rs_is_http(me->program))
+		return serve_url(me);
+	return serve_program(me, name);
 }
 
 int
-work_postgres(work_thread *thread, bool only_checks)
+work_postgres(work_thread *thread, const char *name, bool only_checks)
 {
 	worker me = {.thread = thread, .drains = option_flag(thread->asked, "drain")};
-	const char *name = thread->asked->word_count > 0 ? thread->name : NULL;
 	int result = EXIT_DONE;
 	bool is_done;
 
@@ -361,21 +228,16 @@ work_postgres(work_thread *thread, bool only_checks)
 	if (is_done && !only_checks)
 		is_done = serve(&me, name);
 	thread->is_serving = false;
-	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, QUERY_CANCELED)))
+	if (!is_done)
 	{
 		/* Replace the server's hint, because this command always claims at READ COMMITTED. */
 		if (me.program != NULL && has_state(&me, INVALID_TRANSACTION_STATE))
 			strcpy(me.error.hint, "Use leases, or attach the queue without an isolation.");
-		result = exit_code(me.error.code);
-		if (is_new_problem(thread, me.error.message))
-			print_error(thread->asked, result, me.error.message, me.error.hint, me.error.state);
+		result = report_error(&me, thread->problem);
 	}
 	rs_log_limit_close(me.log_limit, &notices);
-	json_decref(me.problems[0]);
-	json_decref(me.problems[1]);
 	rs_arena_free(&me.arena);
 	PQclear(me.settings);
-	PQclear(me.result);
-	PQfinish(me.connection);
+	close_session(&me);
 	return result;
 }

@@ -20,10 +20,21 @@ set_running_tasks(work_thread *me, ruststream_delivery **tasks, int count)
 }
 
 bool
-is_new_problem(work_thread *me, const char *message)
+is_new_problem(char *last, const char *message)
 {
-	bool is_new = strcmp(me->problem, message) != 0;
+	bool is_new = strncmp(last, message, PROBLEM_SIZE - 1) != 0;
 
-	(void) snprintf(me->problem, sizeof(me->problem), "%s", message);
+	(void) snprintf(last, PROBLEM_SIZE, "%s", message);
 	return is_new;
+}
+
+void
+init_condition(pthread_cond_t *condition)
+{
+	pthread_condattr_t attributes;
+
+	pthread_condattr_init(&attributes);
+	pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC);
+	pthread_cond_init(condition, &attributes);
+	pthread_condattr_destroy(&attributes);
 }

@@ -93,10 +93,7 @@ extern const char *rs_end_word(rs_outcome outcome);
 /* A drain waits at most this many microseconds in all for rows in their backoff. */
 #define RS_DRAIN_WAIT INT64_C(5000000)
 
-/* The SQLSTATE of the notice with which ruststream.drain reports that it has left such rows. */
-#define RS_STATE_ROWS_LEFT "01R01"
-
-/* The SQLSTATE of the warning with which the plain edition's work reports a broken subscription. */
+/* The SQLSTATE of the warning with which a time slice reports a broken subscription. */
 #define RS_STATE_CANNOT_DELIVER "01R02"
 
 /*

@@ -105,14 +105,14 @@ for my $form (qw(row_lock advisory_lock))
 
 	$gate->do('SELECT pg_advisory_lock(20)');
 	publish(11 .. 40);
-	$worker = start({}, 'work', $url, 's', '--workers', 2);
+	$worker = start({}, 'work', $url, 's');
 	wait_until("SELECT count(*), count(*) FILTER (WHERE wait_event = 'advisory') $OURS", '2|1');
 	my $killed = app("SELECT array_agg(pid) FILTER (WHERE pg_terminate_backend(pid)) $OURS");
 	ok(said($worker, qr/connection/), 'the loss of the sessions is reported');
 	$gate->do('SELECT pg_advisory_unlock(20)');
 	shows('SELECT count(*), count(DISTINCT n) FROM effect', '40|40', '.. and each task has one effect');
-	# The process exits with an error if it is stopped while one of its workers is still disconnected.
-	shows("SELECT count(*) $OURS AND pid <> ALL ('$killed')", 2, '.. and both workers connect again');
+	# The process exits with an error if it is stopped while its poller is still disconnected.
+	shows("SELECT count(*) $OURS AND pid <> ALL ('$killed')", 2, '.. and the poller and the session connect again');
 	publish(41);
 	shows('SELECT max(n) FROM effect', 41, 'an idle worker finds a new task');
 	is(stop($worker), 0, 'SIGTERM stops it');
@@ -127,7 +127,8 @@ for my $case ([ '1h', '1|2', 'the running function finishes, and no other starts
 	$gate->do('SELECT pg_advisory_lock(1)');
 	publish(1 .. 3);
 	$worker = start({}, 'work', $url, '--drain', '--grace', $case->[0]);
-	wait_until("SELECT wait_event $OURS", 'advisory');
+	# A worker can stop only after a time slice.
+	wait_until("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND waitstart < now() - interval '0.1 s'", 1);
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
 	$gate->do('SELECT pg_advisory_unlock_all()') if $case->[0] eq '1h';
@@ -148,7 +149,7 @@ for my $form (qw(lease advisory_lock))
 		publish(1);
 		$before = app('TABLE jobs');
 		$worker = start({}, 'work', $url, qw(--drain --grace 0));
-		wait_until("SELECT wait_event $OURS", 'advisory');
+		wait_until("SELECT count(*) $OURS AND wait_event = 'advisory'", 1);
 		stop($worker);
 		$after = app('TABLE jobs') . failures();
 		last if $after eq $before;
@@ -204,16 +205,13 @@ exits(0, qr/\A(.*row \d failed.*\n){5}.*further failures.*\n.*: 2 failures were 
 	'work', $url, 's', '--drain', '--exec', 'false');
 
 $worker = start({}, 'work', $url);
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, 'without names, the worker calls work');
-shows("SELECT count(*) $OURS AND query LIKE '%''schedule'')'", 1, '.. but only looks for the first schedule');
-app(q{SELECT ruststream.schedule('first', '@yearly', 'slow')});
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, '.. until one exists');
-app(q{SELECT ruststream.unschedule('first')});
+my $POLLS = "SELECT count(*) $OURS AND query = 'COMMIT'";
+shows($POLLS, 1, 'without names, the worker polls');
 server()->stop('immediate');
 server()->start;
 fresh('row_lock', "'handle'", 'workers => 1');
 publish(1);
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, '.. also after a crash of the server');
+shows($POLLS, 1, '.. also after a crash of the server');
 shows('SELECT count(*) FROM effect', 1, '.. and a new subscription is served');
 is(stop($worker), 0, '.. until SIGTERM');
 

@@ -212,10 +212,10 @@ gives(0, qr/\Aupgraded the plain SQL edition from 0\.2\.9 to \Q$version\E\n\z/, 
 is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'),
 	"$version|2", '.. and keeps the subscriptions');
 
-# Each CALL of work warns of the broken subscription.
+# Each time slice warns of the broken subscription.
 sql('DROP FUNCTION handle CASCADE');
 my $worker = start({}, 'work', $url, '--trace');
-eventually { (() = `cat $worker->{files}.out` =~ /CALL ruststream\.work/g) >= 2 };
+eventually { (() = `cat $worker->{files}.out` =~ /CALL ruststream_internal\.serve/g) >= 3 };
 kill 'TERM', $worker->{pid};
 is(scalar(() = (finish($worker))[2] =~ /"s" cannot deliver/g), 1, 'work reports a broken subscription once');
 

@@ -1,0 +1,266 @@
+# The poller and the sessions with which "ruststream work" runs SQL handlers.  With TEMP_CONFIG, the server has the
+# extension; otherwise it has the plain SQL edition.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest qw(run must start finish eventually said appears);
+use File::Temp qw(tempdir);
+use IPC::Run ();
+use ServeTest;
+use Test::More;
+use Time::HiRes qw(time);
+
+my $url = server()->url =~ s/postgres@/app@/r;
+my $OURS = "FROM pg_stat_activity WHERE application_name = 'ruststream' AND backend_type = 'client backend'";
+# The gates at which handlers are waiting.
+my $WAITING =
+  "SELECT string_agg(objid::text, ' ' ORDER BY objid) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+my ($worker, $pooler);
+
+END
+{
+	local $?;
+	$pooler->kill_kill if $pooler;
+}
+
+# Leave no process for the workers inside the server, because they would take the tasks.
+if (has_extension())
+{
+	server()->sql('postgres', 'ALTER SYSTEM SET max_worker_processes = 0');
+	server()->stop;
+	server()->start;
+}
+my $gate = server()->session('postgres');
+
+sub shows
+{
+	my ($sql, @rest) = @_;
+	return becomes(sub { app($sql) }, @rest);
+}
+
+# Replace all subscriptions.  Each name gets a queue, and a subscription with the given options.
+sub fresh
+{
+	my (%options) = @_;
+
+	$gate->do('SELECT pg_advisory_unlock_all(), pg_advisory_lock(1), pg_advisory_lock(2), pg_advisory_lock(3)');
+	app('SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions', 'DROP TABLE IF EXISTS a, b, c');
+	app("SELECT ruststream.subscribe('$_', ruststream.create_queue('$_'), 'handle', $options{$_})")
+	  for sort keys %options;
+	return;
+}
+
+# Each payload is the gate at which the task waits.  Gate 0 is always open.
+sub publish
+{
+	my ($queue, @gates) = @_;
+	return app("INSERT INTO $queue (payload) VALUES " . join ', ', map { "('$_')" } @gates);
+}
+sub open_gate { return $gate->do("SELECT pg_advisory_unlock($_[0])"); }
+sub completed { return "SELECT count(*) FROM $_[0] WHERE outcome = 'completed'"; }
+sub work { return start({}, 'work', $url, qw(--trace --grace 0), @_); }
+
+# Return the number of the worker's calls of a function.
+sub calls { return scalar(() = ClientTest::contents("$worker->{files}.out") =~ /\.$_[0]\(/g); }
+
+sub await_calls
+{
+	my ($function, $count) = @_;
+	$count += calls($function);
+	return eventually { calls($function) >= $count };
+}
+
+app(q{CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql
+		AS 'SELECT pg_advisory_xact_lock_shared(payload::integer)'},
+	q{CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(3)'});
+my $SINGLY = 'deliveries_per_commit => 1';
+
+# -------------------------------------------------------------------- sharing
+
+fresh(a => "workers => 2, $SINGLY", b => 'workers => 1', c => 'workers => 0');
+app(q{SELECT ruststream.schedule('tick', '@yearly', 'tick'), ruststream.run_now('tick')});
+publish('a', 1, 1, 1);
+publish('c', 0);
+$worker = work();
+shows($WAITING, '1 1 3', 'a subscription and a schedule get their sessions');
+publish('b', 0);
+shows(completed('b'), 1, 'long handlers do not hold up another queue');
+await_calls('due_handlers', 3);
+is(app($WAITING, completed('c')), "1 1 3\n0", 'no subscription has more sessions than workers');
+shows(q{SELECT slots, free_slots FROM ruststream.external_workers WHERE subscription = 'a'},
+	'2|0', 'the heartbeat shows that the worker is full');
+is(stop($worker), 0, 'a shutdown cancels the handlers');
+is(app('SELECT max(attempt), (SELECT count(*) FROM ruststream.failure) FROM a'), '1|0', '.. costs no attempt');
+is(app('SELECT count(*) FROM ruststream.external_workers'), 0, '.. and signs off');
+
+$worker = work('c');
+shows(completed('c'), 1, 'a named subscription is served despite workers => 0');
+is(app($WAITING), '', '.. and no other');
+app(q{SELECT ruststream.unsubscribe('c')});
+is((finish($worker))[0], 3, '.. until it is deleted');
+
+fresh(a => "workers => 20, $SINGLY");
+publish('a', (1) x 12);
+$worker = work();
+shows($WAITING, join(' ', (1) x 10), 'a single subscription gets all ten sessions');
+await_calls('due_handlers', 3);
+is(app("SELECT count(*) $OURS"), 11, '.. and the poller has the only other one');
+stop($worker);
+
+fresh(map { $_ => "workers => 9, $SINGLY" } qw(a b c));
+publish('a', 1, 1, 1, 1, 2, 2, 2, 2);
+$worker = work(qw(--workers 5));
+shows($WAITING, '1 1 1 1', 'with other subscriptions, it gets all but one');
+await_calls('due_handlers', 3);
+publish('b', 3, 3, 3, 3);
+shows($WAITING, '1 1 1 1 3', 'the last session is kept for a subscription that has none');
+await_calls('due_handlers', 3);
+open_gate(1);
+ok((eventually { app($WAITING) =~ /2.* 3 3/ }), 'a full pool gives free sessions to the subscription with the fewest');
+stop($worker);
+
+fresh(a => 'workers => 9');
+publish('a', 1);
+$worker = work();
+shows($WAITING, 1, 'one long handler runs');
+my ($began, $slices) = (time(), calls('serve'));
+await_calls('due_handlers', 50);
+cmp_ok(calls('serve') - $slices, '<=', 12 + time() - $began, '.. and its locked row causes few time slices');
+stop($worker);
+
+fresh(a => 'workers => 1');
+publish('a', 0);
+is(app(q{CALL ruststream_internal.serve('a', 7, NULL)}), 0, 'a time slice that has delivered does not look empty');
+
+# ---------------------------------------------------------------- connections
+
+fresh(a => "workers => 9, $SINGLY");
+eventually { app("SELECT count(*) $OURS") == 0 };
+# This test and the poller have one connection each.
+server()->sql('postgres', 'ALTER ROLE app CONNECTION LIMIT 3');
+publish('a', 1, 1, 1);
+$worker = work();
+ok(said($worker, qr/too many connections/), 'a refused connection is reported');
+open_gate(1);
+shows(completed('a'), 3, '.. and the open session does the work');
+server()->sql('postgres', 'ALTER ROLE app CONNECTION LIMIT -1');
+publish('a', 2, 2);
+shows($WAITING, '2 2', '.. until the pool can grow');
+open_gate(2);
+shows(completed('a'), 5, '.. again');
+
+# Tasks that wait for their time need no session.
+for my $n (1 .. 15)
+{
+	my $form = $n % 4 ? "'row_lock'" : "'advisory_lock', lock_key => 'q$n-{id}'";
+	app("SELECT ruststream.subscribe('q$n', ruststream.create_queue('q$n', $form), 'handle')",
+		"INSERT INTO q$n (payload, retry_after) VALUES ('0', now() + '1 day')");
+}
+app('CREATE TABLE parts (id bigint PRIMARY KEY, payload jsonb) PARTITION BY RANGE (id)',
+	'CREATE TABLE part PARTITION OF parts DEFAULT',
+	q{SELECT ruststream.attach_queue('parts', 'id', payload_column => 'payload', delete_finished => true)},
+	q{SELECT ruststream.subscribe('parts', 'parts', 'handle')});
+app("SELECT ruststream.schedule('t$_', '1000 h', 'tick')") for 1 .. 3;
+open_gate(3);
+await_calls('due_handlers', 3);
+shows("SELECT count(*) $OURS", 1, 'idle sessions close');
+($began, $slices, my $polls) = (time(), calls('serve'), calls('due_handlers'));
+await_calls('due_handlers', 10);
+cmp_ok(calls('due_handlers') - $polls, '<=', 1 + 10 * (time() - $began), 'an idle worker polls ten times per second');
+is(calls('serve'), $slices, '.. and starts no time slice for 20 subscriptions');
+app(q{INSERT INTO parts VALUES (1, '0')});
+shows('SELECT count(*) FROM parts', 0, '.. until a task is due');
+stop($worker);
+
+fresh(a => 'workers => 1', b => 'workers => 1');
+app(q{CREATE FUNCTION gone(jsonb) RETURNS void LANGUAGE sql AS ''},
+	q{SELECT ruststream.alter_subscription('a', handler => 'gone')},
+	'DROP FUNCTION gone');
+publish('a', 0);
+$worker = work();
+await_calls('serve', 4);
+$gate->do('BEGIN; LOCK app.a');
+publish('b', 0);
+shows(completed('b'), 1, 'a broken or locked queue does not stop the others');
+$gate->do('COMMIT');
+kill 'TERM', $worker->{pid};
+is(scalar(() = (finish($worker))[2] =~ /"a" cannot deliver/g), 1, '.. and is reported once');
+is((run('work', $url, '--drain'))[0], 1, '.. but a drain fails');
+
+# ------------------------------------------------------- timeouts and PgBouncer
+
+my $place = tempdir(CLEANUP => 1);
+open(my $ini, '>', "$place/ini") or die "$place/ini: $!";
+print $ini <<"INI";
+[databases]
+* = host=@{[ server()->{directory} ]} user=app
+[pgbouncer]
+unix_socket_dir = $place
+auth_type = any
+pool_mode = transaction
+default_pool_size = 2
+INI
+close $ini;
+$pooler = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$place/ini" ]);
+appears("$place/.s.PGSQL.6432");
+my $pooled = "postgres://app@/postgres?host=$place&port=6432";
+
+for my $route ([ directly => $url ], [ 'through PgBouncer' => $pooled ])
+{
+	for my $options ([], ['--drain'])
+	{
+		my $case = join ' ', 'work', @$options, $route->[0];
+
+		fresh(a => "timeout => '1 s', max_attempts => 1, $SINGLY");
+		publish('a', 1, 0);
+		$worker = start({}, 'work', $route->[1], @$options);
+		shows('SELECT outcome FROM a ORDER BY id', "dead\ncompleted", "$case: timeout fails only the hanging task");
+		is(@$options ? (finish($worker))[0] : stop($worker), 0, '.. and not the worker');
+
+		fresh(a => "timeout => '1 h'");
+		publish('a', 1);
+		$worker = start({}, 'work', $route->[1], qw(--grace 0), @$options);
+		eventually { app($WAITING) eq '1' };
+		stop($worker);
+		is(app('SELECT attempt, (SELECT count(*) FROM ruststream.failure) FROM a'),
+			'1|0', '.. and a shutdown costs no attempt');
+	}
+}
+
+app('CREATE TABLE bare (id bigint PRIMARY KEY, payload jsonb)',
+	q{SELECT ruststream.attach_queue('bare', 'id', payload_column => 'payload', delete_finished => true)},
+	q{SELECT ruststream.subscribe('bare', 'bare', 'handle', timeout => '200 ms', retry_delay => '1 h')},
+	q{INSERT INTO bare VALUES (1, '1')});
+is((run('work', $pooled, qw(bare --drain)))[0], 0, 'a drain finishes although a row without a delay keeps timing out');
+
+# Two open transactions see both connections of the pooler.
+my @clients = map { server()->session($pooled) } 1, 2;
+is(($_->try("BEGIN; SHOW statement_timeout;"))[0], "0\n", 'the timer does not reach other clients') for @clients;
+$_->close for @clients;
+
+# ------------------------------------------------------ moving to the extension
+
+if (has_extension())
+{
+	my $moved = server()->url('moved') =~ s/postgres@/app@/r;
+	my $count = sub { (server()->sql($moved, completed('jobs')))[0] };
+
+	server()->sql('postgres', 'CREATE DATABASE moved OWNER app');
+	must('install', $moved);
+	server()->sql(
+		$moved,
+		'CREATE SCHEMA app',
+		q{CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS ''},
+		q{SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), 'handle', timeout => '1 h')},
+		q{INSERT INTO jobs (payload) VALUES ('1')});
+	$worker = start({}, 'work', $moved);
+	eventually { $count->() == 1 };
+	server()->sql('moved', q{CREATE EXTENSION ruststream VERSION 'plain'}, 'ALTER EXTENSION ruststream UPDATE');
+	server()->sql($moved, q{INSERT INTO jobs (payload) VALUES ('2')});
+	becomes($count, 2, 'a worker continues after the move from the plain SQL edition to the extension');
+	stop($worker);
+}
+
+$gate->close;
+done_testing();
