@@ -103,6 +103,8 @@ for my $form (qw(row_lock advisory_lock))
 	exits(0, qr/\A\z/, 'work', $url, '--drain');
 	is(app('SELECT count(*) FROM effect'), 10, "$form: --drain runs the functions");
 
+	# The loss of a session can count as a failure.
+	app("SELECT ruststream.alter_subscription('s', retry_delay => '1 ms')");
 	$gate->do('SELECT pg_advisory_lock(20)');
 	publish(11 .. 40);
 	$worker = start({}, 'work', $url, 's');
