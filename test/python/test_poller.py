@@ -205,8 +205,10 @@ def test_a_long_handler_causes_few_further_slices(db, work, monkeypatch):
     subscribe(db, "slow", HANGS, settings="workers => 2")
     began = time.monotonic()
     work()
-    db.until(lambda: len(polls) >= 20)
-    assert len(slices) <= 2 + time.monotonic() - began
+    work()
+    db.until(lambda: len(polls) >= 60)
+    # After its first slices, each worker tries once per second.
+    assert len(slices) <= 2 * (6 + time.monotonic() - began)
     publish(db, "slow", 1)
     db.until(lambda: db.done() == [1])
 

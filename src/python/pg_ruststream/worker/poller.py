@@ -48,6 +48,7 @@ class _Subscription:
     is_due: bool = False
     has_timeout: bool = False
     poll_interval: float = _MAX_POLL
+    wait: float = 0  # after its last slice; 0 if that has found a task
     skipped_until: float = -math.inf
     served_at: float = -math.inf  # when its last slice returned
 
@@ -228,9 +229,11 @@ class Poller:
             self.idle[session] = now + _MAX_IDLE
         else:
             session.close()
-        # A poll also counts a running task as due, so do not follow each of them.
-        if wait and self.running(subscription):
-            wait = max(wait, subscription.poll_interval)
+        # A poll also counts a task as due while any worker runs it.  So wait longer after
+        # each empty slice.
+        if wait:
+            wait = max(wait, min(2 * subscription.wait, subscription.poll_interval))
+        subscription.wait = wait
         subscription.served_at = now
         subscription.skipped_until = now + wait
         subscription.is_due = not wait
