@@ -103,8 +103,8 @@ extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error)
 extern void rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void *arg);
 
 /*
- * Return true, only once, if the error of rs_run_handler comes from the cancel of a task.  That is
- * no failure, unlike the cancel of a schedule's or a view's run.
+ * Return true, only once, if the error of rs_run_handler comes from the cancel of a task or of a
+ * schedule's run.  That is no failure.
  */
 extern bool rs_take_interrupt(void);
 

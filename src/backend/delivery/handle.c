@@ -355,6 +355,13 @@ rs_handle(RsClaim *claim)
 	}
 	PG_END_TRY();
 
+	/* ruststream.cancel ends a task's row itself, but leaves a schedule's run to us. */
+	if (claim->is_interrupted && engine->subscription->kind == RS_FOR_SCHEDULE)
+	{
+		claim->is_interrupted = false;
+		claim->call.error = NULL;
+		claim->call.answer = (RsAnswer){.outcome = RS_OUTCOME_DISCARD};
+	}
 	if (claim->below_savepoint && claim->call.error == NULL && keeps_writes(claim))
 	{
 		ReleaseCurrentSubTransaction();

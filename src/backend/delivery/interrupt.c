@@ -47,7 +47,7 @@ static volatile sig_atomic_t signal_seen = false;
 /* True if the latest cancel was aimed at the session, not only at the handler's call. */
 static volatile sig_atomic_t session_cancelled = false;
 
-/* The error that is being raised stands for the cancel of a task. */
+/* The error that is being raised stands for the cancel of a task or of a schedule's run. */
 static bool task_was_interrupted = false;
 
 static uint32 last_call = 0;
@@ -210,7 +210,7 @@ describe_cancel(const RsSubscription *subscription, ErrorData *error)
 	{
 		error->message = pstrdup("the delivery was cancelled by ruststream.cancel");
 		error->hint = NULL;
-		task_was_interrupted = subscription->kind == RS_FOR_QUEUE;
+		task_was_interrupted = subscription->kind != RS_FOR_VIEW;
 	}
 }
 

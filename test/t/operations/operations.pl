@@ -90,7 +90,8 @@ sql(q{SELECT ruststream.unsubscribe('fifo')});
 
 # Cancel the run of a schedule.
 sql(<<'SQL');
-CREATE FUNCTION hang() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(3600) WHERE NOT EXISTS (TABLE ruststream.failure)';
+CREATE SEQUENCE hang_starts;
+CREATE FUNCTION hang() RETURNS void LANGUAGE sql AS $$ SELECT pg_sleep(3600) WHERE nextval('hang_starts') = 1 $$;
 SELECT ruststream.schedule('hang', '1 s', 'hang');
 SQL
 wait_until($node, $sleeps, 1);
@@ -99,7 +100,9 @@ wait_for(
 	$node,
 	q{SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'hang'},
 	'the schedule continues');
-is(has_failed('hang', 'the delivery was cancelled'), 1, 'the cancelled run has failed');
+is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription = 'hang'}), 0, 'the cancel is no failure');
+is(sql(q{SELECT result, attempts FROM ruststream.schedule_runs WHERE name = 'hang' ORDER BY run_at LIMIT 1}),
+	'discarded|1', 'the cancelled run is not retried');
 sql(q{SELECT ruststream.unschedule('hang')});
 
 # A timeout cancels a handler.  The worker continues afterwards.
