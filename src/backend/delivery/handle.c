@@ -310,14 +310,14 @@ keep_row_for_cancel(RsClaim *claim)
  * drain's caller.
  */
 static bool
-is_charged(const RsClaim *claim, TimestampTz begun)
+is_charged(const RsClaim *claim)
 {
 	const RsEngine *engine = claim->engine;
 
 	if (claim->call.deliveries[0]->cannot_repeat)
 		return true;
 	return claim->stage == RS_STAGE_HANDLER && rs_is_callers_cancel(engine, claim->call.error) &&
-		   !engine->session->excuses_cancel(engine, begun);
+		   !engine->session->excuses_cancel(claim->current);
 }
 
 void
@@ -378,7 +378,7 @@ rs_handle(RsClaim *claim)
 	}
 	if (claim->call.error == NULL)
 		return;
-	if (!is_charged(claim, begun))
+	if (!is_charged(claim))
 		raise_unless_failure(engine, claim->call.error);
 	else if (rs_is_callers_cancel(engine, claim->call.error))
 		claim->cancel = claim->call.error;

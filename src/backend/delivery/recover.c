@@ -40,6 +40,7 @@ static bool
 try_to_settle(RsDelivery *delivery, bool settles, bool records)
 {
 	RsEngine *engine = delivery->engine;
+	const bool settles_failure = settles && records;
 	ErrorData *volatile error = NULL;
 
 	delivery->is_unsettled = true;
@@ -76,6 +77,9 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 	if (error != NULL && rs_is_callers_cancel(engine, error))
 	{
 		rs_unlock_key(engine, delivery);
+		/* Keep the failure visible, because each settlement of this row may be too slow. */
+		if (settles_failure)
+			(void) try_to_settle(delivery, /* settles */ false, /* records */ true);
 		rethrow_cancel(engine, error);
 	}
 	return error == NULL;
@@ -245,11 +249,6 @@ rs_recover_row(RsDelivery *delivery)
 {
 	Assert(delivery->error != NULL);
 
-	if (rs_is_callers_cancel(delivery->engine, delivery->error))
-	{
-		hand_back(delivery);
-		rethrow_cancel(delivery->engine, delivery->error);
-	}
 	if (!rs_is_transient_in_settlement(delivery->error))
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
 	delivery->is_reported = false;
@@ -338,6 +337,37 @@ settle_failed(RsClaim *claim, RsDelivery *deliveries, int count, rs_attempt_stat
 	}
 }
 
+/*
+ * Return true if a cancel of drain's caller is a failure of the current call, because it has
+ * interrupted the decoding or the settlement.  rs_handle decides that for the handler itself.
+ */
+static bool
+is_cancel_charged(const RsClaim *claim)
+{
+	/* The decoding of a batch is a part of its claim, and reads only headers. */
+	bool is_decoding = claim->stage == RS_STAGE_DECODE && !claim->is_batch;
+
+	if (!is_decoding && claim->stage != RS_STAGE_SETTLE)
+		return false;
+	return !claim->engine->session->excuses_cancel(claim->current);
+}
+
+/* Settle the call that a cancel has failed.  Release its keys even after a second cancel. */
+static void
+settle_cancelled(RsClaim *claim)
+{
+	PG_TRY();
+	{
+		settle_failed(claim, claim->current, claim->current_count,
+					  claim->stage == RS_STAGE_SETTLE ? RS_ATTEMPT_SETTLE_ERROR : RS_ATTEMPT_ERROR);
+	}
+	PG_FINALLY();
+	{
+		unlock_all(claim);
+	}
+	PG_END_TRY();
+}
+
 /* Handle an error of the claim itself, which no particular row has caused. */
 static RsProgress
 after_failed_claim(RsEngine *engine, ErrorData *error, bool is_transient)
@@ -384,6 +414,8 @@ rs_recover(RsClaim *claim)
 	{
 		if (claim->stage == RS_STAGE_CLAIM)
 			release_all(claim);
+		else if (is_cancel_charged(claim))
+			settle_cancelled(claim);
 		else
 			hand_back_all(claim);
 		rethrow_cancel(engine, claim->error);

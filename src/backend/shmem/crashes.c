@@ -10,7 +10,8 @@
  *
  * Only a delivery that ended its process itself counts as a crash.  When one process crashes, the
  * server tells all others to quit.  If a process was told to quit, or was terminated (signals.c),
- * the row's entry only describes the loss, so that the next claim can settle it (give_up.c).
+ * the row's entry only describes the loss, so that the next claim can settle it (give_up.c).  An
+ * entry without a crash or a loss says that the row has had its free start (drain.c).
  *
  * Parallel workers and the autonomous session of a handler also belong to its delivery.  If one of
  * them crashes, the process that delivers is only told to quit.  So these helpers store their pids
@@ -447,6 +448,20 @@ rs_crashes_take_loss(int32 subscription, const char *id, int *crashes)
 	}
 	*crashes = entry.count;
 	return entry.loss;
+}
+
+bool
+rs_crashes_take_free_start(int32 subscription, const char *id)
+{
+	RsCrashCount entry = row_of(subscription, id);
+
+	if (rs_shared == NULL || OidIsValid(look_up(&entry).database))
+		return false;
+	entry.owner = GetAuthenticatedUserId();
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	add(rs_shared->crashes, entry);
+	LWLockRelease(rs_shared->lock);
+	return true;
 }
 
 bool

@@ -135,6 +135,12 @@ extern void rs_crashes_note_exit(RsLossCause cause);
 /* Return a row's last loss, only once.  Set *crashes to the number of its consecutive crashes. */
 extern RsLoss rs_crashes_take_loss(int32 subscription, const char *id, int *crashes);
 
+/*
+ * Return true if an interrupted row may start again for free.  That is so only once until it is
+ * settled, and never without shared memory.
+ */
+extern bool rs_crashes_take_free_start(int32 subscription, const char *id);
+
 /* Return true if rs_crashes_take_loss would return the loss of this attempt. */
 extern bool rs_crashes_has_loss(int32 subscription, const char *id, int64 attempt);
 

@@ -120,6 +120,47 @@ is(result('late'), '1||due 1', 'a handler that begins after half of statement_ti
 is($node->psql('postgres', q{SET statement_timeout = '6 s'; CALL ruststream.work('1 h')}),
 	0, 'work returns before statement_timeout');
 
+# Each CALL first delivers an urgent task, which uses more than a tenth of the timer.
+create(
+	'second', 'row_lock', 'FUNCTION',
+	'deliveries_per_commit => 1',
+	'PERFORM pg_sleep(CASE task.id WHEN 1 THEN 3600 ELSE 0.51 END)');
+foreach my $case ([ '2||due 1, completed', 'is excused' ],
+	[ '4|57014|delayed 2, completed, completed', 'is excused only once' ])
+{
+	sql(q{INSERT INTO second (payload, priority) VALUES ('{}', -1)});
+	$node->psql('postgres', q{SET statement_timeout = '5 s'; CALL ruststream.drain('second')});
+	is(result('second'), $case->[0], "a timeout after an earlier task $case->[1]");
+}
+
+sql(q{CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'});
+foreach my $form (sort keys %forms)
+{
+	foreach my $case ([ 'ack', 'max_attempts => 5', '57014|delayed 2' ],
+		[ 'acks', 'batch_size => 2', '57014 57014|delayed 2, delayed 2' ])
+	{
+		my ($step, $options, $expected) = @$case;
+		my $name = create("${step}_$form", $form, 'FUNCTION', $options, 'NULL');
+
+		sql("CREATE TRIGGER linger BEFORE UPDATE ON $name FOR EACH ROW WHEN (NEW.outcome = 'completed') EXECUTE FUNCTION linger()"
+		);
+		foreach my $stop_key (-7, 7)
+		{
+			start($name, "CALL ruststream_internal.serve('$name', $stop_key, NULL)");
+			interrupt($name, 'cancel');
+		}
+		is(result($name), "2|$expected", "$form: a cancel during the $step is a failure, unless the worker stops");
+	}
+}
+
+create('unsettled', 'row_lock', 'FUNCTION', 'max_attempts => 5', 'NULL');
+sql('CREATE TRIGGER linger BEFORE UPDATE ON unsettled FOR EACH ROW WHEN (NEW.outcome IS NULL) EXECUTE FUNCTION linger()'
+);
+sql('ALTER TABLE unsettled ADD CHECK (outcome IS NULL)');
+start('unsettled');
+interrupt('unsettled', 'cancel');
+is(result('unsettled'), '1|23514|due 1', 'a failure is recorded even if its own settlement is cancelled');
+
 # Lost sessions
 
 my %failures = (row_lock => '57P02|delayed 2', lease => '57P02 57P02|delayed 3', advisory => '57P02 57P02|delayed 3');
@@ -180,6 +221,23 @@ foreach my $form (qw(lease advisory))
 	is(result("once_$form"), "1|$state $state|dead, dead", "$form: a shutdown ends a procedure's only attempt");
 	is(result("free_$form"), '2||completed, completed', "$form: it costs the batch of a function no attempt");
 }
+
+# The order of work, without background workers
+
+# Each of these subscriptions ends the CALL that serves it, and is due again immediately.
+foreach my $name (qw(one another))
+{
+	create(
+		$name, 'row_lock', 'FUNCTION',
+		q{retry_delay => '0', max_attempts => 1000},
+		'PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(3600)');
+}
+$node->append_conf('postgresql.conf', 'max_worker_processes = 0');
+$node->restart;
+sql(q{SELECT ruststream.alter_subscription(name, workers => 1) FROM unnest('{one,another}'::text[]) AS name});
+$node->psql('postgres', q{SET statement_timeout = '1 h';} . q{CALL ruststream.work('0');} x 30, on_error_stop => 0);
+is(sql('SELECT a.is_called AND b.is_called FROM one_starts AS a, another_starts AS b'),
+	't', 'under statement_timeout, work does not always begin with the same subscription');
 
 $_->finish foreach @sessions;
 $node->stop;

@@ -17,6 +17,7 @@
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
 #include "backend/view_methods.h"
@@ -208,17 +209,38 @@ drain_rollback_procedure(void)
 
 /* ------------------------------------------------------------------- cancels */
 
-/* When the running call has used half of its statement_timeout; DT_NOEND: it has none. */
+/* When the running call has used a tenth and half of its statement_timeout; DT_NOEND: it has none.
+ */
+static TimestampTz tenth_time;
 static TimestampTz half_time;
 
-TimestampTz
-rs_drain_half_time(void)
+/* True if the running call has settled a task. */
+static bool has_earlier_tasks;
+
+/* Return the end of the first of so many equal parts of statement_timeout, or DT_NOEND. */
+static TimestampTz
+end_of_first_part(int parts)
 {
 	TimestampTz start = get_timeout_start_time(STATEMENT_TIMEOUT);
 
 	if (!get_timeout_active(STATEMENT_TIMEOUT))
 		return DT_NOEND;
-	return start + (get_timeout_finish_time(STATEMENT_TIMEOUT) - start) / 2;
+	return start + (get_timeout_finish_time(STATEMENT_TIMEOUT) - start) / parts;
+}
+
+TimestampTz
+rs_drain_half_time(void)
+{
+	return end_of_first_part(2);
+}
+
+RsDelivered
+rs_drain_deliver(RsEngine *engine, int64 max_rows)
+{
+	RsDelivered result = rs_deliver(engine, max_rows);
+
+	has_earlier_tasks |= result.progress == RS_PROGRESS_DELIVERED;
+	return result;
 }
 
 /* Return true if another session holds the exclusive advisory lock on this key. */
@@ -233,13 +255,26 @@ is_locked_by_other(uint64 key)
 	return holders > 0;
 }
 
-/* Excuse a handler if earlier tasks have used up the timer, or if its worker is stopping. */
+/*
+ * Excuse a task if its worker is stopping, or if earlier tasks have used up the timer.
+ *
+ * A task that is really too slow must not be excused for ever.  So after a free start, half of the
+ * timer must suffice.  The time of the claim counts, because an excuse undoes a whole shared
+ * commit.
+ */
 static bool
-drain_excuses_cancel(const RsEngine *engine, TimestampTz begun)
+drain_excuses_cancel(const RsDelivery *delivery)
 {
-	if (begun > half_time && !get_timeout_active(STATEMENT_TIMEOUT))
+	const RsEngine *engine = delivery->engine;
+
+	if (!engine->stop_key.isnull && is_locked_by_other(DatumGetUInt64(engine->stop_key.value)))
 		return true;
-	return !engine->stop_key.isnull && is_locked_by_other(DatumGetUInt64(engine->stop_key.value));
+	if (get_timeout_active(STATEMENT_TIMEOUT))
+		return false;
+	if (delivery->claimed_at > half_time)
+		return true;
+	return has_earlier_tasks && delivery->claimed_at > tenth_time &&
+		   rs_crashes_take_free_start(engine->subscription_id, delivery->row.id_text);
 }
 
 /* ---------------------------------------------------------------- privileges */
@@ -413,7 +448,7 @@ wait_for_backoff(Drain *drain, TimestampTz until)
 static RsDelivered
 deliver_or_peek(RsEngine *engine, int64 max_rows)
 {
-	RsDelivered result = rs_deliver(engine, max_rows);
+	RsDelivered result = rs_drain_deliver(engine, max_rows);
 	RsDelivered peek;
 
 	if (result.progress != RS_PROGRESS_LIMITED ||
@@ -628,7 +663,9 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 	ErrorData *volatile error = NULL;
 	ListCell *cell;
 
+	tenth_time = end_of_first_part(10);
 	half_time = rs_drain_half_time();
+	has_earlier_tasks = false;
 	connect_spi(NULL);
 	rs_drain_remember_session(PortalContext);
 	rs_signals_take();

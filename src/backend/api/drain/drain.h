@@ -12,7 +12,7 @@
 #define RUSTSTREAM_DRAIN_H
 
 #include "backend/catalog/catalog.h"
-#include "backend/delivery/base/engine.h"
+#include "backend/delivery/delivery.h"
 
 /* The transactions of engines that deliver in the caller's session. */
 extern const RsSession rs_drain_session;
@@ -37,6 +37,9 @@ extern int32 rs_drain_find_subscription(const char *name);
  * PortalContext, also after an error.
  */
 extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines);
+
+/* Call rs_deliver in that loop, and note whether tasks have used a part of statement_timeout. */
+extern RsDelivered rs_drain_deliver(RsEngine *engine, int64 max_rows);
 
 /* Return the middle of the running statement_timeout by the wall clock, or DT_NOEND. */
 extern TimestampTz rs_drain_half_time(void);

@@ -21,6 +21,7 @@
 #include "backend/shmem/shared.h"
 
 #include "access/htup_details.h"
+#include "common/pg_prng.h"
 #include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
@@ -37,8 +38,9 @@ PG_FUNCTION_INFO_V1(rs_sql_work);
 #define IDLE_WAIT_MSEC 100
 #define BROKEN_WAIT_MSEC 1000
 
-#define ERRCODE_CANNOT_DELIVER MAKE_SQLSTATE('0', '1', 'R', '0', '2') /* RS_STATE_CANNOT_DELIVER   \
-																	   */
+#define ERRCODE_CANNOT_DELIVER                                                                     \
+	MAKE_SQLSTATE('0', '1', 'R', '0', '2') /* RS_STATE_CANNOT_DELIVER                              \
+											*/
 
 typedef struct Work
 {
@@ -120,16 +122,19 @@ update_engines(Work *work)
 	foreach (cell, ids)
 	{
 		RsEngine *engine = palloc(sizeof(RsEngine));
+		int position = list_length(work->engines);
 
+		/* Vary the order, because the first subscription may use up the timer of each call. */
+		if (rs_drain_half_time() != DT_NOEND)
+			position = (int) pg_prng_uint64_range(&pg_global_prng_state, 0, position);
 		rs_engine_init(engine, &rs_drain_session, lfirst_int(cell), PortalContext);
 		engine->claims_again = true;
-		work->engines = lappend(work->engines, engine);
+		work->engines = list_insert_nth(work->engines, position, engine);
 	}
 	SPI_commit();
 }
 
-/* Return false after half of statement_timeout, because a handler could then have too little time.
- */
+/* Return false after half of statement_timeout, because too little time is left then. */
 static bool
 may_claim(void)
 {
@@ -151,7 +156,7 @@ run_slice(Work *work, RsEngine *engine)
 	do
 	{
 		CHECK_FOR_INTERRUPTS();
-		result = rs_deliver(engine, PG_INT64_MAX);
+		result = rs_drain_deliver(engine, PG_INT64_MAX);
 		work->has_delivered |= result.progress == RS_PROGRESS_DELIVERED;
 		is_busy =
 			result.progress == RS_PROGRESS_DELIVERED || result.progress == RS_PROGRESS_TRANSIENT;

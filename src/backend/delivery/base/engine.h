@@ -37,10 +37,10 @@ typedef struct RsSession
 	void (*check)(const RsSubscription *subscription);
 
 	/*
-	 * With rethrows_cancel: return true if the cancel of a handler that has begun at this time is
-	 * not the failure of its task.
+	 * With rethrows_cancel: return true if a cancel is not the failure of this delivery.  Ask only
+	 * once for each cancel, because the session remembers an excuse.
 	 */
-	bool (*excuses_cancel)(const struct RsEngine *engine, TimestampTz begun);
+	bool (*excuses_cancel)(const RsDelivery *delivery);
 
 	/*
 	 * clean_within removes the handler's session state between two deliveries that share a
