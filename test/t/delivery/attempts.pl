@@ -163,18 +163,18 @@ is(result('unsettled'), '1|23514|due 1', 'a failure is recorded even if its own 
 
 # Lost sessions
 
-my %failures = (row_lock => '57P02|delayed 2', lease => '57P02 57P02|delayed 3', advisory => '57P02 57P02|delayed 3');
 foreach my $form (sort keys %forms)
 {
 	my $name = create("lost_$form", $form, 'FUNCTION', q{on_error => 'discard'});
+	my $starts = $form eq 'row_lock' ? 2 : 1;
 
-	foreach (1 .. 2)
+	foreach (1 .. $starts)
 	{
 		start($name);
 		interrupt($name, 'terminate');
 	}
 	drain($name);
-	is(result($name), "2|$failures{$form}", "$form: a lost task waits for its backoff, despite on_error");
+	is(result($name), "$starts|57P02|delayed 2", "$form: a lost task waits for its backoff, despite on_error");
 }
 
 create('lost_batch', 'lease', 'FUNCTION', 'batch_size => 2, max_attempts => 1');
@@ -182,6 +182,30 @@ start('lost_batch');
 interrupt('lost_batch', 'terminate');
 drain('lost_batch');
 is(result('lost_batch'), '1|55R01 55R01|dead, dead', 'a lost session counts for all rows of a batch');
+
+create('delayed_batch', 'lease', 'FUNCTION', 'batch_size => 2');
+start('delayed_batch');
+interrupt('delayed_batch', 'terminate');
+drain('delayed_batch');
+is(result('delayed_batch'), '1|55R01 55R01|delayed 2, delayed 2', 'a lost batch with leases waits for its backoff');
+
+# The batch's own loss is not recorded, but with advisory locks its claim has used an attempt.
+foreach my $case ([ 'row_lock', 4 ], [ 'advisory', 2 ])
+{
+	my ($form, $failures) = @$case;
+	my $name = create("always_$form", $form, 'FUNCTION', q{batch_size => 2, max_attempts => 2, retry_delay => '0'});
+	my $starts = $failures + 1;
+
+	foreach (1 .. $starts)
+	{
+		start($name);
+		interrupt($name, 'terminate');
+	}
+	drain($name);
+	is( result($name),
+		"$starts|" . join(' ', ('57P02') x $failures) . '|dead, dead',
+		"$form: max_attempts ends a batch that is always lost");
+}
 
 create('slow', 'lease', 'FUNCTION', 'max_attempts => 5');
 start('slow');

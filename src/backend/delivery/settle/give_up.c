@@ -5,8 +5,8 @@
  *
  * A delivery that loses its process cannot settle its row, so the row's next claim does that.  It
  * takes the place of the lost attempt, and fails without a call of the handler.  The backoff and
- * max_attempts then apply as usual.  After a task's first loss, the handler runs immediately
- * instead, because the task is rarely the cause.  An orderly shutdown costs no attempt.
+ * max_attempts then apply as usual.  Only with row locks does a task's first loss go unrecorded,
+ * and the handler runs immediately.  An orderly shutdown costs no attempt.
  *
  * The delivery of a row may also end its process itself, and so it could crash the
  * server repeatedly.  After max_attempts consecutive crashes (three if it is not set), the
@@ -170,8 +170,8 @@ rs_check_lost_attempt(RsDelivery *delivery)
 		return;
 	if (loss.cause >= RS_LOST_TO_OTHER)
 	{
-		bool runs_now = loss.attempt == 1 && !loss.is_repeated && !is_over_cap(delivery) &&
-						subscription->kind == RS_FOR_QUEUE;
+		bool runs_now = delivery->engine->form->locks_rows && loss.attempt == 1 &&
+						!loss.is_repeated && !is_over_cap(delivery);
 
 		if (follows(delivery, &loss) && !runs_now)
 		{
@@ -181,6 +181,12 @@ rs_check_lost_attempt(RsDelivery *delivery)
 		/* With a row lock, a second loss would undo the record. */
 		if (!delivery->engine->form->locks_rows && !delivery->row.has_expired)
 			record_loss(delivery, loss.attempt);
+	}
+	/* The rows of a lost batch have no entries of their own, but their leases identify them. */
+	if (delivery->row.has_expired && rs_batch_has_crashed(subscription->id))
+	{
+		fail_lost_attempt(delivery);
+		return;
 	}
 	/* These rules need only the row, so they also hold for batches, and after a power failure. */
 	if (is_over_cap(delivery) && (delivery->row.has_expired || rs_starts_once(subscription)))
