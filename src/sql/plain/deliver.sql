@@ -587,8 +587,9 @@ DECLARE
 	watched pg_catalog.text;
 	level pg_catalog.text;
 	is_open boolean := false;
-	-- work serves other subscriptions while a table is locked.  serve cannot keep a delivery for its next CALL.
-	waits boolean := NOT state.is_work OR state.stop_key IS NOT NULL AND state.step <> 'claim';
+	-- work serves other subscriptions while a table is locked.  But no CALL may end before it has written a handler's
+	-- result, and serve cannot keep a claimed task for its next CALL.
+	waits boolean := NOT state.is_work OR state.step = 'settle' OR state.stop_key IS NOT NULL AND state.step <> 'claim';
 	has_leases boolean := queue.locked_until_column IS NOT NULL;
 	result ruststream_internal.state;
 	error ruststream_internal.error;
@@ -675,7 +676,9 @@ EXCEPTION
 			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 		state.is_undone := true;
 		state.recorded_rows := NULL;
-		IF error.code = '55P03' AND state.is_work AND NOT is_open THEN
+		IF error.code = '55P03' AND state.step = 'settle' AND NOT is_open THEN
+			RETURN state; -- a migration outlasts lock_timeout, so wait again
+		ELSIF error.code = '55P03' AND state.is_work AND NOT is_open THEN
 			-- The table is locked.  work repeats this step in a later time slice.
 			state.is_idle := true;
 			RETURN state;

@@ -102,6 +102,21 @@ is(sql(q{SELECT ruststream.cancel('jobs', 1)}), 't', 'cancel does not wait for a
 open_gate($worker);
 is(result() . sql(q{SELECT to_regclass('effect')}), '1||', 'the writes are undone, and that is no failure');
 
+# A migration that waits for a handler gets its lock before the settlement does.
+jobs($forms{lease}, 'transactional => false', "$gate; SET lock_timeout = '10 ms'");
+$worker = start_until_gate(q{CALL ruststream.work('0 s')});
+my $migration = $node->background_psql('postgres');
+$migration->query_until(qr/locking/, "BEGIN;\n\\echo locking\nLOCK jobs;\n");
+wait_until($node, 'SELECT count(*) = 2 FROM pg_locks WHERE NOT granted');
+sql('SELECT pg_advisory_unlock(1, 1)');
+my $waits = q{FROM pg_locks WHERE NOT granted AND mode = 'RowExclusiveLock'};
+wait_until($node, "SELECT count(*) = 1 $waits");
+wait_until($node, "SELECT count(*) = 1 $waits AND waitstart > '" . sql('SELECT now()') . "'");
+$migration->query_safe('COMMIT');
+$migration->quit;
+$worker->finish;
+is(result(), '1|completed|', "a handler's result is written after a migration, despite lock_timeout");
+
 # ----------------------------------------------------------------------- timers
 
 for my $form (qw(row_lock lease))
