@@ -37,6 +37,7 @@
 #include "utils/memutils.h"
 #include "utils/rls.h"
 #include "utils/portal.h"
+#include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
 /*
@@ -166,6 +167,9 @@ drop_temporary_tables(void)
 	StartTransactionCommand();
 	PushActiveSnapshot(GetTransactionSnapshot());
 	ResetTempTableNamespace();
+	/* If we have dropped a table, the handler's plans may still refer to its row type. */
+	if (TransactionIdIsValid(GetTopTransactionIdIfAny()))
+		ResetPlanCache();
 	PopActiveSnapshot();
 	CommitTransactionCommand();
 }

@@ -47,4 +47,6 @@ BEGIN
 				NULL; -- the cursor belongs to a loop of the caller, or the object was dropped with another one
 		END;
 	END LOOP;
+	-- The handler's plans may refer to a dropped table's row type, which PostgreSQL does not notice.
+	DISCARD PLANS;
 END $$;

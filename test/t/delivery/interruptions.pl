@@ -48,7 +48,12 @@ BEGIN
 	END IF;
 END $$;
 CREATE FUNCTION hang_task(jsonb) RETURNS void LANGUAGE sql AS 'SELECT hang()';
-CREATE FUNCTION pass(jsonb) RETURNS void LANGUAGE sql AS '';
+-- This handler fails if an earlier call has left its temporary table, or a plan with that table's type.
+CREATE FUNCTION pass(jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	CREATE TEMP TABLE scratch (n integer);
+	PERFORM * FROM jsonb_populate_record(NULL::scratch, '{}');
+END $$;
 SELECT ruststream.subscribe('other', ruststream.create_queue('other'), 'pass', max_attempts => 1)
 SQL
 	return;

@@ -27,6 +27,7 @@
 #include "utils/guc_tables.h"
 #include "utils/memutils.h"
 #include "utils/portal.h"
+#include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
 /* --------------------------------------------------------------- advisory locks */
@@ -337,6 +338,9 @@ remove_what_was_left(void)
 							 PERFORM_DELETION_INTERNAL | PERFORM_DELETION_QUIETLY);
 	PopActiveSnapshot();
 	free_object_addresses(temporary);
+	/* If we have dropped a table, the handler's plans may still refer to its row type. */
+	if (TransactionIdIsValid(GetTopTransactionIdIfAny()))
+		ResetPlanCache();
 	/* The next transaction must start without a snapshot. */
 	SPI_commit();
 }
