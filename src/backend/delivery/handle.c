@@ -17,6 +17,10 @@
 #include "utils/memutils.h"
 #include "utils/plancache.h"
 #include "utils/snapmgr.h"
+#include "miscadmin.h"
+
+/* How long to wait for the second signal of a cancel. */
+#define SECOND_SIGNAL_MSEC 20
 
 /* How long an interrupted delivery keeps its row for ruststream.cancel, at most. */
 #define CANCEL_WAIT_MSEC 100
@@ -66,6 +70,12 @@ keep_handler_error(RsEngine *engine)
 {
 	ErrorData *error = rs_keep_error(engine, NULL);
 
+	/* PostgreSQL signals the process and then its group.  The settlement must survive both. */
+	if (rs_is_callers_cancel(engine, error))
+	{
+		pg_usleep(SECOND_SIGNAL_MSEC * 1000L);
+		QueryCancelPending = false;
+	}
 	if (error->sqlerrcode == ERRCODE_INVALID_TRANSACTION_TERMINATION && error->hint == NULL)
 		error->hint = "Return an outcome instead, because a handler must not end the transaction "
 					  "of its delivery.";

@@ -61,6 +61,13 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF ruststream_internal.is_cancel(error) THEN
+		-- PostgreSQL signals the process and then its group.  A late second signal must not abort the settlement.
+		BEGIN
+			PERFORM pg_sleep(0.02);
+		EXCEPTION
+			WHEN query_canceled THEN
+				NULL;
+		END;
 		state.error := error;
 		state.has_earlier_tasks := state.has_earlier_tasks OR NOT is_first;
 		state.is_excused := ruststream_internal.is_excused(state, s, d, began);
