@@ -97,6 +97,12 @@ def test_a_long_handler_holds_up_no_other_and_a_shutdown_hands_it_back(db, work,
     assert (db.done(), db.failures()) == ([HANGS, 1], [])
 
 
+def test_a_failure_is_logged(db, work, caplog):
+    subscribe(db, "bad", "[]")
+    work()
+    db.until(lambda: 'subscription "bad": delivery of row 1 failed' in caplog.text)
+
+
 def test_a_handler_may_finish_within_the_grace(db, work, monkeypatch):
     monkeypatch.setattr("pg_ruststream.worker.heartbeat.INTERVAL", 0)
     subscribe(db, "slow", HANGS)

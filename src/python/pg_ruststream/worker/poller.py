@@ -18,6 +18,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
+from ..logs import log
 from .executor import CLEANUP
 from .heartbeat import Heartbeat
 from .mailbox import Mailbox
@@ -51,6 +52,13 @@ class _Subscription:
     wait: float = 0  # after its last slice; 0 if that has found a task
     skipped_until: float = -math.inf
     served_at: float = -math.inf  # when its last slice returned
+
+
+def _log_warning(notice: psycopg.errors.Diagnostic) -> None:
+    """Log a warning of the server, which reports a few failed tasks per minute."""
+    if notice.severity_nonlocalized == "WARNING":
+        # The message can quote a payload, which must not forge a line of the log.
+        log.warning("%s", " ".join(str(notice.message_primary).splitlines()))
 
 
 class Poller:
@@ -203,7 +211,10 @@ class Poller:
         set_timer = "SELECT ruststream_internal.set_timer(%s)"
         call = "CALL ruststream_internal.serve(%s, %s, NULL)"
         name = subscription.name
+        is_new = session.is_lost
         with session.connection() as connection:
+            if is_new:
+                connection.add_notice_handler(_log_warning)
             if self.worker.is_stopping:  # Connecting can take long.
                 return 0
             cursor = psycopg.ClientCursor(connection, row_factory=tuple_row)
