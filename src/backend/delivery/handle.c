@@ -13,11 +13,11 @@
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
+#include "miscadmin.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
 #include "utils/plancache.h"
 #include "utils/snapmgr.h"
-#include "miscadmin.h"
 
 /* How long to wait for the second signal of a cancel. */
 #define SECOND_SIGNAL_MSEC 20
