@@ -185,6 +185,8 @@ sub subscribe
 	$argument{handler} = $self->handler($scenario);
 	delete $settings{decode};
 	$settings{dead_letter} = 'graveyard' if $settings{dead_letter};
+	# A crashed attempt has a backoff here, for which a drain does not wait.
+	$settings{retry_delay} //= 0 if grep { $_ eq 'kill' } @{ $scenario->{meanwhile} // [] };
 	$argument{$_} = literal($settings{$_}) for keys %settings;
 	my ($text, $well) = $self->try('SELECT ruststream.subscribe(' . arguments(%argument) . ')');
 	$self->{warned} = $text;
