@@ -301,9 +301,8 @@ sub test_heartbeats
 		'app',
 		q{CREATE FUNCTION app.yearly() RETURNS void LANGUAGE sql AS ''},
 		q{SELECT ruststream.schedule('yearly', '@yearly', 'app.yearly')});
-	is( $run->('app', $beat->(7, qq({"yearly": $full})), $list),
-		"1\nyearly|web|7|1|0|0|{}",
-		'a heartbeat can name a schedule');
+	is($run->('app', $beat->(7, qq({"yearly": $full})), $list),
+		"1\nyearly|web|7|1|0|0|{}", 'a heartbeat can name a schedule');
 	$run->('app', q{SELECT ruststream.unschedule('yearly')});
 
 	for my $bad ('[]', '{"served": 1}', '{"served": {"slots": -1, "free_slots": 0, "tasks": []}}')
