@@ -161,7 +161,12 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF to_regclass('ruststream_internal.subscription') IS NULL THEN
+	-- A script has given this function to an ordinary role, and check_schemas() is just taking it back.
+	IF TG_EVENT = 'ddl_command_start'
+		AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname = current_user AND r.rolsuper)
+	THEN
+		RETURN;
+	ELSIF to_regclass('ruststream_internal.subscription') IS NULL THEN
 		RETURN;
 	ELSIF TG_EVENT = 'ddl_command_start' THEN
 		PERFORM ruststream_internal.store_successors();
