@@ -361,11 +361,13 @@ settle_cancelled(RsClaim *claim)
 		settle_failed(claim, claim->current, claim->current_count,
 					  claim->stage == RS_STAGE_SETTLE ? RS_ATTEMPT_SETTLE_ERROR : RS_ATTEMPT_ERROR);
 	}
-	PG_FINALLY();
+	PG_CATCH();
 	{
 		unlock_all(claim);
+		PG_RE_THROW();
 	}
 	PG_END_TRY();
+	unlock_all(claim);
 }
 
 /* Handle an error of the claim itself, which no particular row has caused. */
