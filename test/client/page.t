@@ -269,7 +269,7 @@ if (has_extension())
 		q{SELECT ruststream.schedule('hanging', '@yearly', 'hang')},
 		q{SELECT ruststream.run_now('hanging')});
 	interrupt('hanging');
-	shows('[data-key=Runs]', qr/2 attempts.*succeeded/s, 'Interrupt ends the attempt of a schedule, which is retried');
+	shows('[data-key=Runs]', qr/took \d.*discarded/s, 'Interrupt discards the run of a schedule');
 	app(q{SELECT ruststream.unschedule('hanging')});
 }
 
