@@ -211,35 +211,41 @@ for my $case (qw(timeout cancel termination shutdown crash))
 	check($_, $case) for @databases;
 }
 
-# One job of pg_cron serves all subscriptions.  pg_cron starts such a job whenever its launcher starts, which saves
-# waiting for the next minute.
+sub restart_with
+{
+	my ($library) = @_;
+
+	$node->append_conf('postgresql.conf', "shared_preload_libraries = '$library'");
+	$node->restart;
+	return;
+}
+
+# One session of pg_cron serves all subscriptions.  Instead of a job per minute, many jobs run one after the other when
+# the server starts.
 if (long_run())
 {
 	$node->safe_psql('postgres', "DROP DATABASE $_ (FORCE)") for @databases;
 	create_database('plain_cron');
-	$node->append_conf('postgresql.conf', "shared_preload_libraries = 'pg_cron'\ncron.host = '@{[ $node->host ]}'");
-	$node->restart;
+	$node->append_conf('postgresql.conf', "cron.max_running_jobs = 1\ncron.host = '@{[ $node->host ]}'");
+	restart_with('pg_cron');
 	$node->safe_psql('postgres', <<'SQL');
 CREATE EXTENSION pg_cron;
-SELECT cron.schedule_in_database('work', '@reboot', $$CALL ruststream.work('1 s')$$, 'plain_cron', 'app')
+SELECT cron.schedule_in_database('work ' || i, '@reboot', $$CALL ruststream.work('1 s')$$, 'plain_cron', 'app')
+FROM generate_series(1, 100) AS i
 SQL
+	restart_with('');
 	for my $case (qw(timeout termination))
 	{
 		create_tasks('plain_cron', $case);
 		sql('plain_cron', qq{SELECT ruststream.publish('other', '"$case"')});
 		sql('plain_cron', q{ALTER ROLE app SET statement_timeout = '4 s'}) if $case eq 'timeout';
-		for (1 .. 40)
-		{
-			last if !unfinished('plain_cron');
-			$node->safe_psql('postgres', 'TRUNCATE cron.job_run_details');
-			$node->safe_psql('postgres', "SELECT pg_terminate_backend($_)") for backends_of($node, 'pg_cron launcher');
-			repeat_until(
-				sub {
-					interrupt($case) if $case ne 'timeout';
-					$node->safe_psql('postgres',
-						q{SELECT count(*) FROM cron.job_run_details WHERE status IN ('succeeded', 'failed')});
-				});
-		}
+		restart_with('pg_cron');
+		repeat_until(
+			sub {
+				interrupt($case) if $case ne 'timeout';
+				return !unfinished('plain_cron') && sql('plain_cron', $is_idle) eq 't';
+			});
+		restart_with('');
 		sql('plain_cron', 'ALTER ROLE app RESET statement_timeout');
 		# If the other queue has used a part of the timer, the next task gets a free start.
 		check('plain_cron', $case, $case eq 'timeout' ? 1 : 0);
