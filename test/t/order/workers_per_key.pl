@@ -162,8 +162,10 @@ SQL
 
 		sql('TRUNCATE seen; SELECT pg_advisory_lock(1, 0)');
 		make(
-			$name, $form,
-			"$settings, workers => 0" . ($form eq 'row_lock' ? ', deliveries_per_commit => 10' : ''),
+			$name,
+			$form,
+			"$settings, workers => 0, retry_delay => '0'"
+			  . ($form eq 'row_lock' ? ', deliveries_per_commit => 10' : ''),
 			('a') x 30);
 		$start->($_) for 1 .. 3;
 		ask(session(), "CALL ruststream.drain('$name')");    # A fourth row would wait at the gate.
