@@ -330,4 +330,14 @@ typedef TU_UpdateIndexes RsIndexesToUpdate;
 #endif
 #endif
 
+/* Run a portal to its end.  Version 18 has dropped the argument run_once. */
+#if PG_VERSION_NUM < 180000
+#define rs_portal_run(portal, is_top_level, receiver)                                              \
+	((void) PortalRun(portal, FETCH_ALL, is_top_level, true, receiver, receiver,                   \
+					  &(QueryCompletion){0}))
+#else
+#define rs_portal_run(portal, is_top_level, receiver)                                              \
+	((void) PortalRun(portal, FETCH_ALL, is_top_level, receiver, receiver, &(QueryCompletion){0}))
+#endif
+
 #endif /* RUSTSTREAM_COMPAT_H */

@@ -298,7 +298,7 @@ rs_handler_call(const RsSubscription *subscription, const RsCall *call)
 	PgStat_FunctionCallUsage usage;
 	Datum result;
 
-	Assert(call->count > 0 && !handler->is_procedure);
+	Assert(call->count > 0 && !handler->can_commit);
 
 	/* Privileges may have changed since the subscription was loaded. */
 	if (rs_proc_aclcheck(handler->function, GetUserId(), ACL_EXECUTE) != ACLCHECK_OK)

@@ -14,6 +14,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
+#include "backend/compat.h"
 #include "backend/delivery/base/handler.h"
 
 #include "executor/tstoreReceiver.h"
@@ -140,11 +141,7 @@ rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 	descriptor = portal->tupDesc != NULL ? CreateTupleDescCopy(portal->tupDesc) : NULL;
 	SetTuplestoreDestReceiverParams(receiver, store, context, false, NULL, NULL);
 
-#if PG_VERSION_NUM < 180000
-	(void) PortalRun(portal, FETCH_ALL, true, true, receiver, receiver, NULL);
-#else
-	(void) PortalRun(portal, FETCH_ALL, true, receiver, receiver, NULL);
-#endif
+	rs_portal_run(portal, /* is_top_level */ true, receiver);
 
 	MemoryContextSwitchTo(context);
 	if (!handler->returns_void)

@@ -41,7 +41,7 @@
 bool
 rs_starts_once(const RsSubscription *subscription)
 {
-	return subscription->handler.is_procedure && subscription->policy.max_attempts == 1;
+	return subscription->handler.can_commit && subscription->policy.max_attempts == 1;
 }
 
 static ErrorData *
