@@ -327,6 +327,25 @@ sub test_schedules
 		is(rows('TABLE seen'), 'America/Lima', ".. and then only the task, in the server's zone");
 		rows("CALL ruststream.drain('tick')");
 	}
+
+	# Remove the schedule's zone, add one, and remove it again.
+	for my $case (
+		[ '', 'America/Lima|00' ],
+		[ ", time_zone => 'Asia/Tokyo'", 'Asia/Tokyo|15' ],
+		[ ', time_zone => NULL', 'America/Lima|00' ],
+		[ ", time_zone => 'UTC'", 'UTC|00' ])
+	{
+		my ($argument, $expected) = @$case;
+
+		rows("TRUNCATE seen; SELECT ruststream.schedule('tick', '\@yearly', 'note'$argument)");
+		rows("SELECT ruststream.run_now('tick')");
+		rows("CALL ruststream.drain('tick')");
+		is( rows(
+				"SELECT zone || to_char(next_time AT TIME ZONE 'UTC', '|HH24')
+				FROM seen, ruststream.schedules WHERE name = 'tick'"),
+			$expected,
+			"the zone of a run, and the hour of the next one$argument");
+	}
 	return;
 }
 
