@@ -142,9 +142,10 @@ settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 {
 	const RsSubscription *subscription = delivery->engine->subscription;
 	const rs_table *table = &subscription->queue.table;
+	rs_policy policy = rs_policy_of(delivery);
 
 	delivery->is_recorded = false; /* the delivery has a new error */
-	delivery->settlement = rs_settle(table, &subscription->policy, status, RS_OUTCOME_ACK,
+	delivery->settlement = rs_settle(table, &policy, status, RS_OUTCOME_ACK,
 									 /* has_answer_delay */ false, delivery->row.attempt);
 	if (!try_to_settle(delivery, /* settles */ true, /* records */ true))
 	{
@@ -452,7 +453,7 @@ rs_recover(RsClaim *claim)
 	if (is_transient && !count_transient(claim))
 	{
 		/* A task with a single start must not lose it before its handler has begun. */
-		if (rs_starts_once(engine->subscription))
+		if (rs_starts_once(claim->current))
 			hand_back_all(claim);
 		else
 			release_all(claim);

@@ -10,7 +10,7 @@
  *	reason	is stored in the header ruststream-reason
  *
  * A queue that keeps its ended rows needs the role outcome.  Without it, the call only interrupts, and returns false.
- * For a schedule, it makes the run fail, and returns whether there was one.
+ * For a schedule's name, it discards the running run, even one of run_now, and returns whether there was one.
  *
  * Errors: 42704 not a queue, 42501, 55P03 lock_timeout has passed, 55000 it is the handler's own task, or a trigger
  * keeps the row, 22004 the queue is null.

@@ -130,6 +130,15 @@ rs_end_user_code(const RsSession *session)
 	session->drop_cursors();
 }
 
+/* Return true if a crash must not undo the attempt that a claim has counted. */
+static bool
+needs_durable_claims(const RsSubscription *subscription)
+{
+	/* run_now starts a handler that can commit only once, even without max_attempts. */
+	return subscription->policy.max_attempts > 0 ||
+		   (subscription->kind == RS_FOR_SCHEDULE && subscription->handler.can_commit);
+}
+
 void
 rs_engine_commit(RsEngine *engine, bool is_claim)
 {
@@ -137,7 +146,7 @@ rs_engine_commit(RsEngine *engine, bool is_claim)
 	/* Finish the settlement's triggers first, so that their settings are restored, too. */
 	rs_end_user_code(engine->session);
 	AtEOXact_GUC(false, engine->nest_level);
-	if (is_claim && engine->subscription->policy.max_attempts == 0)
+	if (is_claim && !needs_durable_claims(engine->subscription))
 		(void) set_config_option("synchronous_commit", "off", PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_LOCAL, true, 0, false);
 	rs_fence_commit();

@@ -38,10 +38,24 @@
 /* Each claim skips the rows that are quarantined, one by one. */
 #define MAX_QUARANTINED 1000
 
-bool
-rs_starts_once(const RsSubscription *subscription)
+rs_policy
+rs_policy_of(const RsDelivery *delivery)
 {
-	return subscription->handler.can_commit && subscription->policy.max_attempts == 1;
+	const RsSubscription *subscription = delivery->engine->subscription;
+	rs_policy policy = subscription->policy;
+
+	/* The id of a regular run is the name of its schedule. */
+	if (subscription->kind == RS_FOR_SCHEDULE &&
+		strcmp(delivery->row.id_text, subscription->name) != 0)
+		policy.max_attempts = 1;
+	return policy;
+}
+
+bool
+rs_starts_once(const RsDelivery *delivery)
+{
+	return delivery->engine->subscription->handler.can_commit &&
+		   rs_policy_of(delivery).max_attempts == 1;
 }
 
 static ErrorData *
@@ -64,7 +78,7 @@ record_loss(const RsDelivery *delivery, int64 attempt)
 	engine->has_recorded_failures = true;
 	rs_stats_count(RS_COUNT_FAILED);
 	rs_stats_score(engine->subscription_id,
-				   rs_health_event_of_expiry(attempt, engine->subscription->policy.max_attempts),
+				   rs_health_event_of_expiry(attempt, rs_policy_of(delivery).max_attempts),
 				   engine->subscription->kind == RS_FOR_SCHEDULE);
 }
 
@@ -110,7 +124,7 @@ continue_attempt(RsDelivery *delivery)
 static bool
 is_over_cap(const RsDelivery *delivery)
 {
-	int cap = delivery->engine->subscription->policy.max_attempts;
+	int cap = rs_policy_of(delivery).max_attempts;
 
 	return cap > 0 && delivery->row.attempt > cap;
 }
@@ -119,13 +133,13 @@ is_over_cap(const RsDelivery *delivery)
 static bool
 give_up(RsDelivery *delivery, int crashes)
 {
-	const rs_policy *policy = &delivery->engine->subscription->policy;
-	int limit = policy->max_attempts > 0 ? policy->max_attempts : DEFAULT_LIMIT;
+	rs_policy policy = rs_policy_of(delivery);
+	int limit = policy.max_attempts > 0 ? policy.max_attempts : DEFAULT_LIMIT;
 
 	if (crashes == 0 || (crashes < limit && !is_over_cap(delivery)))
 		return false;
 	/* A crash beyond the limit means that the move to the dead letters has crashed, too. */
-	delivery->is_quarantined = !policy->has_dead_letter || crashes > limit;
+	delivery->is_quarantined = !policy.has_dead_letter || crashes > limit;
 	delivery->answer =
 		(RsAnswer){.outcome = delivery->is_quarantined ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
 	delivery->is_given_up = true;
@@ -189,7 +203,7 @@ rs_check_lost_attempt(RsDelivery *delivery)
 		return;
 	}
 	/* These rules need only the row, so they also hold for batches, and after a power failure. */
-	if (is_over_cap(delivery) && (delivery->row.has_expired || rs_starts_once(subscription)))
+	if (is_over_cap(delivery) && (delivery->row.has_expired || rs_starts_once(delivery)))
 		fail_lost_attempt(delivery);
 }
 

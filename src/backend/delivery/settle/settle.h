@@ -31,8 +31,11 @@ extern void rs_ack_batch(const RsClaim *claim);
 
 /* --------------------------------------------------------------- give_up.c */
 
-/* Return true if the handler has one attempt, and a rollback cannot undo it. */
-extern bool rs_starts_once(const RsSubscription *subscription);
+/* Return the subscription's policy for this row.  A run that run_now has added has one attempt. */
+extern rs_policy rs_policy_of(const RsDelivery *delivery);
+
+/* Return true if the row has one attempt, and a rollback cannot undo its handler. */
+extern bool rs_starts_once(const RsDelivery *delivery);
 
 /*
  * Account for an earlier delivery of the row that has lost its process, in the claim's transaction.

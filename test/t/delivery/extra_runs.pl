@@ -1,0 +1,107 @@
+# A run that run_now adds has one attempt, however it fails, in both editions.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('extra_runs', conf => "ruststream.workers = off\nlog_statement = none");
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; CREATE DATABASE plain OWNER app; GRANT CREATE ON SCHEMA public TO app');
+my @as_app = (extra_params => [ '-U', 'app' ]);
+$node->safe_psql('plain', slurp_file(plain_script()), @as_app);
+
+my $database;
+my $drain = "CALL ruststream.drain('pay', 1);";
+my $hang = 'PERFORM pg_sleep(600)';
+
+sub sql { return $node->safe_psql($database, "SET client_min_messages = error; $_[0]", @as_app); }
+
+# Return the statement that defines the handler with this body.
+sub handler
+{
+	return "CREATE OR REPLACE FUNCTION pay() RETURNS ruststream.outcome LANGUAGE plpgsql
+		AS \$\$ BEGIN $_[0]; RETURN ruststream.ack(); END \$\$;";
+}
+
+sub add_run
+{
+	my ($body, $timeout) = @_;
+
+	$timeout //= 'NULL';
+	return sql(
+		handler($body)
+		  . "SELECT ruststream.schedule('pay', '0 0 29 2 *', 'pay', retry_delay => '0', timeout => $timeout);
+		SELECT ruststream.run_now('pay')");
+}
+
+# Start a run that hangs, and return its psql.
+sub start_hanging
+{
+	add_run($hang);
+	my $psql =
+	  IPC::Run::start([ 'psql', '-X', '-U', 'app', '-d', $node->connstr($database), '-c', $drain ], '>&', '/dev/null');
+	wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+	return $psql;
+}
+
+# Fix the handler, and check that the run keeps its result.
+sub stays
+{
+	my ($result, $cause) = @_;
+
+	return is(
+		sql(handler('INSERT INTO payout VALUES (1)')
+			  . "$drain $drain
+			SELECT result, attempts, (SELECT count(*) FROM payout) FROM ruststream.schedule_runs ORDER BY run_at DESC LIMIT 1"),
+		"$result|1|0",
+		"$database: an extra run is not repeated after $cause");
+}
+
+for my $name (qw(plain postgres))
+{
+	$database = $name;
+	sql('CREATE TABLE payout (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)');
+	for my $body (
+		'PERFORM 1 / 0',
+		'RETURN ruststream.retry()',
+		"RETURN ruststream.retry_after('0')",
+		'INSERT INTO payout VALUES (1), (1)')
+	{
+		add_run($body);
+		sql($drain);
+		stays('failed', $body);
+	}
+
+	my $psql = start_hanging();
+	sql("SELECT pg_terminate_backend(pid, 180000) FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+	$psql->finish;
+	stays('failed', 'a lost session');
+
+	$psql = start_hanging();
+	# This commit also writes the claim to disk.
+	sql('SET synchronous_commit = on; TRUNCATE payout');
+	$node->stop('immediate');
+	$psql->finish;
+	$node->start;
+	stays('failed', 'a crash');
+}
+
+add_run($hang, "'50 ms'");
+sql($drain);
+stays('failed', 'a timeout');
+
+my $psql = start_hanging();
+sql("SELECT ruststream.schedule('other', '0 0 29 2 *', 'pay')");
+is(sql("SELECT ruststream.cancel('ruststream.schedule', 'other')"), 'f', 'cancel spares the run of another schedule');
+is(sql("SELECT ruststream.cancel('ruststream.schedule', 'pay')"),
+	't', "cancel finds an extra run by the schedule's name")
+  or die 'the run still hangs';
+$psql->finish;
+stays('discarded', 'a cancel');
+
+$node->stop;
+done_testing();
