@@ -31,6 +31,15 @@ def come_due(db, name):
     return look(db, name)
 
 
+def reach_time(db, name):
+    """Make the next regular run of a schedule due."""
+    with psycopg.connect(dbname=db.connection.info.dbname) as admin:
+        move = (
+            "UPDATE ruststream.schedule SET run_at = now(), due = now() WHERE id = %s"
+        )
+        admin.execute(move, [name])
+
+
 def scheduled(db, column="name"):
     return db.column(f"SELECT {column} FROM ruststream.schedules ORDER BY name")
 
@@ -117,10 +126,41 @@ def test_a_run_ends_as_its_task_does(db, retention):
 
 
 @pytest.mark.long
+def test_the_task_of_an_extra_run_has_one_attempt(db):
+    cron("0 3 1 6 *", name="x", max_attempts=5)(lambda at: 1 / 0)
+    apply(db.connection)
+    come_due(db, "x")
+    run_pending(db.connection, raise_errors=False)
+    assert db.tasks("outcome") == ["dead"]
+    assert look(db, "x") == [("failed", 1)]
+
+
+@pytest.mark.long
+def test_an_extra_run_precedes_later_times(db):
+    cron("0 3 1 6 *", name="x")(lambda at: None)
+    apply(db.connection)
+    db.execute("SELECT ruststream.alter_subscription('x', workers => 0)")
+    db.execute("SELECT ruststream.run_now('x')")
+    # The extra run still snoozes when the next time comes.
+    with psycopg.connect(dbname=db.connection.info.dbname) as admin:
+        admin.execute(
+            "UPDATE ruststream.schedule SET due = due + '1 h' WHERE id <> 'x'"
+        )
+    reach_time(db, "x")
+    db.execute("CALL ruststream.drain('x', 1)")
+    assert db.groups() == []
+    look(db, "x")
+    assert run_pending(db.connection) == 1
+    assert look(db, "x") == [("succeeded", 1), ("waiting", 0)]
+    assert run_pending(db.connection) == 1
+
+
+@pytest.mark.long
 def test_a_failed_attempt_is_one_failure_of_the_schedule(db, work):
     cron("0 3 1 6 *", name="x", retry_delay=3600)(lambda at: 1 / 0)
     work()
-    db.execute("SELECT ruststream.run_now('x')")
+    reach_time(db, "x")
+    look(db, "x")
     db.until("result = 'failed' FROM ruststream.schedules")
     db.until("count(*) > 0 FROM ruststream.failure WHERE subscription = 'x'")
     assert look(db, "x") == [("failed", 1)]

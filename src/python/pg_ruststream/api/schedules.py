@@ -2,7 +2,7 @@
 
 Each is a schedule of ruststream.schedule, and a row of the same name that describes its
 task.  All share one SQL handler.  It adds the fields "schedule" and "scheduled_at" to
-the payload, and never changes an existing task.
+the payload, and "extra_run" for run_now.  It never changes an existing task.
 
 The handler snoozes while the task is open, fails when it fails, and ends as it has ended.
 So the state of the schedule describes the function.  The handler polls, because a task
@@ -87,8 +87,10 @@ BEGIN
             WHEN failure.attempt >= run.attempts THEN 'failed' ELSE 'waiting' END;
         run.ended_at := CASE WHEN result = 'failed' THEN failure.at END;
         run.error := failure.message;
-        -- Fail once for each failed attempt of the task.
-        answer := CASE WHEN failure.attempt >= delivery.attempt
+        -- Fail once for each failed attempt of the task.  A failure would finish an
+        -- extra run, so that run waits for the outcome of its task.
+        answer := CASE
+            WHEN failure.attempt >= delivery.attempt AND delivery.id = delivery.subscription
             THEN ruststream.retry_after(run.delay, failure.message)
             ELSE ruststream.snooze(run.delay) END;
     END IF;
@@ -132,6 +134,9 @@ BEGIN
 
     IF own.is_cron THEN
         own.payload := jsonb_set(own.payload, '{args}', jsonb_build_array(at));
+    END IF;
+    IF delivery.id <> own.name THEN
+        own.payload := own.payload || jsonb_build_object('extra_run', true);
     END IF;
     DELETE FROM ruststream_tasks.last_run WHERE name = own.name;
     INSERT INTO ruststream_tasks.last_run (name, run_at, task_id)

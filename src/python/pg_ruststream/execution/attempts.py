@@ -106,7 +106,7 @@ class Attempt:
             self.handler = subscription.handler(self.delivery)
         except Exception as error:
             self.error = self.error or error
-        self.policy = subscription.policy(self.handler)
+        self.policy = subscription.policy(self.delivery, self.handler)
         self.delivery.is_last_attempt = subscription.is_last(self.delivery, self.policy)
         # Only a worker that has the function knows its max_attempts.
         is_unknown = isinstance(self.error, UnknownTask)

@@ -72,8 +72,16 @@ class Subscription:
             return [tasks.handlers[self.name]]
         return [t for t in list(tasks.tasks.values()) if t.queue == self.name]
 
-    def policy(self, handler: Handler | None) -> Policy:
+    def is_extra_run(self, delivery: Delivery) -> bool:
+        """Return true if a schedule has enqueued this task for run_now."""
+        payload = delivery.row.get("payload")
+        is_task = self.name not in tasks.handlers
+        return is_task and isinstance(payload, dict) and "extra_run" in payload
+
+    def policy(self, delivery: Delivery, handler: Handler | None) -> Policy:
         own = handler.max_attempts if handler else definitions.MAX_ATTEMPTS
+        if self.is_extra_run(delivery):
+            own = 1
         most = min(filter(None, [own, self.max_attempts]), default=math.inf)
         if not handler:
             return Policy(most, None, None)

@@ -68,7 +68,7 @@ class Job:
         if self.has_lease:
             self.delivery, _ = subscription.decode(row)
         handler = subscription.loaded_handler(self.delivery)
-        self.policy = subscription.policy(handler)
+        self.policy = subscription.policy(self.delivery, handler)
         self.is_known = handler is not None
         self.is_async = bool(handler and handler.is_async)
         self.has_coroutine = bool(handler and handler.has_coroutine)
