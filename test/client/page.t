@@ -25,7 +25,7 @@ SQL
 	'CREATE FUNCTION report() RETURNS void LANGUAGE sql AS $$ INSERT INTO run VALUES (now()) $$',
 	qq{SELECT ruststream.subscribe('mails', 'mails', 'send', workers => $workers, max_attempts => 1)},
 	q{SELECT ruststream.subscribe('events', 'events', 'send', workers => 0)},
-	q{SELECT ruststream.schedule('report', '@yearly', 'report')},
+	q{SELECT ruststream.schedule('report', '@yearly', command => 'SELECT report()')},
 	qq{SELECT ruststream.publish('mails', jsonb_build_object('wrong', '$evil', 'n', n)) FROM generate_series(1, 3) AS n},
 	q{INSERT INTO events (payload) SELECT '{}' FROM generate_series(1, 1000000)});
 app(q{CALL ruststream.drain('mails')}) unless has_extension();
@@ -260,6 +260,7 @@ $browser->click(button('run'));
 becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') },
 	1, '.. and has run');
 shows('[data-key=Runs]', qr/started.*took \d.*succeeded/s, '.. as its list of runs shows');
+shows('[data-key=Schedule]', qr/SELECT report\(\)/, 'a schedule shows its command');
 
 if (has_extension())
 {

@@ -84,6 +84,12 @@ is( (ask('GET', "${place}api/subscription?name='"))[1]{error},
 	q{subscription "'" does not exist},
 	'.. and a name cannot inject SQL');
 
+app(q{SELECT ruststream.schedule('tidy', '@yearly', command => 'ANALYZE jobs')});
+my (undef, $tidy) = ask('GET', "${place}api/subscription?name=tidy");
+is($tidy->{schedule}{command}, 'ANALYZE jobs', 'a schedule has its command');
+ok(!exists $tidy->{settings}{handler}, '.. instead of a handler');
+app(q{SELECT ruststream.unschedule('tidy')});
+
 my (undef, $metrics, $type) = ask('GET', "${place}metrics");
 like(
 	$type->{'content-type'},

@@ -671,6 +671,7 @@ function setting([name, value], times = []) {
 function schedule(one, name) {
 	return section('Schedule',
 		h('p', {class: 'message'}, `${one.schedule} (${one.time_zone || 'UTC'})`),
+		one.command && h('pre', {}, one.command),
 		one.result && h('p', {}, `Last run: ${one.result} `, one.last_time && when(one.last_time)),
 		one.next_time && h('p', {}, `Next run: ${new Date(zoned(one.next_time)).toLocaleString()}, `, when(one.next_time)),
 		button('Run now', 'run', name));

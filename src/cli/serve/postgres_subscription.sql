@@ -14,7 +14,8 @@ SELECT jsonb_build_object(
 				SELECT o.name FROM ruststream_internal.options() AS o WHERE 'on_change' <> ALL (o.functions))
 			WHEN s.kind = 'schedule' THEN '{queue, group_name, dead_letter, on_decode_error}'
 			ELSE '{}' END::text[]
-		- CASE WHEN s.kind = 'view' THEN '{handler}' ELSE '{}' END::text[]
+		- CASE WHEN s.kind = 'view' OR s.handler = 'ruststream_internal.run_command()'
+			THEN '{handler}' ELSE '{}' END::text[]
 		- CASE WHEN s.kind = 'queue' AND s.handler IS NULL
 			THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
