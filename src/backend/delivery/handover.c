@@ -8,6 +8,9 @@
  * continues the group scan (ordering_group.c).  This lower bound can hide urgent new rows, so it
  * ends soon after the failures do.  Each leaf has its own lower bounds.
  *
+ * The counts of transient failures precede these positions.  Without them, a row would never reach
+ * the limit if a schedule replaces the worker often.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -90,12 +93,27 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 	Assert(values <= (char *) handover + handover->size);
 }
 
+/* Append the counts that are not zero, and then an empty entry. */
+static void
+hand_over_transients(const RsTransients *transient, StringInfo buffer)
+{
+	StaticAssertStmt(sizeof(RsTransient) % MAXIMUM_ALIGNOF == 0, "the positions must stay aligned");
+
+	for (int i = 0; i < RS_MAX_TRANSIENT; i++)
+	{
+		if (transient->rows[i].count > 0)
+			appendBinaryStringInfo(buffer, (const char *) &transient->rows[i], sizeof(RsTransient));
+	}
+	(void) append(buffer, sizeof(RsTransient));
+}
+
 void
 rs_hand_over(RsEngine *engine)
 {
 	StringInfoData buffer;
 
 	initStringInfo(&buffer);
+	hand_over_transients(&engine->claims.transient, &buffer);
 	if (engine->claims.leaves.current == NULL)
 		hand_over_leaf(engine, InvalidOid, &engine->claims.skipped, &buffer);
 	for (int i = 0; i < list_length(engine->claims.leaves.states); i++)
@@ -105,7 +123,7 @@ rs_hand_over(RsEngine *engine)
 
 		hand_over_leaf(engine, leaf, skipped, &buffer);
 	}
-	if (buffer.len == 0)
+	if (buffer.len == sizeof(RsTransient))
 		return;
 	(void) append(&buffer, sizeof(Handover));
 	rs_sub_leave_handover(engine->subscription_id, buffer.data, buffer.len);
@@ -158,12 +176,17 @@ take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
 void
 rs_take_over(RsEngine *engine)
 {
-	Handover *handover;
+	RsTransient *transient;
 
 	if (rs_skipped_until(engine) != 0)
 		return;
-	for (handover = rs_sub_take_handover(engine->subscription_id);
-		 handover != NULL && handover->id_type == engine->id_type.oid;
+	transient = rs_sub_take_handover(engine->subscription_id);
+	if (transient == NULL)
+		return;
+	for (; transient->count > 0; transient++)
+		engine->claims.transient.rows[transient->id_hash % RS_MAX_TRANSIENT] = *transient;
+	for (Handover *handover = (Handover *) (transient + 1);
+		 handover->id_type == engine->id_type.oid;
 		 handover = (Handover *) ((char *) handover + handover->size))
 	{
 		RsSkipList *skipped = skipped_of(engine, handover->leaf);
