@@ -100,6 +100,7 @@ sub check
 
 	run('subscribe', $url, qw(mailer task --max-attempts 1 --exec), 'grep -qv long || exec sleep 600');
 	run('subscribe', $url, qw(report --schedule @yearly --exec true));
+	run('subscribe', $url, qw(trial --schedule @yearly --exec false));
 	$running{worker} = start({}, 'work', $url);
 	$browser->go("$place#mailer/1");
 	shows('Task 1running', "$engine: a running task");
@@ -119,6 +120,12 @@ sub check
 	$sql->($ask->('why?name=ruststream_schedule&id=report')->{remedy});
 	shows('2 delivered', "$engine: the remedy of why runs it, too");
 	is($next->(), $planned, "$engine: .. and keeps its next time");
+
+	$browser->go("$place#trial");
+	shows('0 delivered', "$engine: a schedule that has not run");
+	press('[data-action=run]');
+	shows('1 failed', "$engine: an extra run fails");
+	is($ask->('subscription?name=trial')->{schedule}{next_time}, $planned, "$engine: .. and is not retried");
 
 	run('subscribe', $url, qw(hook --schedule @yearly --url https://example.org/secret));
 	is($ask->('subscription?name=hook')->{settings}{program},

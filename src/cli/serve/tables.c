@@ -173,14 +173,16 @@ cancel(tables *me, const rs_plan *plan, const char *id)
 
 /*
  * Run a schedule now.  Its next time is computed from run_at, so move run_at back to now.
- * Otherwise this run would replace the next regular run.
+ * Otherwise this run would replace the next regular run.  If a regular run waits for a retry, only
+ * bring that retry forward.
  */
 static json_t *
 run_now(tables *me, const rs_plan *plan)
 {
 	static const char template[] =
 		"UPDATE ruststream_schedule"
-		" SET due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"
+		" SET planned_by = CASE WHEN run_at > :now THEN '" RS_EXTRA_RUN "' ELSE planned_by END,"
+		" due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"
 		" WHERE id = :id AND due > :now"
 		" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)";
 

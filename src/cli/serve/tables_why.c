@@ -132,7 +132,10 @@ make_due(inquiry *why)
 	 * run.
 	 */
 	if (why->plan->subscription.schedule != NULL)
-		now = PRINT("%s, run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END", now, now, now);
+		now = PRINT("%s, planned_by = CASE WHEN run_at > %s THEN '" RS_EXTRA_RUN
+					"' ELSE planned_by END,"
+					" run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END",
+					now, now, now, now);
 	return set_column(why, "{retry_after}", now);
 }
 

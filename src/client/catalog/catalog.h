@@ -99,12 +99,18 @@ typedef enum rs_schedule_event
 	RS_RUN_ENDED
 } rs_schedule_event;
 
+/* The value of ruststream_schedule.planned_by for an extra run, which has one attempt. */
+#define RS_EXTRA_RUN "run now"
+
 extern const ruststream_queue rs_schedule_queue;
 extern bool rs_check_schedule(rs_session *session, const ruststream_subscription *given);
 /* Create, move or delete the row of the plan's schedule, in the open transaction. */
 extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena,
 							 rs_schedule_event event);
-/* Call rs_move_schedule after a change or after a claim.  rs_begin_run also rereads the row. */
+/*
+ * Call rs_move_schedule after a change or after a claim.  rs_begin_run also rereads the row, and
+ * sets the policy's max_attempts for this run.  It leaves no row if the run must not start.
+ */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
 /* Find the scheduled time that follows the current run.  Keep *time if there is no run. */

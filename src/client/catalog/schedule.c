@@ -32,7 +32,7 @@ enum
 	PAUSES, /* the earlier pauses that end after RUN_AT, in order: " start end" in Unix seconds */
 	ATTEMPT,
 	MISSED,
-	PLANNED_BY, /* the schedule from which RUN_AT was computed; empty: it was deleted */
+	PLANNED_BY, /* the schedule from which RUN_AT was computed, or RS_EXTRA_RUN; empty: deleted */
 	SCHEDULE,
 	CATCH_UP,
 	PAUSED
@@ -50,6 +50,7 @@ typedef struct timetable
 	const char *pauses;
 	int64_t attempt;
 	int64_t missed;
+	bool is_extra; /* a user has asked for the run at RUN_AT */
 } timetable;
 
 static bool
@@ -141,6 +142,7 @@ plan_run(timetable *of, int64_t after)
 {
 	of->time[RUN_AT] = of->time[DUE] = next_time(of, after);
 	of->attempt = 1;
+	of->is_extra = false;
 }
 
 static void
@@ -190,6 +192,7 @@ read_row(const rs_value *row, timetable *of)
 	of->pauses = row[PAUSES].text;
 	of->attempt = row[ATTEMPT].integer;
 	of->missed = row[MISSED].integer;
+	of->is_extra = strcmp(row[PLANNED_BY].text, RS_EXTRA_RUN) == 0;
 	for (int i = 0; i <= LOCKED_UNTIL; i++)
 	{
 		if (row[i].text != NULL)
@@ -209,7 +212,7 @@ write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value 
 	rs_value values[] = {[PAUSED_AT + 1] = rs_text(of->pauses),
 						 rs_integer(of->attempt),
 						 rs_integer(of->missed),
-						 schedule,
+						 of->is_extra ? rs_text(RS_EXTRA_RUN) : schedule,
 						 name,
 						 name};
 	rs_time_text texts[PAUSED_AT + 1];
@@ -282,11 +285,23 @@ rs_update_schedule(rs_session *session, void *arg)
 bool
 rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed)
 {
+	static const char find_extra[] =
+		"SELECT 1 FROM ruststream_schedule WHERE id = ? AND planned_by = '" RS_EXTRA_RUN "'";
+	static const char release[] = "UPDATE ruststream_schedule SET locked_until = NULL WHERE id = ?";
+	rs_value name = rs_text(plan->subscription.name);
+	rs_rows extra = {.arena = claimed->arena};
+	bool has_lost_worker = claimed->row[0][RS_CLAIMED_HAD_LEASE].integer != 0;
+
 	assert(plan->subscription.schedule != NULL);
 	claimed->count = 0;
-	if (!rs_move_schedule(session, plan, claimed->arena, RS_RUN_CLAIMED))
+	if (!rs_move_schedule(session, plan, claimed->arena, RS_RUN_CLAIMED) ||
+		!rs_execute(session, &extra, find_extra, &name, 1))
 		return false;
+	if (extra.count > 0 && has_lost_worker)
+		return rs_execute(session, NULL, release, &name, 1) &&
+			   rs_move_schedule(session, plan, claimed->arena, RS_RUN_ENDED);
+	plan->policy.max_attempts = extra.count > 0 ? 1 : plan->subscription.max_attempts;
 	return rs_execute(session, claimed,
 					  "SELECT id, attempt - 1, NULL, run_at FROM ruststream_schedule WHERE id = ?",
-					  RS_VALUES(rs_text(plan->subscription.name)));
+					  &name, 1);
 }

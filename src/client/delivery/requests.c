@@ -59,7 +59,7 @@ rs_start_requests(const rs_claim *claim)
 		.timeout = plan->subscription.timeout,
 		.max_delay = plan->policy.max_retry_delay,
 		.keeps_place = plan->policy.on_error == RS_OUTCOME_RETRY,
-		.max_attempts = plan->policy.max_attempts,
+		.max_attempts = plan->subscription.max_attempts,
 	};
 
 	worker->slots.lease = plan->lease;
