@@ -160,7 +160,7 @@ def test_a_failed_attempt_is_one_failure_of_the_schedule(db, work):
     cron("0 3 1 6 *", name="x", retry_delay=3600)(lambda at: 1 / 0)
     work()
     reach_time(db, "x")
-    look(db, "x")
+    db.until(lambda: look(db, "x") == [("failed", 1)])
     db.until("result = 'failed' FROM ruststream.schedules")
     db.until("count(*) > 0 FROM ruststream.failure WHERE subscription = 'x'")
     assert look(db, "x") == [("failed", 1)]

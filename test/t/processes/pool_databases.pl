@@ -128,8 +128,10 @@ wait_for($node, 'SELECT count(*) FROM report', 'the waiting run follows', '1', '
 # These schedules are always due, so their workers always want the next permit.
 $node->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION again() RETURNS ruststream.outcome LANGUAGE sql AS $$ SELECT ruststream.retry_after('0') FROM pg_sleep(0.05) $$;
+BEGIN;
 SELECT ruststream.schedule('again' || n, '0 0 1 1 *', 'again', max_attempts => 100000) FROM generate_series(1, 3) AS n;
 UPDATE ruststream.schedule SET due = now(), run_at = now() WHERE id ~ '^again';
+COMMIT;
 SQL
 wait_until($node, $slow_workers, '2');
 $node->safe_psql('second', 'INSERT INTO fact VALUES (2)');
