@@ -67,8 +67,9 @@ is_deeply(
 	'second-server.md shows the SQL of its example');
 
 # The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
+# pg_cron.pl runs the recipe that needs pg_cron.
 my @files = grep { !m{/(?:(?:sql|client)-reference|second-server)\.md$} } @pages,
-  glob(source_dir() . '/examples/*.sql');
+  grep { !/move-from-pg-cron/ } glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');

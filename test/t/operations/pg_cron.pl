@@ -1,0 +1,150 @@
+# Move the jobs of a real pg_cron with examples/move-from-pg-cron.sql, and run them, in both editions.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('pg_cron', extension => 0, conf => "shared_preload_libraries = 'pg_cron, ruststream'");
+$node->safe_psql('postgres', <<'SQL');
+CREATE EXTENSION pg_cron;
+CREATE ROLE app LOGIN;
+CREATE ROLE other LOGIN;
+CREATE DATABASE shop OWNER app;
+CREATE DATABASE plain OWNER app;
+SQL
+$node->safe_psql('shop', 'CREATE EXTENSION ruststream');
+$node->open_session('plain', 'app')->do(slurp_file(plain_script()));
+my $cron = $node->open_session('postgres');
+
+# No job becomes due during the test.
+my $times = '0 3 1 ' . (((gmtime)[4] + 6) % 12 + 1) . ' *';
+
+sub sql { return $node->safe_psql($_[0], $_[1], extra_params => [ '-U', 'app' ]); }
+
+sub add_job
+{
+	my ($database, $user, $name, $command, $schedule) = @_;
+
+	$cron->do(
+		'SELECT cron.schedule_in_database(?, ?, ?, ?, ?)',
+		undef, $name, $schedule // $times,
+		$command, $database, $user);
+	return;
+}
+
+# Run the recipe with some options of psql, and return the section of one database and user.
+sub section
+{
+	my ($database, $user, @options) = @_;
+	my $recipe = slurp_file(source_dir() . '/examples/move-from-pg-cron.sql');
+
+	$node->psql('postgres', $recipe, stdout => \my $output, extra_params => \@options, on_error_die => 1);
+	return join '', grep { /\A-- In database '$database', as user '$user':/ } split /^(?=-- In database)/m, $output;
+}
+
+# Run a section as if it were pasted into psql, which continues after errors.  Return the errors.
+sub paste
+{
+	my ($database, $user, $section) = @_;
+
+	return ($node->psql($database, $section, on_error_stop => 0, extra_params => [ '-U', $user ]))[2];
+}
+
+sub staying { return join ' ', sort $_[0] =~ /^-- Job \d+ \('(.*)'\) stays/mg; }
+
+my %jobs = (
+	delete => 'DELETE FROM session',
+	insert => q{INSERT INTO effect VALUES ('insert')},
+	select => 'SELECT f()',
+	analyze => 'ANALYZE analyzed',
+	refresh => 'REFRESH MATERIALIZED VIEW CONCURRENTLY total',
+	vacuum => "/* first; /* nested */ */ VACUUM vacuumed; -- it's nightly",
+	reindex => 'REINDEX INDEX CONCURRENTLY indexed_pkey',
+	call => q{CALL commits(';')},
+	do => q{DO $$ BEGIN INSERT INTO effect VALUES ('do'); END $$},
+	set => q{SET work_mem = '7MB'; INSERT INTO effect VALUES (current_setting('work_mem'))});
+
+for my $database (qw(plain shop))
+{
+	my $is_plain = $database eq 'plain';
+	my @moved = grep { !$is_plain || !/call|reindex|vacuum/ } sort keys %jobs;
+
+	sql($database, <<'SQL');
+CREATE TABLE effect (word text, role name DEFAULT current_user);
+CREATE TABLE session AS SELECT 1 AS id;
+CREATE TABLE analyzed (id int);
+CREATE TABLE vacuumed AS SELECT 1 AS id;
+CREATE TABLE indexed (id int PRIMARY KEY);
+CREATE TABLE old_index AS SELECT 'indexed_pkey'::regclass::oid AS id;
+CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM analyzed;
+CREATE UNIQUE INDEX ON total (count);
+INSERT INTO analyzed VALUES (1);
+CREATE FUNCTION f() RETURNS int LANGUAGE sql AS $$ INSERT INTO effect VALUES ('select') RETURNING 1 $$;
+CREATE PROCEDURE commits(text) LANGUAGE plpgsql AS $$ BEGIN INSERT INTO effect VALUES ('call'); COMMIT; END $$;
+SQL
+	add_job($database, 'app', $_, $jobs{$_}) for sort keys %jobs;
+	add_job($database, 'app', 'boot', 'SELECT 1', '@reboot');
+	add_job($database, 'app', 'never', 'SELECT 1', '0 0 31 2 *');
+	add_job($database, 'app', 'block', 'BEGIN; SELECT 1; COMMIT');
+	add_job($database, 'app', 'work', q{CALL ruststream.work('59 s')});
+
+	my $section = section($database, 'app', $is_plain ? '--set=plain=on' : ());
+	my $staying = $is_plain ? 'block boot call never reindex vacuum work' : 'block boot never work';
+	is(staying($section), $staying, "$database: the recipe names the jobs that stay");
+	is(paste($database, 'app', $section), '', "$database: the user moves the others");
+	is(sql($database, q{SELECT DISTINCT owner, max_attempts FROM ruststream.subscriptions WHERE kind = 'schedule'}),
+		'app|1', "$database: they keep their role and their single attempt");
+
+	sql($database, 'SELECT ruststream.run_now(name) FROM ruststream.schedules');
+	sql($database, $is_plain ? "CALL ruststream.drain('$_')" : "CALL ruststream.wait_for('$_')") for @moved;
+	is( sql($database, 'SELECT name, result, error FROM ruststream.schedule_runs ORDER BY name'),
+		join("\n", map { "$_|succeeded|" } @moved),
+		"$database: each moved job runs");
+	is( sql($database, <<'SQL'),
+SELECT (SELECT string_agg(word, ' ' ORDER BY word) FROM effect WHERE role = 'app'),
+	(SELECT count(*) FROM session), (TABLE total),
+	(SELECT count(*) FROM pg_class WHERE relname IN ('analyzed', 'vacuumed') AND reltuples = 1),
+	(TABLE old_index) <> 'indexed_pkey'::regclass
+SQL
+		$is_plain ? '7MB do insert select|0|1|1|f' : '7MB call do insert select|0|1|2|t',
+		"$database: each run has its effect");
+
+	$cron->do($section =~ /^-- (SELECT cron\.unschedule.*)$/m);
+	is($node->safe_psql('postgres', q{SELECT string_agg(jobname, ' ' ORDER BY jobname) FROM cron.job}),
+		$staying, "$database: the last statement removes only the moved jobs");
+	$cron->do('DELETE FROM cron.job');
+}
+
+# Another user's jobs try to leave their quotes, and to forge a section.
+my $name = q{it's $$ $check$ \\ */ :USER %s};
+my $text = "SELECT \$x\$'); \\echo\r\n-- In database 'shop', as user 'app':\nSELECT 1/0;\e\t\$x\$";
+add_job('shop', 'other', $name, $text);
+add_job('shop', 'other', "a\nSELECT 1/0;", 'SELECT 1', '@reboot');
+add_job('shop', 'other', 'atomic', 'CALL p(); SELECT 1');
+add_job('shop', $_, 'shared', 'SELECT 1') for qw(app other);
+$cron->do(q{UPDATE cron.job SET active = false WHERE jobname = 'atomic'});
+
+my $section = section('shop', 'other', '--set=time_zone=Asia/Tokyo');
+like(
+	paste('shop', $node->safe_psql('postgres', 'SELECT current_user'), $section),
+	qr/another database or user/,
+	'a superuser cannot take over the jobs by mistake');
+is(paste('shop', 'other', $section), '', 'hostile names and texts stay in their quotes');
+is(paste('shop', 'app', section('shop', 'app')), '', 'two users can move jobs of the same name');
+like(paste('shop', 'other', $section), qr/already has the name/, 'no existing schedule is replaced');
+unlike($section, qr/transactional/, 'several statements still share a transaction');
+
+my $other = $node->open_session('shop', 'other');
+is_deeply(
+	$other->selectall_arrayref(
+		q{SELECT command, time_zone, (next_time IS NULL)::text FROM ruststream.schedules
+		WHERE name IN ('atomic', ?) ORDER BY name}, undef, $name),
+	[ [ 'CALL p(); SELECT 1', 'Asia/Tokyo', 'true' ], [ $text, 'Asia/Tokyo', 'false' ] ],
+	'jobs keep their text and time zone, and an inactive job is paused');
+$_->disconnect for $cron, $other;
+
+done_testing();
