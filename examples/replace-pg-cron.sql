@@ -9,12 +9,9 @@
 CREATE TABLE session (session_id bigint PRIMARY KEY, expires_at timestamptz);
 INSERT INTO session VALUES (1, now() - interval '1 hour'), (2, now() + interval '1 hour');
 
--- After: the statement becomes a function.
-CREATE FUNCTION expire_sessions() RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    DELETE FROM session WHERE expires_at < now();
-END $$;
-SELECT ruststream.schedule('expire-sessions', '30 seconds', 'expire_sessions');
+-- After: the same name, times and text.
+SELECT ruststream.schedule('expire-sessions', '30 seconds',
+    command => $$DELETE FROM session WHERE expires_at < now()$$);
 
 -- Try it now.
 SELECT ruststream.run_now('expire-sessions');

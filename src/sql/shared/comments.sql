@@ -32,7 +32,8 @@ COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription u
 COMMENT ON FUNCTION ruststream.resume(text) IS 'continue the deliveries of a paused or copied subscription';
 COMMENT ON FUNCTION ruststream.resume() IS 'start all your copied subscriptions in this database';
 COMMENT ON FUNCTION ruststream.definitions IS 'the statements that define your queues, subscriptions and schedules';
-COMMENT ON FUNCTION ruststream.schedule IS 'run a function at the times of a cron expression, or at an interval';
+COMMENT ON FUNCTION ruststream.schedule
+	IS 'run a command or a function at the times of a cron expression, or at an interval';
 COMMENT ON FUNCTION ruststream.run_now IS 'run the function of a schedule once more, now';
 COMMENT ON FUNCTION ruststream.unschedule IS 'delete a schedule';
 COMMENT ON FUNCTION ruststream.publish(regclass,
