@@ -34,7 +34,7 @@ COMMENT ON FUNCTION ruststream.resume() IS 'start all your copied subscriptions 
 COMMENT ON FUNCTION ruststream.definitions IS 'the statements that define your queues, subscriptions and schedules';
 COMMENT ON FUNCTION ruststream.schedule
 	IS 'run a command or a function at the times of a cron expression, or at an interval';
-COMMENT ON FUNCTION ruststream.run_now IS 'run the function of a schedule once more, now';
+COMMENT ON FUNCTION ruststream.run_now IS 'run a schedule once more, now, with one attempt';
 COMMENT ON FUNCTION ruststream.unschedule IS 'delete a schedule';
 COMMENT ON FUNCTION ruststream.publish(regclass,
 		jsonb, text, integer, interval, jsonb, anycompatible, timestamptz, text)
