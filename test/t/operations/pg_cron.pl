@@ -133,6 +133,9 @@ like(
 	paste('shop', $node->safe_psql('postgres', 'SELECT current_user'), $section),
 	qr/another database or user/,
 	'a superuser cannot take over the jobs by mistake');
+$node->psql('shop', $section, on_error_stop => 0, extra_params => ['--set=ON_ERROR_ROLLBACK=on']);
+is($node->safe_psql('shop', q{SELECT count(*) FROM ruststream.schedules WHERE name = 'atomic'}),
+	0, '.. even if the client continues the transaction after an error');
 is(paste('shop', 'other', $section), '', 'hostile names and texts stay in their quotes');
 is(paste('shop', 'app', section('shop', 'app')), '', 'two users can move jobs of the same name');
 like(paste('shop', 'other', $section), qr/already has the name/, 'no existing schedule is replaced');
