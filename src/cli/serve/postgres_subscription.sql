@@ -14,7 +14,7 @@ SELECT jsonb_build_object(
 				SELECT o.name FROM ruststream_internal.options() AS o WHERE 'on_change' <> ALL (o.functions))
 			WHEN s.kind = 'schedule' THEN '{queue, group_name, dead_letter, on_decode_error}'
 			ELSE '{}' END::text[]
-		- CASE WHEN s.kind = 'view' OR s.handler = 'ruststream_internal.run_command()'
+		- CASE WHEN s.kind = 'view' OR s.name IN (SELECT r.name FROM ruststream.schedules AS r WHERE r.handler IS NULL)
 			THEN '{handler}' ELSE '{}' END::text[]
 		- CASE WHEN s.kind = 'queue' AND s.handler IS NULL
 			THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
