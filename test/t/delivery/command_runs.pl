@@ -169,6 +169,12 @@ is( result(start('worker', 'SELECT 1 / 0', $apart, q{max_attempts => 2, retry_de
 	'failed 22012 22012',
 	'max_attempts adds retries');
 
+sql('TRUNCATE note');
+my $atomic = start('worker', 'INSERT INTO note VALUES (txid_current())');
+result($atomic);
+is($node->safe_psql('postgres', "SELECT s.xmin FROM ruststream.schedule AS s WHERE id = '$atomic'"),
+	sql('TABLE note'), 'a transactional command and the end of its run are one commit');
+
 # Interruptions
 
 my $sleeper = q{FROM pg_stat_activity WHERE wait_event = 'PgSleep'};
