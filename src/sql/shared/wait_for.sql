@@ -35,7 +35,7 @@ BEGIN
 			MESSAGE = format('subscription "%s" has not finished its tasks within %s', subscription, timeout),
 			DETAIL = concat_ws(' ', format('Its state is %s.', concat_ws(': ', s.state, s.explanation)),
 				'Tasks ready: ' || s.ready || ', running: ' || s.running || '.', 'Last error: ' || s.last_error),
-			HINT = 'Ask ruststream.why about a task, or raise the timeout.';
+			HINT = 'Check that a worker is running. Then ask ruststream.why about a task, or raise the timeout.';
 	END IF;
 	RETURN false;
 END $$;
