@@ -262,7 +262,7 @@ class Children(Executor):
             self.has_closed.set()
 
     def check(self, child: _Child, now: float) -> None:
-        stops = (job.stopped_at for job in child.jobs.values())
+        stops = (j.stopped_at for j in child.jobs.values() if j.stopped_at is not None)
         child.stopping_since = min(stops, default=math.inf)
         memory = self.memory_share(child)
         is_spare = child.is_retired and not child.jobs

@@ -7,7 +7,7 @@ from typing import Any
 from ..database.adapters import Adapter
 from ..logs import log
 from .executor import CLEANUP, Executor
-from .jobs import Ending, Job
+from .jobs import Ending, Job, State
 from .mailbox import Mailbox
 from .messages import Open, Stop, ToRunner
 from .runner import Runner
@@ -42,7 +42,7 @@ class Embedded(Executor):
         self.loop.call_later(CLEANUP, self.warn_if_running, job)
 
     def warn_if_running(self, job: Job) -> None:
-        if not job.ending:
+        if job.state is State.STOPPING:
             log.warning(
                 "%s cannot be stopped, and keeps its slot until it returns:"
                 ' use "python -m pg_ruststream work", which can kill a task',

@@ -5,6 +5,7 @@ waits for the server.  Other threads call only open, submit, request_stop and cl
 """
 
 import asyncio
+import math
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -15,7 +16,7 @@ from typing import Any
 
 from ..execution.failures import Failure
 from ..logs import log
-from .jobs import Ending, Job, Reason
+from .jobs import Ending, Job, Reason, State
 from .mailbox import Mailbox
 from .messages import Claim, Closing, Deadline, End, Found, FromRunner, Token, ToRunner
 
@@ -100,12 +101,12 @@ class Executor(ABC):
 
         The server cannot prevent that, because a cancel frees the key immediately.
         """
-        if not job.holds_keys:
+        if job.state is State.WAITING_FOR_KEYS:
             if any(self.held_keys[key] >= most for key, most in job.keys.items()):
                 return False
             for key in job.keys:
                 self.held_keys[key] += 1
-            job.holds_keys = True
+            job.state = State.WAITING_FOR_RUNNER
         return True
 
     # Messages
@@ -122,7 +123,7 @@ class Executor(ABC):
             case Closing():
                 job.close()
             case Deadline():
-                job.deadline = message.at
+                job.deadline = message.at if math.isfinite(message.at) else None
             case Found():
                 job.policy = message.policy
             case Claim():
@@ -136,7 +137,7 @@ class Executor(ABC):
 
     def send_token(self, job: Job) -> None:
         """End the extensions, and send the latest token, unless the task must stop."""
-        if job.stop_reason:
+        if job.state is State.STOPPING:
             self.send(job, Token(job.number, None))
         elif extension := job.close():
             self.loop.create_task(self.send_token_after(job, extension))
@@ -147,7 +148,7 @@ class Executor(ABC):
         # In a full pooler, the extension waits for the task's connection, and so the old
         # token is still valid.  If it is not, the ack fails, and the task is retried.
         await asyncio.wait([asyncio.wrap_future(extension)], timeout=_EXTENSION_WAIT)
-        if not job.ending:
+        if job.state is not State.ENDED:
             self.send(job, Token(job.number, job.delivery.lease))
 
     def on_end(self, job: Job, end: End) -> None:
@@ -171,27 +172,28 @@ class Executor(ABC):
         self.loop.call_later(_TICK, self.tick)
         now = self.ticked_at = time.monotonic()
         for job in list(self.jobs.values()):
-            if now >= job.deadline:
+            if job.deadline is not None and now >= job.deadline:
                 self.stop(job, Reason.TIMEOUT)
             elif now >= self.mailbox.grace_ends_at:
                 self.stop(job, Reason.SHUTDOWN)
-            elif now >= job.started_at + job.warn_after:
+            elif job.running_time(now) >= job.warn_after:
                 self.warn_about(job)
         self.check_runners(now)
         self.start_waiting()
 
     def warn_about(self, job: Job) -> None:
-        if job.is_started and job.has_claimed and not job.policy.timeout:
+        if job.has_claimed and not job.policy.timeout:
             text = "%s has run for %g s without a timeout: cancel it if it hangs"
             log.warning(text, job, job.warn_after)
         job.warn_after *= 2
 
     def stop(self, job: Job, reason: Reason) -> None:
         """Stop a job for any reason.  It ends when its code has ended."""
-        if job.ending or job.stop_reason:
+        if job.state in (State.STOPPING, State.ENDED):
             return
         job.stop_reason, job.stopped_at = reason, time.monotonic()
-        if job.is_started:
+        if job.state is State.RUNNING:
+            job.state = State.STOPPING
             self.interrupt(job)
             return
         if job in self.waiting:
@@ -216,11 +218,13 @@ class Executor(ABC):
     def finish(self, job: Job, ending: Ending) -> None:
         """Return a job to the dispatcher."""
         del self.jobs[job.number]
-        for key in job.keys if job.holds_keys else ():
-            self.held_keys[key] -= 1
-            if not self.held_keys[key]:
-                del self.held_keys[key]
-        job.ending, job.seconds = ending, time.monotonic() - job.started_at
+        if job.state is not State.WAITING_FOR_KEYS:
+            for key in job.keys:
+                self.held_keys[key] -= 1
+                if not self.held_keys[key]:
+                    del self.held_keys[key]
+        job.state, job.ending = State.ENDED, ending
+        job.seconds = job.running_time(time.monotonic())
         self.mailbox.post(job.on_end, job)
         if self.waiting:
             self.loop.call_soon(self.start_waiting)

@@ -1,7 +1,6 @@
 """A job is the work of one slot, as the dispatcher and the executor see it."""
 
 import itertools
-import math
 import threading
 import time
 from collections.abc import Callable
@@ -22,6 +21,20 @@ _numbers = itertools.count()
 
 class ProcessLost(Exception):
     """The process of a task has crashed, or has exceeded its memory."""
+
+
+class State(Enum):
+    """How far the executor has come with a job.
+
+    A job passes through the states in this order, and can skip to ENDED from each one.
+    Only the loss of its runner can send a job back, to WAITING_FOR_RUNNER.
+    """
+
+    WAITING_FOR_KEYS = auto()  # An earlier job may still hold one of them.
+    WAITING_FOR_RUNNER = auto()  # From here until its end, the job holds its keys.
+    RUNNING = auto()  # With row locks, this includes the claim.
+    STOPPING = auto()  # The code was interrupted, but may still be running.
+    ENDED = auto()  # The dispatcher has the job again.
 
 
 class Reason(Enum):
@@ -76,22 +89,27 @@ class Job:
         self.token_lasts_until = 0.0
         self.crashes: dict[str, str] = {}
 
-        self.holds_keys = False
-        self.is_started = False  # A runner has it.
-        self.started_at = time.monotonic()
-        self.warn_after: float = LONG_TASK
-        self.deadline = math.inf
-        self.stop_reason: Reason | None = None
-        self.stopped_at = math.inf
-        self.stopped_in = ""  # a traceback
+        self.state = State.WAITING_FOR_KEYS
         self.restarts = 0
         self.runs_alone = False
 
-        # The lock keeps an extension from changing the token of an ack.
+        # From RUNNING on:
+        self.started_at: float | None = None
+        self.warn_after: float = LONG_TASK
+        self.deadline: float | None = None  # of the timeout, while that is counting
+
+        # From STOPPING on:
+        self.stop_reason: Reason | None = None
+        self.stopped_at: float | None = None
+        self.stopped_in = ""  # a traceback
+
+        # The lock keeps an extension from changing the token of an ack.  A task can
+        # begin to commit while it is RUNNING or STOPPING, so closing is not a state.
         self.lock = threading.Lock()
         self.is_closing = False
         self.extension: Future[None] | None = None
 
+        # In ENDED:
         self.ending: Ending | None = None
         self.seconds = 0.0
         self.failure: Failure | None = None
@@ -101,9 +119,19 @@ class Job:
     def __str__(self) -> str:
         return label(self.delivery)
 
+    @property
+    def is_started(self) -> bool:
+        """Return true if a runner has the job, or had it when the job ended."""
+        return self.started_at is not None
+
+    def running_time(self, now: float) -> float:
+        """Return the seconds since the start, or 0 if the job has not started."""
+        return 0 if self.started_at is None else now - self.started_at
+
     def start(self) -> Run:
         """Return the message for a runner."""
-        self.is_started, self.started_at = True, time.monotonic()
+        assert self.state is State.WAITING_FOR_RUNNER
+        self.state, self.started_at = State.RUNNING, time.monotonic()
         name = self.subscription.name
         return Run(
             self.number,
@@ -117,8 +145,9 @@ class Job:
 
     def reset(self) -> None:
         """Prepare another start within the same attempt, after the loss of the runner."""
-        self.is_started, self.stop_reason = False, None
-        self.deadline = self.stopped_at = math.inf
+        assert self.state in (State.RUNNING, State.STOPPING)
+        self.state = State.WAITING_FOR_RUNNER
+        self.started_at = self.deadline = self.stop_reason = self.stopped_at = None
         self.restarts += 1
 
     def reserve_lease(self, extension: Future[None]) -> bool:
