@@ -42,7 +42,7 @@ class Subscription:
     max_attempts: int | None
     has_dead_letters: bool
     on_error: str | None
-    slot: float | None  # rate_period / rate_limit, in seconds
+    rate_interval: float | None  # rate_period / rate_limit, in seconds
     table: str  # quoted
     id_column: str
     encoding: str  # reaches the database without loss, in PostgreSQL's spelling

@@ -22,16 +22,18 @@ from ..database.adapters import Adapter, AsyncAdapter
 from ..execution.attempts import Attempt
 from . import forks, messages, processes
 from .messages import End, Open, Ready, Run, Token
-from .runner import Runner, Slot
+from .runner import Runner, Execution
 
-_slot: ContextVar["_AsyncSlot | None"] = ContextVar("the async slot", default=None)
+_execution: ContextVar["_AsyncExecution | None"] = ContextVar(
+    "the async execution", default=None
+)
 
 
 class Stopped(KeyboardInterrupt):
     """Ends a def.  "except Exception" misses it, and psycopg cancels its running query."""
 
 
-class _MainSlot(Slot):
+class _MainExecution(Execution):
     """A def in the main thread.  _Child.on_signal stops it."""
 
     runner: "_Child"
@@ -46,7 +48,7 @@ class _MainSlot(Slot):
         self.runner.receive(next(self.runner.incoming, Token(self.job.job, None)))
 
 
-class _ThreadSlot(Slot):
+class _ThreadExecution(Execution):
     """A def in a thread of the shared child."""
 
     def stop(self) -> None:
@@ -65,7 +67,7 @@ def _interrupt_thread(thread: threading.Thread) -> None:
         processes.kill_tree(pid)
 
 
-class _AsyncSlot(Slot):
+class _AsyncExecution(Execution):
     """An async def.  Cancelling it would leave its programs and its to_thread running."""
 
     def __init__(self, runner: Runner, job: Run) -> None:
@@ -74,7 +76,7 @@ class _AsyncSlot(Slot):
         self.thread_calls: set[Future[Any]] = set()
 
     async def run(self, adapter: AsyncAdapter) -> None:
-        _slot.set(self)
+        _execution.set(self)
         try:
             await super().run(adapter)
         finally:
@@ -89,24 +91,24 @@ class _AsyncSlot(Slot):
 
 
 class _LoopThreads(ThreadPoolExecutor):
-    """The default executor of a child's loop, which notes each call in its slot."""
+    """The default executor of a child's loop, which notes each call in its execution."""
 
     def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         call = super().submit(function, *args, **kwargs)
         # A slow name server has no effects, and is no reason to kill the child.
-        if (slot := _slot.get()) and function is not socket.getaddrinfo:
-            slot.thread_calls.add(call)
-            call.add_done_callback(slot.thread_calls.discard)
+        if (execution := _execution.get()) and function is not socket.getaddrinfo:
+            execution.thread_calls.add(call)
+            call.add_done_callback(execution.thread_calls.discard)
         return call
 
 
 def _noting_program(start: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of a loop that starts a program, to note the program in its slot."""
+    """Wrap a method of a loop that starts a program, so that the execution notes it."""
 
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         transport, protocol = await start(*args, **kwargs)
-        if slot := _slot.get():
-            slot.programs = [*slot.running_programs(), transport]
+        if execution := _execution.get():
+            execution.programs = [*execution.running_programs(), transport]
         return transport, protocol
 
     return wrapper
@@ -155,22 +157,22 @@ class _Child(Runner):
 
     def run(self, job: Run) -> None:
         if job.is_async:
-            self.start(_AsyncSlot(self, job))
+            self.start(_AsyncExecution(self, job))
         elif self.is_shared:
-            self.start(_ThreadSlot(self, job))
+            self.start(_ThreadExecution(self, job))
         else:
-            slot = self.slots[job.job] = _MainSlot(self, job)
-            escaped = self.run_here(slot)
+            execution = self.executions[job.job] = _MainExecution(self, job)
+            escaped = self.run_here(execution)
             processes.kill(self.programs)
-            self.end(slot, escaped)
+            self.end(execution, escaped)
 
     def on_signal(self, number: int, frame: object) -> None:
         self.is_signalled = True
         # List them now, because the task's cleanup may end their parents.
         self.programs = processes.descendants(self.pid)
-        for slot in self.slots.values():
-            if slot.attempt:
-                slot.attempt.stop_here(Stopped())
+        for execution in self.executions.values():
+            if execution.attempt:
+                execution.attempt.stop_here(Stopped())
 
 
 def serve(adapter: Adapter, link: socket.socket) -> None:

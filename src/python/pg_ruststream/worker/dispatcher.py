@@ -202,9 +202,9 @@ class Dispatcher:
         for name, claimed_at in self.claimed_at.items():
             idle = self.polled_at - claimed_at
             delay = min(delay, max(idle / 10, _TICK / 2))
-            # A rate limit may hold tasks back, and its unused slots are lost.
-            if (slot := self.turns[name].slot) and idle < 10:
-                delay = min(delay, max(slot / 20, _MIN_POLL))
+            # A rate limit may hold tasks back, and does not make up for a late claim.
+            if (interval := self.turns[name].rate_interval) and idle < 10:
+                delay = min(delay, max(interval / 20, _MIN_POLL))
         return self.polled_at + delay
 
     def request_wait(self) -> None:
@@ -347,10 +347,10 @@ class Dispatcher:
 
     def claim(self, name: str, size: int) -> list[Lease]:
         subscription = self.turns[name]
-        if subscription.slot:
+        if subscription.rate_interval:
             # The server grants a claim of any size, and pauses for longer after it.  Such
             # a burst would exceed the rate limit, and the pause would delay urgent tasks.
-            size = min(size, max(1, int(_MAX_BURST / subscription.slot)))
+            size = min(size, max(1, int(_MAX_BURST / subscription.rate_interval)))
         try:
             rows = self.session.run(
                 f"SELECT {SERVER_TIME}, * FROM ({subscription.claim(size)}) AS claimed"

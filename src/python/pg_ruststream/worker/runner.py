@@ -40,7 +40,7 @@ _CLOSE_WAIT = 2  # seconds for the async adapter to close its connections
 LONG_TRANSACTION = 60
 
 
-class Slot(Observer):
+class Execution(Observer):
     """A job, as its runner sees it.  It reports the attempt to the executor."""
 
     def __init__(self, runner: "Runner", job: Run) -> None:
@@ -164,11 +164,11 @@ class Runner:
             s.name: LockedQueue(s) for s in settings.subscriptions if not s.lease
         }
         self.send = send
-        self.slots: dict[int, Slot] = {}
+        self.executions: dict[int, Execution] = {}
         self.loop = loop
         self.owns_loop = loop is None
         self.tasks: set[asyncio.Task[None]] = set()
-        self.for_threads: SimpleQueue[Slot | None] = SimpleQueue()
+        self.for_threads: SimpleQueue[Execution | None] = SimpleQueue()
         self.idle_threads = threading.Semaphore(0)
         self.is_closed = threading.Event()
         threading.Thread(target=self.watch_transactions, daemon=True).start()
@@ -178,7 +178,10 @@ class Runner:
         pause: float = LONG_TRANSACTION
         while not self.is_closed.wait(pause):
             now = time.monotonic()
-            times = [slot.check_transaction(now) for slot in self.slots.copy().values()]
+            times = [
+                execution.check_transaction(now)
+                for execution in self.executions.copy().values()
+            ]
             pause = min([now + LONG_TRANSACTION, *times]) - now
 
     def receive(self, message: ToRunner) -> None:
@@ -186,38 +189,38 @@ class Runner:
             case Run():
                 self.run(message)
             case Token():
-                if (slot := self.slots.get(message.job)) and slot.token:
-                    slot.token.set_result(message.lease)
+                if (execution := self.executions.get(message.job)) and execution.token:
+                    execution.token.set_result(message.lease)
             case Stop():
-                if slot := self.slots.get(message.job):
+                if execution := self.executions.get(message.job):
                     # Cancelling a query can wait for the server.
-                    threading.Thread(target=slot.stop, daemon=True).start()
+                    threading.Thread(target=execution.stop, daemon=True).start()
             case Ping():
                 self.running_loop().call_soon_threadsafe(self.send, message)
 
     def run(self, job: Run) -> None:
-        self.start(Slot(self, job))
+        self.start(Execution(self, job))
 
-    def start(self, slot: Slot) -> None:
-        self.slots[slot.job.job] = slot
-        if slot.job.is_async:
-            self.running_loop().call_soon_threadsafe(self.create_task, slot)
+    def start(self, execution: Execution) -> None:
+        self.executions[execution.job.job] = execution
+        if execution.job.is_async:
+            self.running_loop().call_soon_threadsafe(self.create_task, execution)
             return
         try:
             if not self.idle_threads.acquire(blocking=False):
                 threading.Thread(target=self.serve_in_thread, daemon=True).start()
         except RuntimeError as error:  # The system allows no more threads.
-            self.end(slot, error)
+            self.end(execution, error)
         else:
-            self.for_threads.put(slot)
+            self.for_threads.put(execution)
 
-    def end(self, slot: Slot, escaped: BaseException | None) -> None:
-        del self.slots[slot.job.job]
-        end = slot.report(escaped)
-        if slot.attempt:
+    def end(self, execution: Execution, escaped: BaseException | None) -> None:
+        del self.executions[execution.job.job]
+        end = execution.report(escaped)
+        if execution.attempt:
             # The traceback holds the task's variables, and the attempt.  The garbage
             # collector would free that cycle only many tasks later.
-            slot.attempt.error = None
+            execution.attempt.error = None
         self.send(end)
 
     def running_loop(self) -> asyncio.AbstractEventLoop:
@@ -230,31 +233,32 @@ class Runner:
     def new_loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.new_event_loop()
 
-    def create_task(self, slot: Slot) -> None:
+    def create_task(self, execution: Execution) -> None:
         def on_done(task: asyncio.Task[None]) -> None:
             self.tasks.remove(task)
             is_cancelled = task.cancelled()
             self.end(
-                slot, asyncio.CancelledError() if is_cancelled else task.exception()
+                execution,
+                asyncio.CancelledError() if is_cancelled else task.exception(),
             )
 
-        task = asyncio.create_task(slot.run(self.async_adapter))
+        task = asyncio.create_task(execution.run(self.async_adapter))
         self.tasks.add(task)
         task.add_done_callback(on_done)
 
     def serve_in_thread(self) -> None:
-        while slot := self.for_threads.get():
-            escaped = self.run_here(slot)
+        while execution := self.for_threads.get():
+            escaped = self.run_here(execution)
             self.idle_threads.release()
-            self.end(slot, escaped)
+            self.end(execution, escaped)
         self.for_threads.put(None)  # End the next thread.
 
-    def run_here(self, slot: Slot) -> BaseException | None:
+    def run_here(self, execution: Execution) -> BaseException | None:
         """Run a def in this thread.  Return the error that has escaped from its attempt."""
 
         def run() -> None:
             with self.adapter.around():
-                run_blocking(slot.run(Blocking(self.adapter)))
+                run_blocking(execution.run(Blocking(self.adapter)))
 
         try:
             # As on the loop, a task does not see the context variables of earlier ones.
