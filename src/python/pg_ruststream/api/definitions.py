@@ -2,7 +2,9 @@
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, Unpack
+
+from .options import QueueSettings
 
 # Migration tools propose to drop unknown tables in the schema "public".
 SCHEMA = "ruststream_tasks"
@@ -32,11 +34,37 @@ table: dict[str, Any] = {}
 steps: dict[str, Callable[..., object]] = {}
 
 
-def queue(name: str = "default", **settings: Any) -> None:
-    """Define a queue, with settings of ruststream.subscribe such as lease="10 s".
+def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
+    """Define a queue, or add settings to its definition.  apply stores them.
 
-    `workers` limits the queue's running tasks in each worker.  Raise TypeError or
-    ValueError for a setting that a queue of tasks cannot have.
+    Each duration is a timedelta, or a text such as "10 s".
+
+    Args:
+        workers: The most running tasks of this queue in each worker.  By default, the
+            queue can use all slots except a few that stay free for the other queues.
+        max_attempts: The limit that the server enforces.  By default, the largest
+            limit of the queue's tasks.  Each task keeps its own limit.
+        on_error: The outcome after an exception.  By default, "retry_after".
+        retry_delay: The duration before the first retry.  By default, 1 second.
+        backoff: How that delay grows.  By default, "exponential".
+        max_retry_delay: The longest duration before a retry.  By default, 1 hour.
+        lease: The duration after which the tasks of a lost worker run again.  By
+            default, 30 seconds.
+        poll_interval: The duration between searches for tasks that woke no worker.
+            By default, 1 second.
+        coalescing: The queue is for tasks with debounce.  By default, False.
+        rate_limit: The most attempts that start per rate_period, over all workers.
+            By default, there is no limit.
+        rate_period: The duration for rate_limit.  By default, 1 second.
+        fair: Serve the partition keys in round robin.  By default, False.
+        workers_per_key: The most running tasks of one partition key.  By default, 1.
+            All queues must have the same number.
+        max_wait: The duration that a due task may wait before ruststream.status
+            reports a problem.  By default, 5 minutes.
+
+    Raise TypeError for a setting of ruststream.subscribe that conflicts with tasks, such
+    as timeout.  Raise ValueError if workers is not positive, or if the queue "debounced"
+    would lack coalescing.  The server checks the other names and values during apply.
     """
     workers = settings.get("workers")
     if workers is not None and not (isinstance(workers, int) and workers > 0):

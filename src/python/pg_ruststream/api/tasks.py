@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Generic, NoReturn, Protocol, Self, overload
+from typing import Any, Generic, NoReturn, Protocol, Self, Unpack, overload
 
 from psycopg import sql
 
@@ -18,6 +18,7 @@ from ..database import callers
 from ..database.adapters import execute, sqlstate
 from . import arguments, debouncing, definitions, hooks, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
+from .options import FunctionOptions, HandlerOptions, TaskOptions
 from .running import Delivery
 from .signatures import P, WithConnection, WithSession
 
@@ -146,7 +147,18 @@ class Task(Handler, Generic[P]):
         partition_key: str | int | None = None,
         unique_key: str | int | None = None,
     ) -> Self:
-        """Return a copy that enqueues with these options.  A delay is in seconds."""
+        """Return a copy that enqueues with these options.  The others stay as they are.
+
+        Args:
+            priority: A smaller number runs first.
+            delay: Seconds or a timedelta before the first attempt.
+            run_at: The time of the first attempt, with a time zone.
+            partition_key: The tasks of one key run one at a time.
+            unique_key: enqueue returns None if the function has a task with this key.
+
+        Raise ValueError for a unique_key on a debounced task.  enqueue raises
+        ValueError if you pass both delay and run_at, or if run_at has no time zone.
+        """
         options: dict[str, Any] = dict(
             priority=priority, partition_key=partition_key, unique_key=unique_key
         )
@@ -550,26 +562,71 @@ def task(function: Callable[P, Any], /) -> Task[P]:
 
 
 @overload
-def task(**options: Any) -> Decorator:
+def task(**options: Unpack[TaskOptions]) -> Decorator:
     ...
 
 
-def task(function: Function | None = None, /, **options: Any) -> Any:
-    """Turn a function into a Task.  The options are delay and the fields of Task."""
-    if "delay" in options:
-        options["run_in"] = options.pop("delay")
+def task(function: Function | None = None, /, **options: Unpack[TaskOptions]) -> Any:
+    """Turn a function into a Task, which you can enqueue.
+
+    Args:
+        name: Identifies the function in stored tasks.  By default, module.function.
+        queue: By default, "default", or "debounced" for a task with debounce.
+        atomic: Begin the task's transaction before the call.  By default, False, or
+            in Django the option of the default backend.  A function whose first
+            parameter is connection or session is always atomic.
+        max_attempts: The failed attempts after which the task is dead.  By default, 10.
+        retry_delay: Seconds before the first retry.  By default, the queue's setting.
+        timeout: Seconds after which the worker stops and fails an attempt.  By
+            default, there is no limit.
+        priority: A smaller number runs first.  By default, 0.
+        delay: Seconds or a timedelta before the first attempt.  By default, none.
+        run_at: The time of the first attempt, with a time zone, instead of delay.
+        partition_key: The tasks of one key run one at a time.  By default, none.
+        unique_key: enqueue returns None if the function has a task with this key,
+            even a finished one.  By default, none.
+        debounce: Equal calls within a window of this many seconds run once.  By
+            default, each call runs.
+
+    Raise TypeError for an unknown option, or if atomic, retry_delay, timeout or debounce
+    has the wrong type.  Raise ValueError if another function has the name, if
+    retry_delay or debounce is out of range, or if you pass debounce and unique_key.
+    """
 
     def decorate(function: Function) -> Task:
         named: dict[str, Any] = {"name": name_of(function), **options}
+        if "delay" in named:
+            named["run_in"] = named.pop("delay")
         return register(Task(function=function, **named))
 
     return decorate(function) if function else decorate
 
 
 def cron(
-    schedule: str, *, time_zone: str = "UTC", catch_up: bool = False, **options: Any
+    schedule: str,
+    *,
+    time_zone: str = "UTC",
+    catch_up: bool = False,
+    **options: Unpack[FunctionOptions],
 ) -> Callable[[Function], Task]:
-    """Run function(connection, at) or function(at) as a task at the scheduled times."""
+    """Run function(connection, at) or function(at) as a task at the scheduled times.
+
+    Args:
+        schedule: A cron expression such as "0 3 * * *", or an interval such as "5 min".
+        time_zone: The zone of the cron expression, such as "Europe/Berlin".
+        catch_up: After an outage, run each missed time instead of only the latest.
+        name: Names the schedule and its tasks.  By default, module.function.
+        queue: By default, "default".
+        atomic: Begin the task's transaction before the call, as for task.
+        max_attempts: The failed attempts after which a run is dead.  By default, 10.
+        retry_delay: Seconds before the first retry.  By default, the queue's setting.
+        timeout: Seconds after which the worker stops and fails an attempt.  By
+            default, there is no limit.
+        priority: A smaller number runs first.  By default, 0.
+
+    Raise the errors of task.  apply creates the schedule, and fails if the schedule or
+    the time zone is invalid, or if the name exceeds 63 bytes.
+    """
 
     def decorate(function: Function) -> Task:
         named: dict[str, Any] = {"name": name_of(function), **options}
@@ -594,10 +651,14 @@ def cron(
     return decorate
 
 
-def handler(subscription: str, **options: Any) -> Callable[[Function], Handler]:
+def handler(
+    subscription: str, **options: Unpack[HandlerOptions]
+) -> Callable[[Function], Handler]:
     """Serve an existing subscription with function(connection, row) or function(row).
 
-    The options are the fields of Handler.
+    atomic, max_attempts, retry_delay and timeout work as for task, but by default the
+    subscription decides about retries.  Raise ValueError if another function serves
+    the subscription.
     """
 
     def decorate(function: Function) -> Handler:

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, Unpack
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -18,6 +18,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from ..api import debouncing, definitions, tasks
+from ..api.options import DjangoOptions
 from ..api.outcomes import DeadLetter
 from ..api.running import delivery
 from ..execution import results
@@ -56,18 +57,41 @@ class Task(base.Task):
     def using(
         self,
         *,
-        partition_key: Any = None,
-        unique_key: Any = None,
+        priority: int | None = None,
+        queue_name: str | None = None,
+        run_after: datetime | None = None,
+        backend: str | None = None,
+        partition_key: str | int | None = None,
+        unique_key: str | int | None = None,
         delay: float | timedelta | None = None,
-        **options: Any,
     ) -> Self:
+        """Return a copy that enqueues with these options.  The others stay as they are.
+
+        Args:
+            priority: From -100 to 100.  In Django, a larger number runs first.
+            queue_name: One of the backend's QUEUES.
+            run_after: The time of the first attempt.
+            backend: An alias in the setting TASKS.
+            partition_key: The tasks of one key run one at a time.
+            unique_key: enqueue returns None if the function has a task with this key.
+            delay: Seconds or a timedelta before the first attempt.
+
+        Raise ValueError if you pass both delay and run_after.  Django raises its own
+        errors for the first four options.
+        """
         keys = {"partition_key": partition_key, "unique_key": unique_key}
         changes: dict[str, Any] = {k: str(v) for k, v in keys.items() if v is not None}
         if delay is not None:
-            if options.get("run_after"):
+            if run_after:
                 raise ValueError("pass either delay or run_after")
             changes.update(run_in=delay, run_after=None)
-        return replace(super().using(**options), **changes)
+        copy = super().using(
+            priority=priority,
+            queue_name=queue_name,
+            run_after=run_after,
+            backend=backend,
+        )
+        return replace(copy, **changes)
 
     def enqueue_many(self, items: Iterable[tasks.Arguments]) -> list[Any]:
         """Add a task for each dict or tuple of arguments, in one statement.
@@ -90,11 +114,31 @@ class Task(base.Task):
             own.schedule(connection, name, times, **options)
 
 
-def options(**values: Any) -> Callable[[_T], _T]:
+def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
     """Give a task of Django the options of pg_ruststream.task.  Put this above @task.
 
     Django 6.0 passes no further arguments of @task to a backend.
+
+    Args:
+        name: Identifies the function in stored tasks.  By default, module.function.
+        atomic: Commit the task's writes together with its completion.  By default,
+            the value in the backend's OPTIONS, or False.
+        max_attempts: The failed attempts after which the task is dead.  By default,
+            the value in OPTIONS, or 10.
+        timeout: Seconds after which the worker stops and fails an attempt.  By
+            default, the value in OPTIONS, or no limit.
+        retry_delay: Seconds before the first retry.  By default, the queue's setting.
+        delay: Seconds or a timedelta before the first attempt.  By default, none.
+        partition_key: The tasks of one key run one at a time.  By default, none.
+        unique_key: enqueue returns None if the function has a task with this key,
+            even a finished one.  By default, none.
+        debounce: Equal calls within a window of this many seconds run once.  By
+            default, each call runs.
+
+    Raise the errors of pg_ruststream.task.  Also raise TypeError for queue, priority
+    and run_at, because Django has its own options for them, or if this is below @task.
     """
+    values: dict[str, Any] = dict(given)
     for ours, theirs in _IN_DJANGO.items():
         if ours in values:
             raise TypeError(f"options takes no {ours}: use Django's own {theirs}")

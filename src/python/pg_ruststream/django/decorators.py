@@ -5,7 +5,7 @@ They need ruststream_derive.  On the plain SQL edition, migrate fails with 0A000
 
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS
@@ -14,6 +14,7 @@ from django.db import models, router
 from django.utils import timezone
 
 from ..api import applying, definitions, tasks
+from ..api.options import FunctionOptions
 from ..api.outcomes import Discard
 from ..api.tasks import Function
 from ..database.adapters import execute
@@ -28,12 +29,13 @@ def on_change(
     *,
     fields: Sequence[str],
     backfill: bool = True,
-    **options: Any,
+    **options: Unpack[FunctionOptions],
 ) -> Callable[[Function], Function]:
     """Call function(pk) after a row was inserted or deleted, or these fields changed.
 
     With backfill, also call it for the rows that exist at the first migrate.  The
-    options are queue, max_attempts, timeout and name.
+    options name, queue, priority, max_attempts, retry_delay and timeout work as for
+    pg_ruststream.task.  The function is always atomic.
     """
     columns = [_field(model, name).column for name in fields]
 
@@ -48,7 +50,7 @@ def on_change(
 
 
 def each(
-    model: type[models.Model], *, done: str, **options: Any
+    model: type[models.Model], *, done: str, **options: Unpack[FunctionOptions]
 ) -> Callable[[Function], Function]:
     """Call function(instance) for each row whose field `done` is NULL, and set the field.
 
@@ -90,11 +92,11 @@ def each(
     return decorate
 
 
-def _task(function: Function, run: Function, options: dict[str, Any]) -> tasks.Task:
+def _task(function: Function, run: Function, options: FunctionOptions) -> tasks.Task:
     """Return the task whose function `run` calls the user's function."""
     if options.get("atomic") is False:
         raise ValueError("on_change and each are always atomic: enqueue another task")
-    named = {"name": tasks.name_of(function), **options}
+    named: dict[str, Any] = {"name": tasks.name_of(function), **options}
     is_async = inspect.iscoroutinefunction(function)
     return tasks.InTurn(function=run, wraps_coroutine=is_async, **named)
 
