@@ -25,6 +25,7 @@ CREATE VIEW last_run AS
 	SELECT result, error, ARRAY(SELECT line FROM log ORDER BY line) AS log FROM ruststream.schedules;
 
 -- A schedule has either a handler or a command.
+SELECT ruststream.schedule('job', '@daily', command => ' ');
 SELECT ruststream.schedule('job', '@daily');
 SELECT ruststream.schedule('job', '@daily', 'note', command => 'SELECT 1');
 
