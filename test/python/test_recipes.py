@@ -20,7 +20,7 @@ PAGE = (Path(__file__).parents[2] / "docs/python/celery.md").read_text()
 
 # The functions that the page leaves to its reader.
 SERVICES = """
-queue(retry_delay="1 ms")
+queue(retry_delay="1 ms", backoff="constant")
 render_page = gate
 
 def send_text(phone):
@@ -28,6 +28,14 @@ def send_text(phone):
         raise ConnectionError
     if phone == "invalid":
         raise ValueError(phone)
+    if phone == "down":
+        raise ConnectionError
+
+def alert(name, error):
+    note(f"{type(error).__name__}:{delivery().attempt}")
+
+def delete_temporary_files():
+    note("deleted")
 """
 
 
@@ -39,7 +47,8 @@ def blocks(language):
 def app(db, url, tmp_path):
     db.execute(blocks("sql"))
     application = Application(db, url, tmp_path)
-    application.define(SERVICES + blocks("python"))
+    recipes = blocks("python").replace("timeout=60", "timeout=1, max_attempts=1")
+    application.define(SERVICES + recipes)
     yield application
     for process in application.processes:
         process.terminate()  # watchfiles must pass the signal on.
@@ -63,15 +72,29 @@ def test_a_chain_a_chord_and_a_result(db, app):
     assert len(db.tasks("id", "payload ->> 'task' = 'app.finish'")) == 2
 
 
-def test_expiry_and_chosen_retries(db, app):
+def test_expiry_chosen_retries_and_reported_failures(db, app):
     for hours in -1, 1:
         enqueue(db, "send_code", "7", datetime.now(UTC) + timedelta(hours=hours))
-    for phone in "busy", "invalid":
+    for phone in "busy", "invalid", "down":
         enqueue(db, "notify", phone)
     app.work()
     db.until(EMPTY)
-    assert db.tasks("outcome") == ["discarded", "completed", "completed", "dead"]
-    assert db.tasks("attempt - 1") == [1, 1, 2, 1]
+    assert db.tasks("outcome") == [
+        "discarded",
+        "completed",
+        "completed",
+        "dead",
+        "dead",
+    ]
+    assert db.tasks("attempt - 1") == [1, 1, 2, 1, 10]
+    assert sorted(app.notes()) == ["ConnectionError:10", "DeadLetter:1"]
+
+
+def test_a_cleanup_after_a_timeout(db, app):
+    enqueue(db, "export", ["never"])
+    app.work()
+    db.until(EMPTY)
+    assert (app.notes(), db.tasks("outcome")) == (["deleted"], ["dead"])
 
 
 def test_progress_and_reloading(db, url, app):
