@@ -9,6 +9,7 @@ from conftest import PATIENCE
 
 import pg_ruststream
 from pg_ruststream import begin, begin_async, task
+from pg_ruststream.worker.mailbox import Mailbox
 
 pytestmark = pytest.mark.long
 
@@ -532,3 +533,17 @@ def test_outcome_survives_a_conflict(db, url, work, code):
     work()
     db.until(lambda: db.tasks("outcome") == ["discarded"])
     assert (attempts, db.failures()) == ([1], ["unwanted"])
+
+
+def test_the_dispatcher_wakes_at_a_deadline_that_passes_as_it_begins_to_wait():
+    mailbox, calls = Mailbox(), []
+
+    def read():
+        for number in range(2000):
+            mailbox.post(calls.append, number)
+            mailbox.read(lambda: mailbox.read_at + 1e-7)
+
+    thread = threading.Thread(target=read, daemon=True)
+    thread.start()
+    thread.join(PATIENCE)
+    assert calls == list(range(2000))

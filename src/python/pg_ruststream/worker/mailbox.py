@@ -1,28 +1,37 @@
 """The only way in which other threads and signal handlers reach the dispatcher."""
 
 import math
+import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Any
 
 from ..logs import log
 
 
 class Mailbox:
-    """Calls that wait for the dispatcher's thread, and the request to stop."""
+    """Calls that wait for the dispatcher's thread, and the request to stop.
+
+    The standard queues would not do.  Queue.put can deadlock in a signal handler.  Before
+    Python 3.13, SimpleQueue.get can miss its timeout, and then waits for the next item.
+    """
 
     def __init__(self) -> None:
-        self.calls: SimpleQueue[Callable[[], Any]] = SimpleQueue()
+        self.calls: deque[Callable[[], Any]] = deque()
+        self.wakeup = threading.Lock()  # The reader acquires it, and post releases it.
         self.is_stopping = False
         self.grace_ends_at = math.inf
         self.read_at = time.monotonic()  # for the probe
 
     def post(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Call a function in the dispatcher's thread."""
-        self.calls.put(partial(function, *arguments))
+        self.calls.append(partial(function, *arguments))
+        if self.wakeup.locked():
+            with suppress(RuntimeError):  # Another thread has just released it.
+                self.wakeup.release()
 
     def stop(self, grace: float) -> None:
         """Claim no more tasks, and stop the running ones after so many seconds."""
@@ -32,12 +41,12 @@ class Mailbox:
 
     def read(self, end: Callable[[], float]) -> None:
         """Make the calls that arrive until a time, which each of them can change."""
-        with suppress(Empty):
-            while True:
-                self.read_at = time.monotonic()
-                self.calls.get(timeout=max(0, end() - self.read_at))()
-                while not self.calls.empty():
-                    self.calls.get()()
+        while True:
+            while self.calls:
+                self.calls.popleft()()
+            self.read_at = time.monotonic()
+            if not self.wakeup.acquire(timeout=max(0, end() - self.read_at)):
+                return
 
     def pause(self, seconds: float) -> None:
         """Make the calls that arrive within so many seconds."""
