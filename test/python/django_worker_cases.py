@@ -170,7 +170,7 @@ class Worker(TransactionTestCase):
             write.call(query(f"SELECT count(*) {SESSIONS}")[0][0])
 
         connections["other"].close()
-        self.work(concurrency=20, pool_size=2, atomic=False)
+        self.work(concurrency=30, pool_size=2, atomic=False)
         self.finish(*(self.start(read_wait_write) for _ in range(20)))
         self.assertLessEqual(len(pids), 2)
         self.assertLessEqual(max(map(int, texts())), 2 + 3)
@@ -223,7 +223,7 @@ class Worker(TransactionTestCase):
             has_connection.release()
             gate.acquire(timeout=30)
 
-        self.work(concurrency=2, timeout=1)
+        self.work(concurrency=3, timeout=1)
         for run.get_backend().options["atomic"] in True, False:
             with self.assertLogs("ruststream", "ERROR"):
                 result = self.start(hang)

@@ -124,6 +124,33 @@ def test_slow_tasks_do_not_collect_the_slots_of_a_fast_queue(db, work, url, gate
         each.enqueue_many(db.connection, [()] * 20)
     work(concurrency=4)
     db.until("count(*) = 20 FROM done")
+    db.until(lambda: len(gate.arrived) == 3)
+
+
+@pytest.mark.parametrize("slots, others, taken", [(2, 1, 1), (10, 1, 9), (10, 3, 8)])
+def test_a_busy_queue_leaves_slots_for_the_others(
+    db, work, gate, monkeypatch, slots, others, taken
+):
+    monkeypatch.setattr("pg_ruststream.worker.heartbeat.INTERVAL", 0.1)
+    export = task(queue="exports")(gate.enter)
+    mails = [task(name=name, queue=name)(lambda: None) for name in "abc"[:others]]
+    work(concurrency=slots)
+    export.enqueue_many(db.connection, [()] * 12)
+    db.until(lambda: len(gate.arrived) >= taken)
+    for mail in mails:
+        mail.enqueue(db.connection)
+    db.until(lambda: set(db.groups()) == {"exports"})
+    assert len(gate.arrived) == taken
+    full = "SELECT subscription FROM ruststream.external_workers WHERE free_slots = 0"
+    db.until(lambda: db.column(full) == ["exports"])
+
+
+def test_a_queue_that_sets_workers_can_take_all_slots(db, work, gate):
+    pg_ruststream.queue("mail")
+    pg_ruststream.queue("exports", workers=4)
+    export = task(queue="exports")(gate.enter)
+    work(concurrency=4)
+    export.enqueue_many(db.connection, [()] * 4)
     db.until(lambda: len(gate.arrived) == 4)
 
 
@@ -151,7 +178,7 @@ def test_a_locked_table_does_not_stop_the_other_queues(db, work, url, gate):
     pg_ruststream.handler("q")(lambda row: None)
     pg_ruststream.queue(lease="2 s")
     waiting = task(gate.enter)
-    work(concurrency=3)
+    work(concurrency=4)
     waiting.enqueue(db.connection)
     db.until(lambda: gate.arrived)
     with psycopg.connect(url) as migration:

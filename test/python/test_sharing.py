@@ -62,7 +62,7 @@ def test_workers_per_key_changes_for_all_queues(db, work):
     with pytest.raises(ValueError, match="the same workers_per_key"):
         pg_ruststream.apply(db.connection)
     pg_ruststream.queue("other", workers_per_key=2)
-    work(concurrency=2)
+    work(concurrency=2, queues=["default"])
     for _ in range(2):
         meet.using(partition_key="one").enqueue(db.connection)
     db.until("count(*) = 2 FROM done")

@@ -48,7 +48,7 @@ FROM unnest('{all_fail, payments, hooks}'::regclass[]) AS queue, generate_series
 IN_PYTHON = """
 WORKER = os.getpid()
 queue("crashing", lease="8 s")
-queue("hung", max_wait="30 s")
+queue("hung", max_wait="30 s", workers=2)
 queue("mail")
 queue("deployed", lease="8 s")
 

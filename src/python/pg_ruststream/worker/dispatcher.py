@@ -47,6 +47,12 @@ class _TooEarly(Exception):
     """Rolls a round back, which returns its tasks to the workers that still run them."""
 
 
+def _workers(name: str) -> int | None:
+    """Return the number of slots that the application has set for a queue, if any."""
+    # The stored setting would not do, because its default is 1.
+    return definitions.queues.get(name, {}).get("workers")
+
+
 class Dispatcher:
     """Keeps up to `concurrency` jobs in an executor."""
 
@@ -69,11 +75,7 @@ class Dispatcher:
         self.turns = {each.name: each for each in subscriptions}
         self.due = set(self.turns)  # may have a task
         self.slots: Counter[str] = Counter()
-        # The stored setting would not do, because its default is 1.
-        self.most_slots = {
-            name: definitions.queues.get(name, {}).get("workers") or concurrency
-            for name in self.turns
-        }
+        self.most_slots = {name: _workers(name) or concurrency for name in self.turns}
         self.skipped_until: dict[str, float] = {}  # after an error
         self.claimed_at: dict[str, float] = {}
         self.unreachable_since: dict[str, float] = {}
@@ -148,16 +150,33 @@ class Dispatcher:
     def free_slots(self) -> int:
         return 0 if self.mailbox.is_stopping else self.concurrency - self.slots.total()
 
+    def slots_for(self, name: str, used: Counter[str]) -> int:
+        """Return how many more slots a queue may take, if the queues have these in use.
+
+        Unless the queue sets `workers`, it leaves a slot for each queue that has none,
+        because its own tasks may run for hours.  The reserve is limited, so that many
+        idle queues do not leave most of the worker unused.
+        """
+        free = self.concurrency - used.total()
+        if self.mailbox.is_stopping or not free:
+            return 0
+        if workers := _workers(name):
+            return min(free, workers - used[name])
+        idle = sum(not used[other] for other in self.turns if other != name)
+        reserve = min(idle, max(self.concurrency // 4, 1))
+        # A queue's first slot may come from the reserve.
+        return max(free - reserve, 0 if used[name] else 1)
+
     def send_heartbeat(self) -> None:
         tasks: dict[str, list[str]] = {name: [] for name in self.turns}
         for job in (*self.leases.running, *self.locked):
             tasks[job.subscription.name].append(job.delivery.id)
         # A slot that only looks for a row to lock is still free.
-        unused = self.free_slots() + len(self.claiming)
+        used = self.slots - Counter(self.claiming)
         report = {}
         for name, ids in tasks.items():
             slots = min(self.most_slots[name], self.concurrency)
-            free = min(slots - len(ids), unused)
+            free = self.slots_for(name, used)
             report[name] = {"slots": slots, "free_slots": free, "tasks": ids}
         self.heartbeat.send(report)
 
@@ -172,7 +191,7 @@ class Dispatcher:
         """Return the time of the next round.  Few, full rounds save the server's CPU."""
         if self.is_done():
             return 0
-        can_claim = self.due and self.free_slots()
+        can_claim = any(self.slots_for(name, self.slots) for name in self.due)
         # A settlement that has met a lock has a time, and waits for a tick.
         finished = self.leases.unblocked(self.leases.finished)
         can_settle = any(not lease.settle_at for lease in finished)
@@ -308,16 +327,19 @@ class Dispatcher:
         slots = self.slots.copy()
         while self.due:
             free = min(self.free_slots(), _MAX_ROUND) - len(claimed)
-            if free <= 0:
+            due = (name for name in self.turns if name in self.due)
+            allowed = {n: most for n in due if (most := self.slots_for(n, slots))}
+            if free <= 0 or not allowed:
                 break
-            name = min((n for n in self.turns if n in self.due), key=lambda n: slots[n])
+            name = min(allowed, key=lambda n: slots[n])
             self.turns[name] = self.turns.pop(name)
             if not self.turns[name].lease:
                 self.start_locked(name)
+                slots[name] += 1
                 continue
-            share = math.ceil((free + sum(slots[n] for n in self.due)) / len(self.due))
-            share = min(share, self.most_slots[name])
-            found = self.claim(name, min(share - slots[name], free, _MAX_CLAIM))
+            share = math.ceil((free + sum(slots[n] for n in allowed)) / len(allowed))
+            size = min(share - slots[name], allowed[name], free, _MAX_CLAIM)
+            found = self.claim(name, size)
             claimed += found
             slots[name] += len(found)
             if slots[name] >= self.most_slots[name]:
