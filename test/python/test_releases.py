@@ -1,10 +1,13 @@
 """Workers of an older release, which lack a function or expect other settings."""
 
+import time
+
 import pytest
 
 import pg_ruststream
 from pg_ruststream.api.definitions import TABLE
 from pg_ruststream.execution import results, unknown
+from pg_ruststream.worker import leases
 
 ADDED = pg_ruststream.Task(function=print, name="shop.added")
 
@@ -69,8 +72,50 @@ def test_the_hour_begins_when_a_task_is_first_due(db, work, url):
 def test_many_unknown_tasks_return_slowly(monkeypatch):
     monkeypatch.setattr(unknown.time, "monotonic", lambda: 1)
     pace = unknown.Pace()
-    delays = [pace.next_delay(age=0) for _ in range(1000)]
+    delays = [pace.next_delay(0, 1, None) for _ in range(1000)]
     assert 0.25 <= delays[0] <= 1 and round(delays[-1]) == 20
+
+
+@pytest.mark.parametrize("seconds", [0.001, 0.1, 20])
+@pytest.mark.parametrize("cause", ["latency", "other queues", "rate limit"])
+def test_returning_tasks_leave_time_for_the_others(monkeypatch, cause, seconds):
+    now = 1
+    monkeypatch.setattr(unknown.time, "monotonic", lambda: now)
+    pace, due_at = unknown.Pace(), [0] * 100
+    rate_interval = seconds if cause == "rate limit" else None
+    for _ in range(2 * len(due_at)):
+        due = [index for index, at in enumerate(due_at) if at <= now]
+        if not due:
+            return  # This claim gets the task behind the backlog.
+        now += seconds
+        claimed_at = now - seconds if cause == "latency" else now
+        due_at[due[0]] = now + pace.next_delay(0, claimed_at, rate_interval)
+        if rate_interval:
+            pace.note_progress()  # Known tasks that finish do not hide this cost.
+    pytest.fail("the worker claims only unknown tasks")
+
+
+def test_idle_time_does_not_delay_an_unknown_task(monkeypatch):
+    monkeypatch.setattr(unknown.time, "monotonic", lambda: now)
+    pace = unknown.Pace()
+    for now in 100, 200:
+        assert pace.next_delay(0, now, None) <= 1
+        pace.note_progress()
+
+
+@pytest.mark.long
+def test_a_known_task_gets_past_unknown_ones_on_a_slow_network(db, work, monkeypatch):
+    def slow_release(*arguments, release=leases.release):
+        time.sleep(0.05)
+        return release(*arguments)
+
+    monkeypatch.setattr(leases, "release", slow_release)
+    monkeypatch.setattr(unknown, "_MAX_DELAY", 0)  # So a small backlog suffices.
+    known = pg_ruststream.task(lambda: None)
+    work()
+    ADDED.enqueue_many(db.connection, [()] * 10)
+    known.enqueue(db.connection)
+    db.until(lambda: db.tasks("outcome") == [None] * 10 + ["completed"])
 
 
 @pytest.mark.long

@@ -18,7 +18,10 @@ from ..api.running import Delivery
 PATIENCE = 3600
 _MIN_DELAY = 1
 _MAX_DELAY = 30
-_SPACING = 0.02  # between the returns of the tasks that one worker has released
+_MIN_SPACING = 0.02  # between the returns of the tasks that one worker has released
+_MAX_COST = 30  # of one task, so that an outage does not hide the tasks for hours
+
+_SHARE = 1 / 3  # of a queue's time, which the returning tasks may use
 
 
 def _first_due(delivery: Delivery) -> str:
@@ -49,18 +52,38 @@ def save_first_due(delivery: Delivery) -> list[str]:
 
 
 class Pace:
-    """Chooses the delays of one worker's releases.
+    """Chooses the delays of one worker's releases in one queue.
 
-    Released tasks return to the front of the queue.  If thousands returned after the same
-    short delay, the worker would never reach the tasks behind them.
+    Released tasks return to the front of the queue.  If they returned as fast as the
+    worker releases them, it would never reach the tasks behind them.  That speed depends
+    on the network, the server and the other queues.  So we measure the time that each
+    task has cost the queue, and space the returns by a multiple of that time.
     """
 
     def __init__(self) -> None:
-        self.booked_until = 0.0
+        self.booked_until = 0.0  # The next released task returns after this time.
+        self.released_at = 0.0
+        self.has_progressed = True  # since the last release
 
-    def next_delay(self, age: float) -> float:
+    def note_progress(self) -> None:
+        """Note that the queue has run a known task, or had no further task to claim."""
+        self.has_progressed = True
+
+    def next_delay(
+        self, age: float, claimed_at: float, rate_interval: float | None
+    ) -> float:
+        """Return the delay in seconds for a task that has been due for `age` seconds."""
         now = time.monotonic()
-        self.booked_until = max(self.booked_until, now) + _SPACING
+        # Without progress, even the wait for a slot has served only this task.
+        since = self.released_at
+        if self.has_progressed:
+            since = max(since, claimed_at)
+        self.released_at, self.has_progressed = now, False
+
+        # The claim has also used up a part of the rate limit.
+        cost = max(min(now - since, _MAX_COST), rate_interval or 0)
+        spacing = max(cost / _SHARE, _MIN_SPACING)
+        self.booked_until = max(self.booked_until, now) + spacing
         # Without jitter, a task could always return just before the same worker's poll.
         delay = min(max(age / 30, _MIN_DELAY), _MAX_DELAY) * random.uniform(0.25, 1)
         return max(delay, self.booked_until - now)

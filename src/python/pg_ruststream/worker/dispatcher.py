@@ -402,6 +402,9 @@ class Dispatcher:
         ):
             self.claimed_at[name] = time.monotonic()
         if len(rows) < size:
+            # Other workers may have spent the whole rate limit on unknown tasks.
+            if not subscription.rate_interval:
+                self.leases.paces[name].note_progress()
             self.due.remove(name)
         return leases
 

@@ -108,7 +108,7 @@ class Leases:
         self.running: dict[Job, Lease] = {}
         self.finished: set[Lease] = set()
         self.search_at = 0.0
-        self.pace = unknown.Pace()
+        self.paces: dict[str, unknown.Pace] = defaultdict(unknown.Pace)
         # The subscriptions whose tables are locked, and when to look again.  A timeout
         # for each of their leases would stop the dispatcher for many seconds.
         self.blocked: dict[str, float] = {}
@@ -141,6 +141,8 @@ class Leases:
     def finish(self, job: Job) -> None:
         """Stop extending the lease of a job whose code has ended."""
         lease = self.running.pop(job)
+        if not (job.failure and job.failure.is_unknown):
+            self.paces[job.subscription.name].note_progress()
         if job.ending is Ending.ACKED:
             log_completion(job)
         elif job.ending is Ending.LEASE_LOST:
@@ -265,7 +267,7 @@ class Leases:
     def settle(self, lease: Lease) -> None:
         job = lease.job
         if job.failure and job.failure.is_unknown:
-            self.settle_unknown(job, job.failure)
+            self.settle_unknown(lease, job.failure)
         elif job.failure:
             self.settle_failure(job, job.failure)
         elif job.ending is Ending.SUCCEEDED:
@@ -281,12 +283,15 @@ class Leases:
                 text = "%s was handed back after %.3f s, and loses no attempt"
                 log.warning(text, job, job.seconds)
 
-    def settle_unknown(self, job: Job, failure: Failure) -> None:
+    def settle_unknown(self, lease: Lease, failure: Failure) -> None:
         """Leave a task to the workers of another release, or fail it if none has come."""
+        job = lease.job
         with self.session.transaction():
             [(age,)] = self.session.run(unknown.age(job.delivery))
             if age < unknown.PATIENCE:
-                delay = self.pace.next_delay(float(age))
+                delay = self.paces[job.subscription.name].next_delay(
+                    float(age), lease.claimed_at, job.subscription.rate_interval
+                )
                 reason = job.subscription.storable(failure.reason)
                 self.session.run(release(job.delivery, delay, reason))
                 self.session.errors.add(
