@@ -11,6 +11,7 @@ from test_enqueue import TEXT, async_transaction, transaction
 import pg_ruststream
 from pg_ruststream import apply, cron, run_pending, unschedule, unschedule_async
 from pg_ruststream.api import definitions
+from pg_ruststream.execution import unknown
 
 
 def look(db, name):
@@ -332,3 +333,17 @@ def test_in_the_callers_async_transaction(db, edition, report, driver, kind):
     for end in "rollback", "commit":
         asyncio.run(change(end))
     assert scheduled(db) == ["new"]
+
+
+@pytest.mark.long
+def test_a_run_has_not_started_while_its_function_is_unknown(db, work, monkeypatch):
+    monkeypatch.setattr(unknown.Pace, "next_delay", lambda *arguments: 3600)
+    cron("0 3 1 6 *", name="digest")(lambda at: None)
+    apply(db.connection)
+    come_due(db, "digest")
+    db.execute("""UPDATE ruststream_tasks.task SET payload['task'] = '"added"'""")
+    worker = work()
+    db.until(lambda: db.tasks("id", "headers ? 'ruststream-released'"))
+    worker.stop()
+    db.until(lambda: look(db, "digest") == [("waiting", 0)])
+    assert db.column("SELECT started_at FROM ruststream.schedule_runs") == [None]

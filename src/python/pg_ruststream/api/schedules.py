@@ -60,7 +60,10 @@ BEGIN
         CASE WHEN t.id IS NULL THEN coalesce(r.outcome, 'cancelled')
             WHEN t.processed_at IS NOT NULL THEN t.outcome END AS outcome,
         t.headers ->> 'ruststream-reason' AS error,
-        t.locked_until > clock_timestamp() AS is_running,
+        -- A task that was released with a delay has a locked_until too.
+        t.locked_until > clock_timestamp()
+            AND split_part(t.headers ->> 'ruststream-released', ' ', 1)
+                IS DISTINCT FROM extract(epoch FROM t.locked_until)::text AS is_running,
         -- The longer the task takes, the less often the schedule looks.
         least(greatest((clock_timestamp() - t.published_at) / 4, '50 ms'), '10 s') AS delay
     INTO run

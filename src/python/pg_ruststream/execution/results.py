@@ -35,6 +35,10 @@ _BEGIN_RUN = f"""
     UPDATE ruststream_tasks.last_run SET attempts = %d, outcome = NULL, ended_at = NULL,
         started_at = coalesce(started_at, pg_catalog.clock_timestamp()) {_OF_RUN}"""
 
+_UNDO_BEGIN_RUN = f"""
+    UPDATE ruststream_tasks.last_run SET attempts = %d,
+        started_at = CASE WHEN attempts > 1 THEN started_at END {_OF_RUN}"""
+
 _END_RUN = f"""
     UPDATE ruststream_tasks.last_run
     SET outcome = %s, ended_at = pg_catalog.clock_timestamp() {_OF_RUN}"""
@@ -82,6 +86,17 @@ def begin(claimed: list[Delivery]) -> list[str]:
         if _has_field(delivery, "schedule"):
             records.append(_BEGIN_RUN % (delivery.attempt, quote(delivery.id)))
     return records
+
+
+def undo_begin(delivery: Delivery) -> list[str]:
+    """Return the statements that follow the release of a task with an unknown function.
+
+    The claim cannot skip such a task, because only a child may try to import its module.
+    A result needs no statement, because READ ignores an attempt that was handed back.
+    """
+    if not _has_field(delivery, "schedule"):
+        return []
+    return [_UNDO_BEGIN_RUN % (delivery.attempt - 1, quote(delivery.id))]
 
 
 def succeed(delivery: Delivery, value: Any) -> list[str]:

@@ -14,7 +14,7 @@ from psycopg.sql import Identifier, quote
 
 from ..api.tasks import UnknownTask
 from ..database.adapters import Blocking, run_blocking, sqlstate
-from ..execution import unknown
+from ..execution import results, unknown
 from ..execution.deliveries import (
     CONFLICTS,
     LEASE_LOST,
@@ -293,7 +293,10 @@ class Leases:
                     float(age), lease.claimed_at, job.subscription.rate_interval
                 )
                 reason = job.subscription.storable(failure.reason)
-                self.session.run(release(job.delivery, delay, reason))
+                self.session.run(
+                    release(job.delivery, delay, reason),
+                    *results.undo_begin(job.delivery),
+                )
                 self.session.errors.add(
                     reason, "it waits up to an hour for another worker"
                 )
