@@ -42,6 +42,10 @@ def texts():
     return list(Message.objects.order_by("pk").values_list("text", flat=True))
 
 
+def task_id(result):
+    return result.id.partition("-")[0]
+
+
 def definition_of(name):
     statements = query("SELECT ruststream.definitions()")
     return "".join(text for (text,) in statements if name in text)
@@ -145,7 +149,7 @@ class Tasks(TestCase):
         rows = query(
             "SELECT id::text, group_name FROM ruststream_tasks.task WHERE outcome IS NULL"
         )
-        self.assertEqual(rows, [(result.id, "mail")])
+        self.assertEqual(rows, [(task_id(result), "mail")])
         self.assertEqual(run_pending(), 1)
 
     def test_partition_key(self):
@@ -377,6 +381,20 @@ class Migrations(TransactionTestCase):
         call_command("flush", interactive=False, verbosity=0)
         rows = query("SELECT name FROM ruststream.schedules")
         self.assertEqual(rows, [("shop.tasks.report",)])
+
+    def test_each_run_of_a_schedule_has_another_random_part(self):
+        write.schedule(connection, "greet", "@yearly", args=["hello"])
+        [(shared,)] = query(
+            "SELECT payload ->> 'token' FROM ruststream_tasks.schedule WHERE NOT is_cron"
+        )
+        query("SELECT ruststream.run_now('greet')")
+        query("CALL ruststream.drain('greet')")
+        [(id, token)] = query(
+            "SELECT id, payload ->> 'token' FROM ruststream_tasks.task"
+            " WHERE payload ->> 'schedule' = 'greet'"
+        )
+        self.assertNotEqual(token, shared)
+        self.assertEqual(write.get_result(f"{id}-{token}").args, ["hello"])
 
     def test_an_older_release_loses_no_change(self):
         def deploy(*fields):

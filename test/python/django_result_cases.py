@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone
-from django_cases import migrate, query, texts, write
+from django_cases import migrate, query, task_id, texts, write
 from shop.tasks import task
 
 import pg_ruststream
@@ -62,6 +62,11 @@ def look_from_outside(context):
 @task(takes_context=True)
 def invert(context, n):
     return 1 / n
+
+
+@task(takes_context=True)
+def write_own_id(context):
+    write.call(context.task_result.id)
 
 
 def state(result):
@@ -138,6 +143,25 @@ class Results(TestCase):
             with self.assertRaises(exceptions.TaskResultDoesNotExist):
                 end.get_result(id)
 
+    def test_an_id_does_not_reveal_other_results(self):
+        mine, neighbour = echo.enqueue_many([("mine",), ("private",)])
+        replaced, successor = invert.enqueue(2), invert.enqueue(2)
+        run_pending()
+        for known, other in (mine, neighbour), (successor, replaced):
+            bare, token = task_id(other), known.id.partition("-")[2]
+            for guess in bare, int(bare), f"{bare}-", f"{bare}-é", f"{bare}-{token}":
+                with self.assertRaises(exceptions.TaskResultDoesNotExist):
+                    other.task.get_result(guess)
+            with self.settings(SECRET_KEY="rotated"):
+                self.assertEqual(other.task.get_result(other.id).id, other.id)
+
+    def test_the_context_has_the_id(self):
+        kept = write_own_id.enqueue()
+        with patch.dict(definitions.table, retention=timedelta()):
+            not_kept = write_own_id.enqueue()
+        run_pending()
+        self.assertEqual(texts(), [kept.id, not_kept.id])
+
     def test_cancel(self):
         result = write.enqueue("cancelled")
         with transaction.atomic():
@@ -158,7 +182,7 @@ class Results(TestCase):
     def test_middleware(self):
         calls = []
         pg_ruststream.middleware(lambda c: (yield calls.append((c.kind, c.name, c.id))))
-        id, name = echo.enqueue(1).id, echo.module_path
+        id, name = task_id(echo.enqueue(1)), echo.module_path
         run_pending()
         self.assertEqual(calls, [("enqueue", name, None), ("run", name, id)])
 
@@ -175,7 +199,8 @@ class Results(TestCase):
         applying.apply(Django(), with_steps=False)
         result = backend.enqueue(end, ["object"], {})
         self.assertEqual(run_pending(), 1)
-        self.assertEqual(query(f"SELECT id FROM {TASKS} WHERE id = {result.id}"), [])
+        rows = query(f"SELECT id FROM {TASKS} WHERE id = {task_id(result)}")
+        self.assertEqual(rows, [])
         self.assertRaises(NotImplementedError, backend.get_result, result.id)
 
 

@@ -32,6 +32,11 @@ except ImportError:  # Django 5.2
 def query(text):
     connection.cursor().execute(text)
 
+def result_of(function, id):
+    text = "SELECT payload ->> 'token' FROM ruststream_tasks.task WHERE id = %s"
+    [(token,)] = connection.cursor().execute(text, [id])
+    return function.get_result(f"{id}-{token}")
+
 @task
 def blocking(n):
     return body(n)
@@ -134,7 +139,7 @@ def test_a_worker_waits_for_the_database_and_hands_tasks_back(db, project):
     assert (db.done(), db.failures(), project.notes()) == ([], [], ["finally"] * 2)
     project.shell(
         """
-        for result in blocking.get_result("1"), awaiting.get_result("2"):
+        for result in result_of(blocking, 1), result_of(awaiting, 2):
             assert (result.status, result.errors) == ("READY", []), result
         """
     )
@@ -154,11 +159,11 @@ def test_a_result_has_the_crash(db, project):
     assert db.done() == [3]
     project.shell(
         """
-        for result in blocking.get_result("1"), awaiting.get_result("2"):
+        for result in result_of(blocking, 1), result_of(awaiting, 2):
             [error] = result.errors
             assert error.exception_class.__name__ == "ProcessLost", error
             assert (result.status, result.attempts) == ("FAILED", 1), result
-        result = awaiting.get_result("3")
+        result = result_of(awaiting, 3)
         assert (result.return_value, result.errors) == (3, []), result
         """
     )

@@ -138,6 +138,11 @@ BEGIN
     IF own.is_cron THEN
         own.payload := jsonb_set(own.payload, '{args}', jsonb_build_array(at));
     END IF;
+    -- In Django, the id of one run's result must not reveal the ids of the other runs.
+    IF own.payload ? 'token' THEN
+        own.payload := own.payload
+            || jsonb_build_object('token', replace(gen_random_uuid()::text, '-', ''));
+    END IF;
     IF delivery.id <> own.name THEN
         own.payload := own.payload || jsonb_build_object('extra_run', true);
     END IF;

@@ -3,6 +3,7 @@
 import hashlib
 import inspect
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -26,6 +27,9 @@ Function = Callable[..., Any]
 
 # The tasks of a backfill, a refresh or a large update run behind all others.
 BULK_PRIORITY = 32767
+
+# The id of a result in Django: the task's id, and a random part from the task's payload.
+RESULT_ID = re.compile("(?P<task>[0-9]{1,18})-(?P<token>[0-9a-f]{32})")
 
 # The arguments of one task: by name, or by position.
 Arguments = Mapping[str, Any] | tuple[Any, ...]
@@ -424,14 +428,21 @@ def _json(value: Any) -> str:
     return json.dumps(value, allow_nan=False, ensure_ascii=False)
 
 
+def _task_id(id: str | int) -> str:
+    """Return the task's id for the id of a task or of a result, or raise ValueError."""
+    parts = RESULT_ID.fullmatch(str(id))
+    return parts["task"] if parts else str(int(id))
+
+
 def cancel(connection: Any, id: str | int, reason: str | None = None) -> bool:
     """End a waiting, running or dead task, in the transaction of a connection or session.
 
     Return false if there is no such task.  After true and a commit, the task's
-    transaction never commits.
+    transaction never commits.  The id can also be that of a result in Django, whose
+    random part is not checked.
     """
     with _needing_table():
-        return callers.query(connection, _CANCEL, [str(int(id)), reason])[0][0]
+        return callers.query(connection, _CANCEL, [_task_id(id), reason])[0][0]
 
 
 async def cancel_async(
@@ -439,7 +450,7 @@ async def cancel_async(
 ) -> bool:
     """Do the same as cancel, for an async connection or session."""
     with _needing_table():
-        rows = await callers.query_async(connection, _CANCEL, [str(int(id)), reason])
+        rows = await callers.query_async(connection, _CANCEL, [_task_id(id), reason])
     return rows[0][0]
 
 

@@ -2,7 +2,7 @@
 
 import inspect
 import json
-import re
+import secrets
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -187,7 +187,10 @@ def _fields_of(task: Any) -> dict[str, Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class _WithResult(tasks.Task):
-    """A task of the library whose payload asks the worker to keep its result."""
+    """A task of the library whose payload asks the worker to keep its result.
+
+    The payload's field "token" is the random part of the result's id.
+    """
 
     result: dict[str, Any] | None
     takes_context: bool
@@ -199,7 +202,7 @@ class _WithResult(tasks.Task):
         """Accept any arguments, as Django's other backends do."""
 
     def payload(self, args: Any, kwargs: Any) -> dict[str, Any]:
-        fields = super().payload(args, kwargs)
+        fields = super().payload(args, kwargs) | {"token": secrets.token_hex(16)}
         return fields | {"result": self.result} if self.result else fields
 
 
@@ -247,8 +250,9 @@ class Backend(BaseTaskBackend):
         own = self._publisher(task)
         result = _result(task, "", args, kwargs, attempts=0)
         with transaction.mark_for_rollback_on_error():
-            id = own.enqueue(wrapper, *result.args, **result.kwargs)
-        return None if id is None else self._announce(result, id)
+            payload = own.payload(result.args, result.kwargs)
+            [id] = own._publish(wrapper, [payload])
+        return None if id is None else self._announce(result, id, payload)
 
     def enqueue_many(self, task: Any, items: Iterable[tasks.Arguments]) -> list[Any]:
         """Return the TaskResults of a new task for each dict or tuple of arguments."""
@@ -256,12 +260,13 @@ class Backend(BaseTaskBackend):
         new = [_result(task, "", *tasks.split(item), attempts=0) for item in items]
         with transaction.mark_for_rollback_on_error():
             # A TaskResult has converted its arguments to JSON values.
-            ids = own.enqueue_many(wrapper, [r.kwargs or tuple(r.args) for r in new])
-        return [self._announce(result, id) for result, id in zip(new, ids)]
+            payloads = own._payloads([r.kwargs or tuple(r.args) for r in new])
+            ids = own._publish(wrapper, payloads)
+        return list(map(self._announce, new, ids, payloads))
 
-    def _announce(self, result: Any, id: str) -> Any:
+    def _announce(self, result: Any, id: str, payload: dict[str, Any]) -> Any:
         """Give a new TaskResult its id, send Django's signal, and return the result."""
-        object.__setattr__(result, "id", id)
+        object.__setattr__(result, "id", _result_id(id, payload))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -291,25 +296,33 @@ class Backend(BaseTaskBackend):
         return _read(result_id)
 
 
-def _read_row(id: str) -> dict[str, Any]:
-    """Return a task's row of results.READ, or raise TaskResultDoesNotExist."""
-    if not re.fullmatch("[0-9]{1,18}", str(id)):
-        raise exceptions.TaskResultDoesNotExist(id)
+def _result_id(task_id: str, payload: dict[str, Any]) -> str:
+    """Return the id of a task's result.  A task that SQL has published has no token."""
+    return f"{task_id}-{payload['token']}" if "token" in payload else task_id
+
+
+def _read_row(id: str, result_id: str) -> dict[str, Any]:
+    """Return a task's row of results.READ, or raise TaskResultDoesNotExist(result_id)."""
     with wrapper.cursor() as cursor:
         cursor.execute(results.READ, [id])
         row = dict(zip([c[0] for c in cursor.description], cursor.fetchone() or []))
     if not row:
-        raise exceptions.TaskResultDoesNotExist(id)
+        raise exceptions.TaskResultDoesNotExist(result_id)
     return row
 
 
 def _read(id: str) -> Any:
     """Return the stored TaskResult, or raise TaskResultDoesNotExist."""
-    row = _read_row(id)
+    parts = tasks.RESULT_ID.fullmatch(str(id))
+    if not parts:
+        raise exceptions.TaskResultDoesNotExist(id)
+    row = _read_row(parts["task"], id)
     payload, enqueued_at = json.loads(row["payload"]), row["published_at"]
+    if not secrets.compare_digest(parts["token"], payload.get("token", "")):
+        raise exceptions.TaskResultDoesNotExist(id)
     # A replaced task has not failed.  It shares the delivery of its successor.
     while "debounce" in payload and (newer := debouncing.successor(row)):
-        row = _read_row(newer)
+        row = _read_row(newer, id)
     task = _import(payload["task"])
     if not task:
         raise exceptions.TaskResultDoesNotExist(f"{id}: {payload['task']} is gone")
@@ -400,9 +413,10 @@ def find(name: str, may_import: bool = True) -> tasks.Task | None:
         return None
 
     def run(*args: Any, **kwargs: Any) -> Any:
-        id, is_kept = delivery().id, "result" in delivery().row["payload"]
+        payload = delivery().row["payload"]
+        is_kept = "result" in payload
         if task.takes_context:
-            attempt = delivery().attempt
+            id, attempt = _result_id(delivery().id, payload), delivery().attempt
             result = _read(id) if is_kept else _result(task, id, args, kwargs, attempt)
             if not wrapper.in_atomic_block:
                 wrapper.close()  # The task may need no connection.
