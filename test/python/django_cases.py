@@ -1,9 +1,13 @@
 """Tests of pg_ruststream.django.  django.pl runs them in the project examples/django."""
 
 import io
+import os
+import sys
 from contextlib import closing
 from datetime import timedelta
 from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import psycopg
@@ -261,6 +265,49 @@ class Tasks(TestCase):
             each(Order, done="quantity")
         with self.assertRaisesRegex(ValueError, "two functions"):
             each(Order, done="invoiced_at")
+
+
+class Imports(TestCase):
+    def setUp(self):
+        run_pending()
+        self.root = Path(self.enterContext(TemporaryDirectory()))
+        self.enterContext(patch("sys.path", [*sys.path, str(self.root)]))
+        self.enterContext(patch("shop.__path__", [str(self.root / "shop")]))
+        module = "mysite.settings.production"
+        self.enterContext(patch.dict(os.environ, DJANGO_SETTINGS_MODULE=module))
+
+    def create(self, *modules, code="from django_cases import write"):
+        for module in modules:
+            path = self.root / f"{module.replace('.', '/')}.py"
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(code)
+
+    def test_a_name_imports_only_modules_of_the_project(self):
+        own, foreign = ["shop.late", "mysite.late"], ["shopping", "shop.__main__"]
+        self.create(*own, *foreign)
+        for module in own:
+            self.assertTrue(tasks.find(f"{module}.write"))
+        for module in foreign:
+            self.assertRaises(tasks.UnknownTask, tasks.find, f"{module}.write")
+            self.assertNotIn(module, sys.modules)
+        import_module("shopping")
+        self.assertTrue(tasks.find("shopping.write"))
+
+    def test_a_function_of_another_release_is_unknown(self):
+        for name in "shop.tasks.f", "shop.new.f", "shop.new.sub.f", "f", ".shop.f", "":
+            self.assertRaises(tasks.UnknownTask, tasks.find, name)
+
+    def test_the_import_error_of_a_module_is_the_failure(self):
+        self.create("shop.pdf", code="import pdf_library")
+        self.create("shop.outdated", code="from shop import pdf_library")
+        self.assertRaises(ImportError, tasks.find, "shop.outdated.render")
+        pg_ruststream.Task(function=texts, name="shop.pdf.render").enqueue(connection)
+        with self.assertLogs("ruststream"), self.assertRaises(ImportError):
+            run_pending()
+        self.assertIn(
+            ("ModuleNotFoundError: No module named 'pdf_library'",),
+            query("SELECT message FROM ruststream.failure"),
+        )
 
 
 class Commits(TransactionTestCase):

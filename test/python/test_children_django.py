@@ -192,8 +192,8 @@ def test_async_tasks_share_a_process_and_fill_their_queue(db, project):
 def test_only_a_child_imports_a_further_module(db, project):
     project.define("", timeout=1)
     module = PRELUDE + TASKS + HANGS + "note(os.getpid())"
-    (project.directory / "late.py").write_text(module)
-    project.shell(f"from late import *; {BOTH}")
+    (project.directory / "shop/late.py").write_text(module)
+    project.shell(f"from shop.late import *; {BOTH}")
     worker = project.work()
     db.until(f"{EMPTY} AND NOT {SLEEPING}")
     assert ["Timeout" in message for message in db.failures()] == [True] * 2

@@ -2,20 +2,22 @@
 
 import inspect
 import json
+import os
 import secrets
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from importlib import import_module
 from typing import Any, Self, TypeVar, Unpack
 
 from asgiref.sync import sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection as wrapper
 from django.db import transaction
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from ..api import debouncing, definitions, tasks
 from ..api.options import DjangoOptions
@@ -325,7 +327,7 @@ def _read(id: str) -> Any:
         row = _read_row(newer, id)
     task = _import(payload["task"])
     if not task:
-        raise exceptions.TaskResultDoesNotExist(f"{id}: {payload['task']} is gone")
+        raise exceptions.TaskResultDoesNotExist(f"{id}: {payload['task']!r} is gone")
     using = payload["result"]
     if using["run_after"]:
         using["run_after"] = datetime.fromisoformat(using["run_after"])
@@ -394,12 +396,39 @@ def _result(task: Any, id: str, args: Any, kwargs: Any, attempts: int) -> Any:
     )
 
 
+def _is_in_project(module: str) -> bool:
+    """Return true if a module is in an installed application or the settings' package."""
+    # A name such as shop.__main__ would run a program.
+    if any(not part or part.startswith("__") for part in module.split(".")):
+        return False
+    packages = [config.name for config in apps.get_app_configs()]
+    # override_settings hides settings.SETTINGS_MODULE.
+    packages.append(os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0])
+    return any(_is_within(module, package) for package in packages)
+
+
+def _is_within(module: str, package: str) -> bool:
+    """Return true if a module is this package, or is below it."""
+    return module == package or module.startswith(f"{package}.")
+
+
 def _import(name: str) -> Any:
-    """Import a task of Django.  Return None if the name is anything else."""
-    try:
-        task = import_string(_paths.get(name, name))
-    except ImportError:
+    """Import a task of Django.  Return None if the name is anything else.
+
+    Any role that may enqueue can choose the name, and an import runs code.  So the module
+    must be loaded already, or belong to the project.  Raise the module's own errors.
+    """
+    path, _, attribute = _paths.get(name, name).rpartition(".")
+    if path not in sys.modules and not _is_in_project(path):
         return None
+    try:
+        module = import_module(path)
+    except ModuleNotFoundError as error:
+        if error.name and _is_within(path, error.name):
+            return None  # Another release may have the module.
+        raise
+    # With getattr, a lazy module could import further modules.
+    task = vars(module).get(attribute)
     return task if isinstance(task, base.Task) else None
 
 
