@@ -276,3 +276,13 @@ def test_apply_warns_once_of_default_privileges(db, connection, caplog):
     [record] = caplog.records
     assert record.levelname == "WARNING"
     assert ": pg_monitor. Run REVOKE" in record.getMessage()
+
+
+def test_a_name_cannot_forge_a_line_of_the_log(db, connection, caplog):
+    pg_ruststream.queue(max_attempts=1)
+    pg_ruststream.apply(connection)
+    name = "a\nFORGED\rFORGED"
+    pg_ruststream.Task(function=lambda: None, name=name).enqueue(connection)
+    pg_ruststream.run_pending(connection, raise_errors=False)
+    assert repr(name) in caplog.text
+    assert not any(line.startswith("FORGED") for line in caplog.text.splitlines())

@@ -13,6 +13,12 @@ task_log = log.getChild("tasks")
 _INTERVAL = 20  # seconds between two lines about one subject
 
 
+def printable(value: object) -> str:
+    """Escape the control characters with which a row's value could forge a log line."""
+    text = str(value)
+    return text if text.isprintable() else repr(text)
+
+
 class ErrorLog:
     """Logs a lasting error a few times per minute.  All threads of a worker share one."""
 

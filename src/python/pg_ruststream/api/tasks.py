@@ -17,6 +17,7 @@ from psycopg import sql
 
 from ..database import callers
 from ..database.adapters import execute, sqlstate
+from ..logs import printable
 from . import arguments, debouncing, definitions, hooks, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .options import FunctionOptions, HandlerOptions, TaskOptions
@@ -535,9 +536,11 @@ def find(name: str, may_import: bool = True) -> Task:
         answers = (finder(name, may_import) for finder in finders)
         found = tasks.get(name) or next(filter(None, answers), None)
     except SystemExit as error:  # It would end the worker's thread.
-        raise LookupError(f"the import of the task {name} called exit") from error
+        raise LookupError(
+            f"the import of the task {printable(name)} called exit"
+        ) from error
     if not found:
-        raise UnknownTask(f"the worker has not imported the task {name}")
+        raise UnknownTask(f"the worker has not imported the task {printable(name)}")
     return found
 
 

@@ -16,7 +16,7 @@ from ..api.running import Delivery
 from ..api.tasks import Handler
 from ..database.adapters import AsyncAdapter
 from ..database.network import CAN_CHECK_CLIENT
-from ..logs import log
+from ..logs import log, printable
 
 LEASE_LOST = "55R01"
 LOCKED = "55P03"
@@ -218,12 +218,13 @@ def task_name(delivery: Delivery) -> str:
         name = getattr(handler.function, "__name__", None)
     elif isinstance(payload, dict):
         name = payload.get("task")
-    return str(name or "unnamed")
+    return printable(name or "unnamed")
 
 
 def label(delivery: Delivery) -> str:
     """Return the words for a task in the log, with its name and id."""
-    return f"task {delivery.id} ({task_name(delivery)}) of {delivery.subscription}"
+    id = printable(delivery.id)  # The table of a handler can have ids of any type.
+    return f"task {id} ({task_name(delivery)}) of {delivery.subscription}"
 
 
 def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
