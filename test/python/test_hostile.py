@@ -29,7 +29,9 @@ def test_each_failure_is_recorded(db, work, form):
     circular = ValueError("circular")
     circular.__cause__ = circular
     errors = [Falsy(), Foreign(), circular, KeyboardInterrupt(), SystemExit()]
-    errors += [pg_ruststream.Retry(delay="soon"), ValueError("\0\udc80" * 100_000)]
+    altered = pg_ruststream.Retry()
+    altered.delay = "soon"
+    errors += [altered, ValueError("\0\udc80" * 100_000)]
     db.execute(
         f"SELECT ruststream.create_queue('q'{form});"
         "SELECT ruststream.subscribe('q', 'q', NULL,"

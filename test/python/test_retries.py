@@ -89,3 +89,16 @@ def test_a_dead_task_keeps_the_cause_of_its_outcome(db, url, outcome):
 def test_a_bad_retry_delay_is_refused(delay):
     with pytest.raises((TypeError, ValueError), match="retry_delay (takes|must)"):
         pg_ruststream.task(retry_delay=delay)(print)
+
+
+def test_outcomes_refuse_arguments_of_the_wrong_type():
+    for outcome in pg_ruststream.Retry, pg_ruststream.Discard, pg_ruststream.DeadLetter:
+        assert str(outcome(ValueError("busy"))) == str(outcome(reason="busy")) == "busy"
+        with pytest.raises(TypeError, match="is the reason"):
+            outcome(60)
+    for outcome in pg_ruststream.Retry, pg_ruststream.Snooze:
+        for delay in "60", True:
+            with pytest.raises(TypeError, match="seconds or a timedelta"):
+                outcome(delay=delay)
+    with pytest.raises(TypeError, match="seconds or a timedelta"):
+        pg_ruststream.Snooze(None)

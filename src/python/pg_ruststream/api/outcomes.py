@@ -1,18 +1,42 @@
-"""The exceptions that decide how an attempt ends."""
+"""The exceptions that decide how an attempt ends.
+
+A reason is a string or an exception, and a delay is a number of seconds or a timedelta.
+The constructors raise TypeError for anything else.
+"""
 
 from datetime import timedelta
 
 
-def _interval(delay: float | timedelta | None) -> timedelta | None:
-    return timedelta(seconds=delay) if isinstance(delay, int | float) else delay
+def _interval(delay: float | timedelta) -> timedelta:
+    """Return a delay as a timedelta, or raise TypeError."""
+    if isinstance(delay, timedelta):
+        return delay
+    if isinstance(delay, bool) or not isinstance(delay, int | float):
+        raise TypeError(f"delay takes seconds or a timedelta, not {delay!r}")
+    return timedelta(seconds=delay)
 
 
-class Retry(Exception):
+class _WithReason(Exception):
+    """An outcome whose first argument is its reason."""
+
+    def __init__(self, reason: str | BaseException = ""):
+        # Otherwise Retry(60) would silently take the delay for a reason.
+        if not isinstance(reason, str | BaseException):
+            raise TypeError(
+                f"the first argument of {type(self).__name__} is the reason:"
+                f" pass a string or an exception, not {reason!r}"
+            )
+        super().__init__(reason)
+
+
+class Retry(_WithReason):
     """Undo the transaction, and run it again after the delay or the backoff."""
 
-    def __init__(self, reason: str = "", delay: float | timedelta | None = None):
+    def __init__(
+        self, reason: str | BaseException = "", delay: float | timedelta | None = None
+    ):
         super().__init__(reason)
-        self.delay = _interval(delay)
+        self.delay = None if delay is None else _interval(delay)
 
 
 class Snooze(Exception):
@@ -23,11 +47,11 @@ class Snooze(Exception):
         self.delay = _interval(delay)
 
 
-class Discard(Exception):
+class Discard(_WithReason):
     """Undo the transaction, and end the task."""
 
 
-class DeadLetter(Exception):
+class DeadLetter(_WithReason):
     """Undo the transaction, and make the task a dead letter."""
 
 

@@ -58,10 +58,8 @@ def log_failure(delivery: Delivery, error: BaseException, seconds: float) -> Non
         log.error(text, *values, exc_info=_exc_info(error), extra=extra)
 
 
-def _interval(delay: object) -> str | None:
-    if isinstance(delay, timedelta):
-        return f"{delay.total_seconds():f} s"
-    return None if delay is None else str(delay)
+def _interval(delay: timedelta | None) -> str | None:
+    return None if delay is None else f"{delay.total_seconds():f} s"
 
 
 @dataclass(frozen=True)
