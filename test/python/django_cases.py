@@ -410,6 +410,29 @@ class Migrations(TransactionTestCase):
         self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(2,)])
         self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
 
+    @patch.dict(definitions.queues)
+    @patch.dict(definitions.steps)
+    @patch.dict(tasks.tasks)
+    def test_check_warns_until_migrate_has_run(self):
+        def warnings(*command):
+            errors = io.StringIO()
+            call_command(
+                *command, skip_checks=False, stdout=io.StringIO(), stderr=errors
+            )
+            return errors.getvalue()
+
+        check = "check", "--database=default"
+        with transaction.atomic():
+            pg_ruststream.cron("@yearly", name="yearly", queue="new")(print)
+            self.assertRegex(warnings(*check), "(?s)yearly is not.*queue new is not")
+            self.assertEqual(warnings("check"), "")
+            self.assertEqual(warnings("migrate"), "")
+            self.assertEqual(warnings(*check), "")
+            # The table is missing before the first migrate.
+            query("DROP TABLE ruststream_tasks.queue")
+            self.assertIn("queue default is not applied", warnings(*check))
+            transaction.set_rollback(True)
+
     def test_a_worker_starts_although_its_cron_was_pruned(self):
         with patch.dict(definitions.steps):
             del definitions.steps["cron shop.tasks.report"]

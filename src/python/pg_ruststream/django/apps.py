@@ -6,7 +6,9 @@ from typing import Any
 
 from django.apps import AppConfig
 from django.conf import settings
-from django.db import DEFAULT_DB_ALIAS, connection, transaction
+from django.core import checks
+from django.core.management.commands import migrate
+from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connection, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
@@ -28,6 +30,7 @@ class Config(AppConfig):
     def ready(self) -> None:
         backend.register()
         autodiscover_modules("tasks")
+        checks.register(check_applied, checks.Tags.database)
         pre_migrate.connect(before_migrate, self)
         post_migrate.connect(after_migrate, self)
 
@@ -118,6 +121,37 @@ def defined() -> set[str]:
 def missing() -> list[str]:
     """Return the functions for which the database publishes no tasks."""
     return sorted(defined() - applied())
+
+
+def _not_applied() -> list[str]:
+    """Describe each queue and function that the code defines and the database lacks."""
+    queues, functions = set(definitions.queues), defined()
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_catalog.to_regclass(%s)", [definitions.QUEUES])
+        if cursor.fetchone() != (None,):
+            cursor.execute(f"SELECT name FROM {definitions.QUEUES}")
+            queues -= {name for (name,) in cursor.fetchall()}
+            if functions:  # Reading them needs further privileges.
+                functions -= applied()
+    subjects = [f"queue {name}" for name in sorted(queues)]
+    return subjects + [f"function {name}" for name in sorted(functions)]
+
+
+def check_applied(**kwargs: Any) -> list[checks.Warning]:
+    """Return the warnings of "check --database" about definitions that need migrate."""
+    is_selected = DEFAULT_DB_ALIAS in (kwargs.get("databases") or [])
+    if not is_selected or connection.vendor != "postgresql":
+        return []
+    # migrate runs the checks too, just before it applies the definitions.
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+    if any(isinstance(caller, migrate.Command) for caller in callers):
+        return []
+    try:
+        texts = [f"The {subject} is not applied." for subject in _not_applied()]
+    except ProgrammingError as error:
+        texts = [f"The applied definitions cannot be read: {error}"]
+    hint = 'Run "manage.py migrate". If it has run, connect as the role that ran it.'
+    return [checks.Warning(text, hint=hint, id="ruststream.W002") for text in texts]
 
 
 def prune() -> list[str]:
