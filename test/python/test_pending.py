@@ -286,3 +286,16 @@ def test_a_name_cannot_forge_a_line_of_the_log(db, connection, caplog):
     pg_ruststream.run_pending(connection, raise_errors=False)
     assert repr(name) in caplog.text
     assert not any(line.startswith("FORGED") for line in caplog.text.splitlines())
+
+
+def test_another_role_learns_who_owns_the_queues(db, url, edition):
+    pg_ruststream.queue()
+    pg_ruststream.apply(url)
+    expected = {
+        "extension": pytest.raises(LookupError, match="connect as role app"),
+        "plain": pytest.raises(psycopg.errors.InsufficientPrivilege),
+    }
+    # The error rolls the new role back.
+    with expected[edition], psycopg.connect(dbname=db.connection.info.dbname) as other:
+        other.execute("CREATE ROLE outsider; SET ROLE outsider")
+        pg_ruststream.run_pending(other)

@@ -179,6 +179,25 @@ _DESCRIBE = f"""
                 fifo boolean, group_column text, partition_key_column text)
     WHERE s.name = """
 
+# This reads the catalog, because the role may lack the privilege to use the schema.
+_FOREIGN_OWNER = f"""
+    SELECT current_user, pg_catalog.pg_get_userbyid(nspowner) FROM pg_catalog.pg_namespace
+    WHERE nspname OPERATOR(pg_catalog.=) '{definitions.SCHEMA}'
+        AND NOT pg_catalog.pg_has_role(nspowner, 'USAGE')"""
+
+
+async def _explain_missing(adapter: AsyncAdapter, connection: Any, name: str) -> str:
+    """Return the message for a subscription that is absent, or hidden from this role."""
+    if name not in definitions.queues:
+        return f"subscription {name} is missing: create it, or connect as its owner"
+    if rows := await adapter.run(connection, _FOREIGN_OWNER):
+        [(role, owner)] = rows
+        return (
+            f"role {role} cannot see the queue {name}:"
+            f" connect as role {owner}, which has applied the definitions"
+        )
+    return f"subscription {name} is missing: {APPLY}"
+
 
 async def load(
     adapter: AsyncAdapter, connection: Any, names: Iterable[str] | None = None
@@ -194,7 +213,7 @@ async def load(
             raise ValueError(f"{name} is a queue of tasks, so it cannot have a handler")
         rows = is_installed and await adapter.run(connection, _DESCRIBE + quote(name))
         if not rows:
-            raise LookupError(f"subscription {name} is missing: {APPLY}")
+            raise LookupError(await _explain_missing(adapter, connection, name))
         subscription = Subscription(name, *rows[0])
         for handler in subscription.handlers():
             if handler.timeout and not subscription.lease:
