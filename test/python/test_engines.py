@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import pg_ruststream
+from pg_ruststream.__main__ import main
 
 pytestmark = pytest.mark.long
 
@@ -255,3 +256,15 @@ def test_a_task_cannot_cancel_itself(db, work, stack):
     db.until(db.dead)
     [message] = db.failures()
     assert "cannot cancel its own task" in message and "discard" in message
+
+
+def test_apply_reports_a_failed_connection_without_a_traceback(monkeypatch, caplog):
+    from sqlalchemy import create_engine
+
+    engine = create_engine("postgresql+psycopg://nobody_at_all@/postgres")
+    monkeypatch.setitem(globals(), "refused", engine)
+    arguments = ["apply", __name__, "--engine", f"{__name__}:refused"]
+    monkeypatch.setattr("sys.argv", ["pg_ruststream", *arguments])
+    caplog.set_level("INFO", "ruststream")  # This restores the level that main changes.
+    with pytest.raises(SystemExit, match="cannot apply the definitions"):
+        main()

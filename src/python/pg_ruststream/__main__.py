@@ -61,8 +61,11 @@ def main() -> None:
             )
         except MissingExtension as error:
             raise SystemExit(error) from None
-        except (psycopg.OperationalError, InsufficientPrivilege) as error:
-            raise SystemExit(f"cannot apply the definitions: {error}") from None
+        except Exception as error:
+            cause = getattr(error, "orig", error)  # SQLAlchemy wraps psycopg's errors.
+            if not isinstance(cause, psycopg.OperationalError | InsufficientPrivilege):
+                raise
+            raise SystemExit(f"cannot apply the definitions: {cause}") from None
     else:
         Command(database, vars(options)).run()
 
