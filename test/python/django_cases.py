@@ -414,11 +414,9 @@ class Migrations(TransactionTestCase):
     @patch.dict(definitions.steps)
     @patch.dict(tasks.tasks)
     def test_check_warns_until_migrate_has_run(self):
-        def warnings(*command):
+        def warnings(*command, **options):
             errors = io.StringIO()
-            call_command(
-                *command, skip_checks=False, stdout=io.StringIO(), stderr=errors
-            )
+            call_command(*command, stdout=io.StringIO(), stderr=errors, **options)
             return errors.getvalue()
 
         check = "check", "--database=default"
@@ -426,7 +424,7 @@ class Migrations(TransactionTestCase):
             pg_ruststream.cron("@yearly", name="yearly", queue="new")(print)
             self.assertRegex(warnings(*check), "(?s)yearly is not.*queue new is not")
             self.assertEqual(warnings("check"), "")
-            self.assertEqual(warnings("migrate"), "")
+            self.assertEqual(warnings("migrate", skip_checks=False), "")
             self.assertEqual(warnings(*check), "")
             # The table is missing before the first migrate.
             query("DROP TABLE ruststream_tasks.queue")

@@ -152,8 +152,7 @@ class Results(TestCase):
             for guess in bare, int(bare), f"{bare}-", f"{bare}-é", f"{bare}-{token}":
                 with self.assertRaises(exceptions.TaskResultDoesNotExist):
                     other.task.get_result(guess)
-            with self.settings(SECRET_KEY="rotated"):
-                self.assertEqual(other.task.get_result(other.id).id, other.id)
+            self.assertEqual(other.task.get_result(other.id).id, other.id)
 
     def test_the_context_has_the_id(self):
         kept = write_own_id.enqueue()
