@@ -80,6 +80,15 @@ def test_run_pending_skips_only_windows(db):
     assert len(db.groups()) == 2
 
 
+def test_run_pending_writes_no_time_that_a_floor_could_hide(db):
+    sync = task(debounce=3600)(insert)
+    apply(db.connection)
+    sync.enqueue(db.connection)
+    [before] = db.column("SELECT clock_timestamp()")
+    assert run_pending(db.connection) == 1
+    assert db.tasks("retry_after")[0] >= before
+
+
 @long
 def test_a_late_commit_gets_its_own_run(db, url):
     sync = task(debounce=5)(insert)
