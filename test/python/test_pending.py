@@ -58,6 +58,29 @@ def test_begin_and_snooze(db, connection):
     assert db.tasks("outcome") == ["completed", "completed", None]
 
 
+def test_delayed_tasks_run_on_request_in_the_order_of_their_times(connection):
+    runs = []
+
+    def note(value):
+        runs.append(value)
+
+    @pg_ruststream.task
+    def poll(connection):
+        runs.append("poll")
+        poll.using(delay=7200).enqueue(connection)
+
+    other = pg_ruststream.task(name="other", queue="other")(note)
+    debounced = pg_ruststream.task(debounce=5)(note)
+    pg_ruststream.apply(connection)
+    debounced.using(delay=9000).enqueue_many(connection, [("last",), ("last",)])
+    poll.enqueue(connection)
+    other.using(delay=3600).enqueue(connection, "early")
+    assert pg_ruststream.run_pending(connection, delayed=True) == 4
+    assert runs == ["poll", "early", "poll", "last"]
+    assert pg_ruststream.run_pending(connection) == 0
+    assert pg_ruststream.run_pending(connection, delayed=True) == 1
+
+
 def test_a_queue_that_was_not_applied_takes_no_task(db, connection):
     pg_ruststream.apply(connection)
     late = pg_ruststream.task(queue="late")(print)

@@ -11,7 +11,7 @@ import psycopg
 from psycopg.sql import quote
 
 from .api.debouncing import SKIP_WINDOWS
-from .api.definitions import MAX_ATTEMPTS, queues
+from .api.definitions import MAX_ATTEMPTS, TABLE, queues
 from .api.extension import HAS_VIEWS
 from .api.outcomes import Discard, Snooze
 from .api.running import Delivery
@@ -30,22 +30,41 @@ from .execution.failures import Failure, fail, log_failure
 from .execution.locked import LockedQueue
 from .frameworks import adapt
 
+# The ids of the waiting tasks of some queues, with one row per due time.  The debounced
+# tasks of one window count as due together, so that the newest replaces the others.
+_DELAYED = f"""
+    SELECT array_agg(id)::text FROM {TABLE},
+        greatest(retry_after, (payload #>> '{{debounce,wait,1}}')::timestamptz) AS due_at
+    WHERE group_name = ANY (%s) AND processed_at IS NULL
+    GROUP BY due_at ORDER BY due_at"""
 
-def run_pending(connection: Any, *, raise_errors: bool = True) -> int:
+_SKIP_DELAY = f"""
+    UPDATE {TABLE} SET retry_after = (SELECT clock_timestamp())
+    WHERE id = ANY (%s) AND processed_at IS NULL"""
+
+
+def run_pending(
+    connection: Any, *, delayed: bool = False, raise_errors: bool = True
+) -> int:
     """Run the due tasks, their retries and the waiting changes, until none is left.
 
     Everything happens in the connection's transaction, if one is open.  Return the
     number of tasks that succeeded.  If a task has failed for good, raise its error at
     the end, unless raise_errors is false.
+
+    With delayed, then also run the tasks that wait for a later time, earliest first.
+    If those delay further tasks, only the next call runs them.
     """
-    return run_blocking(_Drain(Blocking(adapt(connection))).run(raise_errors))
+    return run_blocking(_Drain(Blocking(adapt(connection))).run(delayed, raise_errors))
 
 
-async def run_pending_async(connection: Any, *, raise_errors: bool = True) -> int:
+async def run_pending_async(
+    connection: Any, *, delayed: bool = False, raise_errors: bool = True
+) -> int:
     """Do the same as run_pending, for async handlers."""
     if isinstance(connection, psycopg.AsyncConnection):
-        return await _Drain(AsyncGiven(connection)).run(raise_errors)
-    return await _Drain(adapt(connection).for_async()).run(raise_errors)
+        return await _Drain(AsyncGiven(connection)).run(delayed, raise_errors)
+    return await _Drain(adapt(connection).for_async()).run(delayed, raise_errors)
 
 
 class _Drain:
@@ -63,28 +82,35 @@ class _Drain:
         async with self.adapter.connection() as connection:
             return await self.adapter.run(connection, *statements)
 
-    async def run(self, raise_errors: bool) -> int:
+    async def run(self, delayed: bool, raise_errors: bool) -> int:
         async with self.adapter.connection() as connection:
             subscriptions = await deliveries.load(self.adapter, connection)
         self.locked = {s.name: LockedQueue(s) for s in subscriptions if not s.lease}
-        [(has_views,)] = await self.query(HAS_VIEWS)
         async with self.without_rate_limits([s.name for s in subscriptions]):
-            is_busy = True
-            while is_busy:
-                is_busy = False
-                if has_views:
-                    [(is_busy,)] = await self.query(
-                        "SELECT ruststream.run_pending() > 0"
-                    )
-                for subscription in subscriptions:
-                    if queues.get(subscription.name, {}).get("coalescing"):
-                        await self.query(SKIP_WINDOWS % quote(subscription.name))
-                    while delivered := await self.deliver(subscription):
-                        is_busy = True
-                        await self.count(*delivered)
+            await self.run_due(subscriptions)
+            if delayed and queues:
+                # Read the list only once, because a task may enqueue itself forever.
+                for (ids,) in await self.query(_DELAYED % quote(list(queues))):
+                    await self.query(_SKIP_DELAY % quote(ids))
+                    await self.run_due(subscriptions)
         if self.errors and raise_errors:
             raise self.errors[0]
         return self.succeeded
+
+    async def run_due(self, subscriptions: list[Subscription]) -> None:
+        """Handle changes and due tasks, until neither has caused more of the other."""
+        [(has_views,)] = await self.query(HAS_VIEWS)
+        is_busy = True
+        while is_busy:
+            is_busy = False
+            if has_views:
+                [(is_busy,)] = await self.query("SELECT ruststream.run_pending() > 0")
+            for subscription in subscriptions:
+                if queues.get(subscription.name, {}).get("coalescing"):
+                    await self.query(SKIP_WINDOWS % quote(subscription.name))
+                while delivered := await self.deliver(subscription):
+                    is_busy = True
+                    await self.count(*delivered)
 
     async def deliver(self, subscription: Subscription) -> tuple[Attempt, bool] | None:
         """Deliver a row if one is due.  Return its attempt, and whether its task has ended."""

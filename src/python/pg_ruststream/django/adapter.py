@@ -158,13 +158,16 @@ def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     return function(*args, **kwargs)
 
 
-def run_pending(*, raise_errors: bool = True) -> int:
+def run_pending(*, delayed: bool = False, raise_errors: bool = True) -> int:
     """Run the due tasks, their retries and the waiting changes in a test.
 
     Return the number of tasks that succeeded.  If a task has failed for good, raise its
     error at the end, unless raise_errors is false.
+
+    With delayed, then also run the tasks that wait for a later time, earliest first.
+    If those delay further tasks, only the next call runs them.
     """
     with wrapper.cursor() as cursor:
         # The databases of "test --parallel" are copies, which deliver nothing until then.
         cursor.execute("SELECT ruststream.resume()")
-    return testing.run_pending(Django(), raise_errors=raise_errors)
+    return testing.run_pending(Django(), delayed=delayed, raise_errors=raise_errors)
