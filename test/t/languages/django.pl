@@ -110,7 +110,7 @@ my %cases = (
 	extension => [
 		qw(--exclude-tag=plain django_cases django_option_cases django_rederive django_result_cases django_worker_cases)
 	],
-	plain => [qw(--exclude-tag=extension django_cases.Refusals django_result_cases)]);
+	plain => [qw(--exclude-tag=extension django_cases.Refusals django_immediate_cases django_result_cases)]);
 foreach my $edition (sort keys %cases)
 {
 	if ($edition eq 'plain')

@@ -36,7 +36,7 @@ RESULT_ID = re.compile("(?P<task>[0-9]{1,18})-(?P<token>[0-9a-f]{32})")
 Arguments = Mapping[str, Any] | tuple[Any, ...]
 
 # PostgreSQL calls a volatile function after the sort, so the ids ascend with the list.
-_PUBLISH = f"""SELECT CASE WHEN NOT q.coalescing THEN ruststream.publish(
+PUBLISH = f"""SELECT CASE WHEN NOT q.coalescing THEN ruststream.publish(
         '{TABLE}'::pg_catalog.regclass, t.payload, q.name, priority => {{}}::integer,
         delay => {{}}::interval, run_at => {{}}::pg_catalog.timestamptz,
         partition_key => {{}}, unique_key => {{}}, headers => {{}}::pg_catalog.jsonb)
@@ -45,7 +45,7 @@ _PUBLISH = f"""SELECT CASE WHEN NOT q.coalescing THEN ruststream.publish(
         WITH ORDINALITY AS t (payload, number)
     WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
 
-_CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
+CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
 
 _NO_SUCH_TABLE_OR_SCHEMA = "42P01", "3F000"
 
@@ -331,10 +331,10 @@ class Task(Handler, Generic[P]):
             return self._ids(payloads, rows)
 
     def _statement(self) -> str:
-        return _PUBLISH if self.debounce is None else debouncing.PUBLISH
+        return PUBLISH if self.debounce is None else debouncing.PUBLISH
 
     def _values(self, payloads: list[Any], headers: dict[str, str]) -> callers.Values:
-        """Return the values of _PUBLISH.  An error here spares the caller's transaction."""
+        """Return the values of PUBLISH.  An error here spares the caller's transaction."""
         if self.run_at is not None and self.run_in is not None:
             raise ValueError("pass either delay or run_at")
         if self.run_at is not None and self.run_at.utcoffset() is None:
@@ -443,7 +443,7 @@ def cancel(connection: Any, id: str | int, reason: str | None = None) -> bool:
     random part is not checked.
     """
     with _needing_table():
-        return callers.query(connection, _CANCEL, [_task_id(id), reason])[0][0]
+        return callers.query(connection, CANCEL, [_task_id(id), reason])[0][0]
 
 
 async def cancel_async(
@@ -451,7 +451,7 @@ async def cancel_async(
 ) -> bool:
     """Do the same as cancel, for an async connection or session."""
     with _needing_table():
-        rows = await callers.query_async(connection, _CANCEL, [_task_id(id), reason])
+        rows = await callers.query_async(connection, CANCEL, [_task_id(id), reason])
     return rows[0][0]
 
 

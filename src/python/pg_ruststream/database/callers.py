@@ -4,7 +4,7 @@ A statement has {} for each value.  Values are texts or None, because drivers di
 about other types, and applications change how drivers convert JSON.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import psycopg
@@ -13,6 +13,10 @@ from psycopg.rows import tuple_row
 from .adapters import check_encoding, execute, is_django, is_sqlalchemy
 
 Values = Sequence[str | None]
+
+#: Functions that can answer a call of query instead of the database, as Django's setting
+#: RUSTSTREAM_IMMEDIATE does.  Each returns the rows, or None to decline.
+substitutes: list[Callable[[Any, str, Values], list[Any] | None]] = []
 
 
 def _marked(statement: str, values: Values, marker: str) -> str:
@@ -39,6 +43,9 @@ def _for_sqlalchemy(statement: str, values: Values) -> tuple[Any, dict[str, Any]
 
 def query(connection: Any, statement: str, values: Values) -> list[Any]:
     """Return the rows of a statement.  Raise TypeError for an unsuitable connection."""
+    for substitute in substitutes:
+        if (rows := substitute(connection, statement, values)) is not None:
+            return rows
     if isinstance(connection, psycopg.Connection):
         return execute(connection, _marked(statement, values, "%s"), values)
     if is_django(connection):

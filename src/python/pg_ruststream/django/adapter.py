@@ -21,6 +21,7 @@ from ..database.adapters import Adapter, execute
 from ..database.network import check_client_statement, keep_alive, with_connect_timeout
 from ..execution import attempts
 from ..logs import log
+from . import immediate
 from .pool import Borrower, Pool
 
 # Django reports each loan from a pool as a new connection.
@@ -167,6 +168,8 @@ def run_pending(*, delayed: bool = False, raise_errors: bool = True) -> int:
     With delayed, then also run the tasks that wait for a later time, earliest first.
     If those delay further tasks, only the next call runs them.
     """
+    if immediate.replaces_postgresql():
+        return 0  # The tasks have already run.
     with wrapper.cursor() as cursor:
         # The databases of "test --parallel" are copies, which deliver nothing until then.
         cursor.execute("SELECT ruststream.resume()")

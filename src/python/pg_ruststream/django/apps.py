@@ -13,7 +13,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from ..api import applying, definitions, schedules
-from . import backend, databases, notices, rederive
+from . import backend, databases, immediate, notices, rederive
 from .adapter import Django
 
 
@@ -29,6 +29,7 @@ class Config(AppConfig):
 
     def ready(self) -> None:
         backend.register()
+        immediate.register()
         autodiscover_modules("tasks")
         checks.register(check_applied, checks.Tags.database)
         pre_migrate.connect(before_migrate, self)
@@ -37,7 +38,7 @@ class Config(AppConfig):
 
 def before_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
     """Install the schema and the queues, which the migrations may use."""
-    if using == DEFAULT_DB_ALIAS:
+    if using == DEFAULT_DB_ALIAS and not immediate.replaces_postgresql():
         plan = kwargs.get("plan") or []
         databases.install(plan)
         rederive.explain_refusals(plan)
@@ -53,7 +54,7 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
 
     Delete nothing, because a newer release may be running, or may come back.
     """
-    if using != DEFAULT_DB_ALIAS:
+    if using != DEFAULT_DB_ALIAS or immediate.replaces_postgresql():
         return
     if "plan" not in kwargs:
         # Data migrations send the same signal to create permissions.

@@ -24,6 +24,7 @@ from ..api.options import DjangoOptions
 from ..api.outcomes import DeadLetter
 from ..api.running import delivery
 from ..execution import results
+from . import immediate
 from .adapter import call
 
 try:
@@ -251,20 +252,34 @@ class Backend(BaseTaskBackend):
         """Return the TaskResult of a new task, or None if its unique key is taken."""
         own = self._publisher(task)
         result = _result(task, "", args, kwargs, attempts=0)
-        with transaction.mark_for_rollback_on_error():
-            payload = own.payload(result.args, result.kwargs)
-            [id] = own._publish(wrapper, [payload])
-        return None if id is None else self._announce(result, id, payload)
+        return self._publish(own, [result], [own.payload(result.args, result.kwargs)])[
+            0
+        ]
 
     def enqueue_many(self, task: Any, items: Iterable[tasks.Arguments]) -> list[Any]:
         """Return the TaskResults of a new task for each dict or tuple of arguments."""
         own = self._publisher(task)
         new = [_result(task, "", *tasks.split(item), attempts=0) for item in items]
-        with transaction.mark_for_rollback_on_error():
-            # A TaskResult has converted its arguments to JSON values.
-            payloads = own._payloads([r.kwargs or tuple(r.args) for r in new])
-            ids = own._publish(wrapper, payloads)
-        return list(map(self._announce, new, ids, payloads))
+        # A TaskResult has converted its arguments to JSON values.
+        payloads = own._payloads([r.kwargs or tuple(r.args) for r in new])
+        return self._publish(own, new, payloads)
+
+    def _publish(
+        self, own: tasks.Task, new: list[Any], payloads: list[Any]
+    ) -> list[Any]:
+        """Add the tasks of new TaskResults.  Return these, with None for a taken key."""
+        # An immediate task must follow the signal, and its error must cause no rollback.
+        with immediate.holding():
+            with transaction.mark_for_rollback_on_error():
+                ids = own._publish(wrapper, payloads)
+            announced = [
+                None if id is None else self._announce(result, id, payload)
+                for result, id, payload in zip(new, ids, payloads)
+            ]
+        if immediate.is_on() and self.supports_get_result:
+            for result in new:
+                result.refresh()
+        return announced
 
     def _announce(self, result: Any, id: str, payload: dict[str, Any]) -> Any:
         """Give a new TaskResult its id, send Django's signal, and return the result."""
@@ -305,9 +320,12 @@ def _result_id(task_id: str, payload: dict[str, Any]) -> str:
 
 def _read_row(id: str, result_id: str) -> dict[str, Any]:
     """Return a task's row of results.READ, or raise TaskResultDoesNotExist(result_id)."""
-    with wrapper.cursor() as cursor:
-        cursor.execute(results.READ, [id])
-        row = dict(zip([c[0] for c in cursor.description], cursor.fetchone() or []))
+    if immediate.is_on():
+        row = immediate.rows.get(id)
+    else:
+        with wrapper.cursor() as cursor:
+            cursor.execute(results.READ, [id])
+            row = dict(zip([c[0] for c in cursor.description], cursor.fetchone() or []))
     if not row:
         raise exceptions.TaskResultDoesNotExist(result_id)
     return row
@@ -447,7 +465,8 @@ def find(name: str, may_import: bool = True) -> tasks.Task | None:
         if task.takes_context:
             id, attempt = _result_id(delivery().id, payload), delivery().attempt
             result = _read(id) if is_kept else _result(task, id, args, kwargs, attempt)
-            if not wrapper.in_atomic_block:
+            # An immediate task shares the connection of its caller.
+            if not wrapper.in_atomic_block and not immediate.is_on():
                 wrapper.close()  # The task may need no connection.
             args = base.TaskContext(task_result=result), *args
         value = call(task.func, *args, **kwargs)

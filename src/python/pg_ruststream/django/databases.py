@@ -42,6 +42,11 @@ def handle_changes() -> None:
 
 def install(plan: Any) -> None:
     """Install the edition that the project needs, the schema and the queues."""
+    if connection.vendor != "postgresql":
+        raise CommandError(
+            "ruststream needs PostgreSQL as the default database."
+            " To develop or test without it, set RUSTSTREAM_IMMEDIATE = True."
+        )
     template = None
     # The signals of migrate do not say that a test runner has called it.
     for frame, _ in traceback.walk_stack(None):

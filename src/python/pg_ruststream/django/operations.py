@@ -7,6 +7,9 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS
 from django.db.migrations.operations.base import Operation
 
+from ..logs import log
+from . import immediate
+
 
 class Derive(Operation):
     """Keep an existing materialized view fresh, or a new table equal to a query.
@@ -46,7 +49,9 @@ class Derive(Operation):
         """Change no model, because the table's model has managed = False."""
 
     def derive(self, editor: Any, query: str | None) -> None:
-        if editor.connection.alias == DEFAULT_DB_ALIAS:
+        if immediate.replaces_postgresql():
+            log.warning("skipped deriving %s, which needs PostgreSQL", self.table)
+        elif editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = editor.quote_name(self.table), None
             if query is not None:
                 view = editor.quote_name(f"{self.table}_view")
@@ -64,6 +69,8 @@ class Derive(Operation):
         self.derive(editor, self.query)
 
     def database_backwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        if immediate.replaces_postgresql():
+            return
         if self.old_query is not None:
             self.derive(editor, self.old_query)
         elif editor.connection.alias == DEFAULT_DB_ALIAS:

@@ -12,7 +12,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from ..database.adapters import sqlstate
-from . import views
+from . import immediate, views
 from .views import query
 
 # The seconds in which a worker may still report a problem that a migration has fixed.
@@ -49,7 +49,8 @@ class Rederive(Operation):
         self.operation.state_forwards(app_label, state)
 
     def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
-        if editor.connection.alias != DEFAULT_DB_ALIAS or editor.collect_sql:
+        is_default = editor.connection.alias == DEFAULT_DB_ALIAS
+        if not is_default or editor.collect_sql or immediate.replaces_postgresql():
             return self.operation.database_forwards(app_label, editor, *states)
         old, new = map(_without_derived_relations, states)
         model = old.apps.get_model(app_label, self.operation.model_name)

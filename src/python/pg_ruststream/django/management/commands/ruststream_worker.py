@@ -9,6 +9,7 @@ from django.db import ProgrammingError, connection, connections
 from ....api import definitions
 from ....logs import log
 from ....worker import command
+from ... import immediate
 from ...adapter import Django
 from ...apps import missing
 
@@ -20,6 +21,11 @@ class Command(BaseCommand):
         command.add_arguments(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if immediate.is_on():
+            raise CommandError(
+                "With RUSTSTREAM_IMMEDIATE, enqueued tasks never reach a worker."
+                " Remove the setting to use one."
+            )
         if not log.hasHandlers():
             handler = logging.StreamHandler()
             handler.setFormatter(logging.Formatter(command.LOG_FORMAT))
