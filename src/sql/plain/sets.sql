@@ -1,7 +1,8 @@
 /*
- * Claim a set of leases in one statement, and ack it in one, for workers outside the server.
+ * Claim a set of leases in one statement, and ack it in one, for workers outside the server.  A third statement acks
+ * one lease, in the transaction of its handler.
  *
- * Both statements are shortcuts for rows that need no decision of their own.  They leave any other row unchanged, and
+ * The statements are shortcuts for rows that need no decision of their own.  They leave any other row unchanged, and
  * claim.sql then treats it singly.  They do nothing unless allows_sets() was true when they were generated.
  */
 
@@ -114,6 +115,83 @@ BEGIN
 	END IF;]]
 END$template$::pg_catalog.text;
 $$;
+
+/*
+ * Ack one leased row, and count it.  This does the work of prepare() and ack_set() with fewer calls, because a worker
+ * pays for it with each task that has a transaction.
+ *
+ * Return false, and change nothing, if the session must check the subscription again, if the ack would change the
+ * session's cursor, or if the row needs a decision.  For a row with a partition key, ack_template() explains that
+ * decision.  Such a row must not be locked either, because its lease could expire while the statement waits.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.finish_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz;
+	d ruststream_internal.delivery; -- without an outcome, it stands for an ack
+	own_cursor pg_catalog.text := concat(current_setting('ruststream_session.cursor_{subscription}', true));
+	watched pg_catalog.text;
+	ignored boolean; -- An assignment is cheaper than PERFORM, which starts an executor.
+BEGIN
+	[[allows_sets:
+	-- Behind a pooler, each session soon has a cursor, but most acks do not change it.
+	IF own_cursor <> '' THEN
+		IF jsonb_exists(own_cursor::jsonb, 'round')
+			OR jsonb_exists(ruststream_internal.session_value('returns', {subscription}), id)
+			OR jsonb_exists(ruststream_internal.session_value('claimed', {subscription}), id)
+		THEN
+			RETURN false;
+		END IF;
+	END IF;
+	BEGIN
+		watched := ruststream_internal.watch_{subscription}(true) || floor(date_part('epoch', clock_timestamp()))::text;
+	EXCEPTION
+		WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
+			RETURN false; -- An object was renamed or dropped.
+	END;
+	IF (watched = current_setting('ruststream_session.watched_{subscription}', true)) IS NOT TRUE THEN
+		RETURN false;
+	END IF;
+	ignored := ruststream_internal.check_caller({queue}::regclass [[handler: , {handler_oid}]]) IS NULL;
+	{use_path}
+	now := clock_timestamp();
+	{end} WHERE q.{id} = id::{id_type} AND ({is_own}
+		AND q.{locked_until} = ('epoch'::timestamptz + (lease::int8 OPERATOR(pg_catalog.*) interval '1 us'))
+		[[partition_key: AND (q.{partition_key} IS NULL OR own_cursor = '' AND q.{locked_until} > clock_timestamp()
+			AND EXISTS (SELECT FROM {table} AS o WHERE o.{id} = id::{id_type} {lock_rows}))]]) IS TRUE;
+	IF FOUND THEN
+		SET CONSTRAINTS ALL IMMEDIATE;
+		ignored := ruststream_internal.count({subscription}, NULL, 1) IS NULL;
+		ignored := ruststream_internal.citus_fence() IS NULL;
+		SET CONSTRAINTS ALL DEFERRED; -- as in settle_for_caller
+		RETURN true;
+	END IF;]]
+	RETURN false;
+END$template$::pg_catalog.text;
+$$;
+
+-- Call finish_N, and return true if it has acked the row.  Return false if the subscription lacks that function.
+CREATE OR REPLACE FUNCTION ruststream_internal.finish_lease(path text, subscription text, id text, lease text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	finish pg_catalog.text;
+	is_acked boolean := false;
+BEGIN
+	SELECT concat('ruststream_internal.finish_', s.id), coalesce(s.search_path, path) INTO finish, path
+	FROM ruststream_internal.subscription AS s
+	WHERE s.name = $2
+		AND (SELECT q.locked_until_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) IS NOT NULL;
+	IF to_regproc(finish) IS NOT NULL THEN
+		EXECUTE format('SELECT %s($1, $2, $3)', finish) INTO is_acked USING id, lease, path;
+	END IF;
+	RETURN is_acked;
+END $$;
 
 -- Complete a claim after lease_N has returned rows.
 CREATE OR REPLACE FUNCTION ruststream_internal.conclude_lease(

@@ -142,6 +142,49 @@ is( errors_of(
 	'42501 42501',
 	'each call keeps a superuser from the objects of an ordinary role');
 
+# A session's check of a subscription lasts until the next full second, so warm_up repeats it until an ack needs none.
+sql(<<'SQL');
+CREATE PROCEDURE warm_up() LANGUAGE plpgsql SET track_functions = pl AS $$
+DECLARE
+	long_way regproc := 'ruststream_internal.settle_for_caller';
+	calls bigint;
+BEGIN
+	FOR i IN 101 .. 200 LOOP
+		calls := pg_stat_get_xact_function_calls(long_way);
+		INSERT INTO jobs (id, group_name, locked_until) VALUES (i, 'jobs', to_timestamp(1));
+		PERFORM ruststream.settle('jobs', i::text, lease => '1000000');
+		DELETE FROM jobs WHERE id = i;
+		IF pg_stat_get_xact_function_calls(long_way) = calls THEN
+			RETURN;
+		END IF;
+	END LOOP;
+	RAISE 'each ack has taken the long way';
+END $$;
+SQL
+my $settle = q{SELECT ruststream.settle('jobs', id, lease => lease) FROM held;};
+my $acked = q{acked FROM ruststream.stat_subscription WHERE subscription = 'jobs'};
+sql(refill(2, 'nullif(i, 1)') . $claim);
+is( sql("BEGIN; CALL warm_up(); SELECT $acked \\gset\n$settle $outcomes SELECT -:acked + $acked; ROLLBACK"),
+	"t\nt\ncompleted completed\n2",
+	'settle has a shortcut for the ack of a lease, which counts it');
+for my $case (
+	[ 'a wrong lease', '55R01', q{UPDATE held SET lease = '1'} ],
+	[ 'a cancel in its own transaction', '55000', q{SELECT ruststream.cancel('jobs', 1)} ],
+	[ 'a new owner of the table', '42501', 'ALTER TABLE jobs OWNER TO stranger' ],
+	[ 'a new owner of the schema', '42501', 'ALTER SCHEMA ruststream OWNER TO stranger' ],
+	[ 'a new trigger', '55000', 'CREATE TRIGGER reopen BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION reopen()' ],
+	[ 'a renamed table', '', 'ALTER TABLE jobs RENAME TO renamed' ],
+	[
+		'an overtaken task of a key', '55R01',
+		q{UPDATE held SET lease = '1000000'; UPDATE jobs SET locked_until = to_timestamp(1);
+		INSERT INTO jobs (id, group_name, partition_key, locked_until) VALUES (3, 'jobs', '2', now() + '1 h')}
+	])
+{
+	my ($what, $error, $change) = @$case;
+
+	is(errors_of("BEGIN; CALL warm_up(); $change; $settle ROLLBACK"), $error, "the shortcut notices $what");
+}
+
 # The statistics have seen only ended rows, and many rows wait in front of the due ones.
 sql(refill(3000) . q{UPDATE jobs SET processed_at = now(); VACUUM ANALYZE jobs;
 	INSERT INTO jobs (id, group_name, priority, retry_after)
