@@ -9,9 +9,24 @@ import psycopg
 import pytest
 
 import pg_ruststream
+from pg_ruststream.execution.attempts import Observer
 
 INSERT = "INSERT INTO done VALUES (%s)"
 EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
+
+
+def test_a_timeout_needs_one_message(db, url, monkeypatch):
+    deadlines = []
+    monkeypatch.setattr(Observer, "on_deadline", deadlines.append)
+
+    @pg_ruststream.task(timeout=60)
+    def insert(connection):
+        connection.execute(INSERT, [1])
+
+    pg_ruststream.apply(url)
+    insert.enqueue(db.connection)
+    assert pg_ruststream.run_pending(db.connection) == 1
+    assert len(deadlines) == 1
 
 
 def test_sync_and_async_tasks_have_one_effect(db, work):

@@ -7,11 +7,10 @@ thread, they get a Blocking adapter, so they never suspend, and need no event lo
 import os
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import Coroutine
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
-    asynccontextmanager,
     nullcontext,
     suppress,
 )
@@ -210,11 +209,17 @@ class AsyncGiven(AsyncAdapter):
         return nullcontext(self.given)
 
 
-@asynccontextmanager
-async def entered(manager: AbstractContextManager[Any]) -> AsyncIterator[Any]:
-    """Let "async with" use a synchronous context manager."""
-    with manager as value:
-        yield value
+class entered:
+    """Lets "async with" use a synchronous context manager.  A generator would be slower."""
+
+    def __init__(self, manager: AbstractContextManager[Any]) -> None:
+        self.manager = manager
+
+    async def __aenter__(self) -> Any:
+        return self.manager.__enter__()
+
+    async def __aexit__(self, *error: Any) -> Any:
+        return self.manager.__exit__(*error)
 
 
 class Blocking(AsyncAdapter):

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from typing import Any, cast
 
 from psycopg.errors import ReadOnlySqlTransaction
@@ -51,6 +51,15 @@ _CONNECT_PAUSE = 0.5
 def running() -> "Attempt | None":
     """Return the attempt of the running handler, or None outside a handler."""
     return cast("Attempt | None", current.get())
+
+
+def _spoils_connection(error: Exception, has_begun: bool) -> bool:
+    """Return true if an error of a transaction shows that no task can use its connection."""
+    if isinstance(error, OutOfOrderTransactionNesting):
+        # psycopg has lost count of the transactions, and would refuse all others.
+        return True
+    # After a failover, only a new connection can reach the new primary.
+    return isinstance(error, ReadOnlySqlTransaction) and not has_begun
 
 
 class Observer:
@@ -217,21 +226,21 @@ class Attempt:
             else:
                 self.task = asyncio.current_task()
             self.check_open()
-        if handler.timeout:
-            self.set_deadline(time.monotonic() + handler.timeout)
-        opening = [each.as_string(None) for each in handler.opening(self.delivery)]
-        is_atomic = self.adapter.atomic if handler.atomic is None else handler.atomic
-        if is_atomic or opening or self.locking is not None:
-            await self.begin()
-        if opening:
-            await self.adapter.run(self.connection, *opening)
-        if not handler.takes_connection:
-            return await self.complete(handler.call(self.delivery))
-        if not self.is_blocking and not handler.is_async:
+        if handler.takes_connection and not self.is_blocking and not handler.is_async:
             raise TypeError(
                 "a plain def cannot use an async connection: call run_pending"
             )
-        return await self.complete(handler.call(self.delivery, await self.begin()))
+        opening = [each.as_string(None) for each in handler.opening(self.delivery)]
+        is_atomic = self.adapter.atomic if handler.atomic is None else handler.atomic
+        if is_atomic or opening or handler.takes_connection or self.locking is not None:
+            await self.begin()
+        # Start the timeout only now, because begin would pause it with two more messages.
+        if handler.timeout:
+            self.set_deadline(time.monotonic() + handler.timeout)
+        if opening:
+            await self.adapter.run(self.connection, *opening)
+        arguments = [self.argument] if handler.takes_connection else []
+        return await self.complete(handler.call(self.delivery, *arguments))
 
     async def complete(self, value: Any) -> Any:
         """Make sure that the handler's body has run, and return its result."""
@@ -306,79 +315,72 @@ class Attempt:
                 self.task = self.begin_in_thread = None
 
     async def open_transaction(self) -> None:
+        """Wait for a connection, and begin a transaction that lasts until the ack."""
         async with AsyncExitStack() as stack:
-            connection = self.locking
-            if connection is None:
+            if self.locking is None:
                 self.permit = stack.enter_context(self.permits.request())
                 await wait(self.adapter, self.permit)
-                connection = await self.borrow(stack)
-            else:
-                await stack.enter_async_context(self.guarded(connection))
+            connection = await stack.enter_async_context(self.guarded())
             with self.lock:
                 self.check_open()
                 self.connection, self.began_at = connection, time.monotonic()
                 self.transaction.push_async_exit(stack.pop_all())
 
-    async def borrow(self, outer: AsyncExitStack) -> Any:
-        """Return a connection with a transaction, both of which end with the stack.
+    @asynccontextmanager
+    async def guarded(self) -> AsyncIterator[Any]:
+        """Provide a connection with a transaction that cannot commit before the ack.
 
-        After a restart or a failover, all idle connections are useless.  BEGIN finds
-        that out, and it must not cost an attempt.
+        After a restart or a failover, all idle connections are useless.  BEGIN or the
+        guard finds that out, and we try the next connection.  That must not cost an
+        attempt, and neither must a short outage or a full server.
+
+        BEGIN and COMMIT have their own round trips, because psycopg refuses a handler's
+        commit() and rollback() only in a block for which it sends both itself.
         """
-        spare = self.permits.size
+        adapter, locking = self.adapter, self.locking
+        spare = self.permits.size if locking is None else 0
+        give_up_at = time.monotonic() + _CONNECT_PATIENCE
         while True:
-            async with AsyncExitStack() as stack:
-                connection = await self.connect(stack)
-                try:
-                    await stack.enter_async_context(self.guarded(connection))
-                except Exception:
-                    status = self.adapter.status(connection)
-                    if status != TransactionStatus.UNKNOWN or not spare:
-                        raise
-                    spare -= 1
-                else:
-                    outer.push_async_exit(stack.pop_all())
-                    return connection
-
-    async def connect(self, stack: AsyncExitStack) -> Any:
-        """Return a connection.  A short outage or a full server must not cost an attempt."""
-        end = time.monotonic() + _CONNECT_PATIENCE
-        while True:
+            loan = adapter.connection() if locking is None else nullcontext(locking)
+            connection, has_begun = None, False
             try:
-                return await stack.enter_async_context(self.adapter.connection())
+                async with loan as connection:
+                    try:
+                        async with adapter.transaction(connection):
+                            await self.open_guard(connection)
+                            has_begun = True
+                            yield connection
+                        return
+                    except Exception as error:
+                        if _spoils_connection(error, has_begun):
+                            await adapter.abandon(connection)
+                        status = adapter.status(connection)
+                        is_lost = status == TransactionStatus.UNKNOWN
+                        if has_begun or not is_lost or not spare:
+                            raise
+                        spare -= 1
             except Exception as error:
-                has_hope = may_connect_later(error) and time.monotonic() < end
+                is_refusal = connection is None and may_connect_later(error)
+                has_hope = is_refusal and time.monotonic() < give_up_at
                 if not (has_hope and self.observer.on_refusal(error)):
                     raise
-            if self.is_blocking:
-                time.sleep(_CONNECT_PAUSE)
-            else:
-                await asyncio.sleep(_CONNECT_PAUSE)
-            self.check_open()
+                await self.pause(_CONNECT_PAUSE)
 
-    @asynccontextmanager
-    async def guarded(self, connection: Any) -> AsyncIterator[None]:
-        """Surround a transaction that cannot commit before the ack."""
-        is_useless = False
-        try:
-            async with self.adapter.transaction(connection):
-                show = "SHOW transaction_read_only"
-                statements = [_MAY_IDLE, _OPEN_GUARD, show]
-                if self.subscription.can_check_client:
-                    statements.insert(0, _CHECK_CLIENT)
-                read_only = await self.adapter.command(connection, *statements)
-                if read_only == "on":
-                    # After a failover, only a new connection can reach the new primary.
-                    is_useless = True
-                    raise ReadOnlySqlTransaction("the server is read-only")
-                yield
-        except OutOfOrderTransactionNesting:
-            # psycopg has lost count of the transactions, and would refuse all others.
-            is_useless = True
-            raise
-        finally:
-            if is_useless:
-                await self.adapter.abandon(connection)
+    async def open_guard(self, connection: Any) -> None:
+        """Keep a new transaction from committing.  Raise an error if it is read-only."""
+        statements = [_MAY_IDLE, _OPEN_GUARD, "SHOW transaction_read_only"]
+        if self.subscription.can_check_client:
+            statements.insert(0, _CHECK_CLIENT)
+        if await self.adapter.command(connection, *statements) == "on":
+            raise ReadOnlySqlTransaction("the server is read-only")
+
+    async def pause(self, seconds: float) -> None:
+        """Sleep, and then raise an error if the task was stopped meanwhile."""
+        if self.is_blocking:
+            time.sleep(seconds)
+        else:
+            await asyncio.sleep(seconds)
+        self.check_open()
 
     async def ack(self) -> None:
         """End the task, or raise TransactionEnded if its transaction is gone."""

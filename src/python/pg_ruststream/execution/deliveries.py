@@ -4,6 +4,7 @@ import codecs
 import json
 import math
 import random
+import re
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -22,6 +23,11 @@ LEASE_LOST = "55R01"
 LOCKED = "55P03"
 READ_ONLY = "25006"
 CONFLICTS = LOCKED, "40001", "40P01"  # with other sessions, so no fault of the task
+
+# The result of ruststream.ack().  The server would parse that function for each task.
+_ACK = "'(ack,,)'"
+
+_NEEDS_NO_ESCAPE = re.compile("[A-Za-z0-9_.-]+")
 
 
 class Policy(NamedTuple):
@@ -246,11 +252,18 @@ def label(delivery: Delivery) -> str:
     return f"task {id} ({task_name(delivery)}) of {delivery.subscription}"
 
 
+def _literal(text: str | None) -> str:
+    """Quote a text.  This is much faster than psycopg for the usual names and ids."""
+    return f"'{text}'" if text and _NEEDS_NO_ESCAPE.fullmatch(text) else quote(text)
+
+
 def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
     """Return the statement that applies an outcome.  It says whether the task has ended."""
+    call = f"ruststream.{outcome}({', '.join(map(quote, values))})"
+    name, id = _literal(delivery.subscription), _literal(delivery.id)
+    answer = _ACK if outcome == "ack" else call
     return (
-        f"SELECT ruststream.settle({quote(delivery.subscription)}, {quote(delivery.id)},"
-        f" ruststream.{outcome}({', '.join(map(quote, values))}), {quote(delivery.lease)})"
+        f"SELECT ruststream.settle({name}, {id}, {answer}, {_literal(delivery.lease)})"
     )
 
 
