@@ -14,6 +14,7 @@ from django.db import (
     connections,
     transaction,
 )
+from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
 from django_cases import fail_once, fail_once_async, query, texts, write
 from shop.models import Message
@@ -22,6 +23,7 @@ from shop.tasks import task
 import pg_ruststream
 from pg_ruststream.django import run_pending
 from pg_ruststream.django.adapter import Django
+from pg_ruststream.django.backend import find
 
 SESSIONS = """FROM pg_stat_activity WHERE datname = current_database()
     AND backend_type = 'client backend' AND pid <> pg_backend_pid()"""
@@ -214,6 +216,37 @@ class Worker(TransactionTestCase):
         for _ in range(2):
             self.finish(self.start(read))
             query(f"SELECT pg_terminate_backend(pid, 30000) {SESSIONS}")
+
+    def test_an_atomic_task_gets_no_stale_connection(self):
+        def prepare(connection, **kwargs):
+            connection.cursor().execute("SET statement_timeout = 0")
+
+        def write_pid():
+            write.call(query("SELECT pg_backend_pid()")[0][0])
+
+        self.work()
+        self.finish(self.start(write_pid))
+        self.addCleanup(connection_created.disconnect, prepare)
+        # The first statement on the stale connection is BEGIN, and then the receiver's.
+        for _ in range(2):
+            query(f"SELECT pg_terminate_backend({texts()[-1]}, 30000)")
+            self.finish(self.start(write_pid))
+            connection_created.connect(prepare)
+
+    def test_a_task_repeats_no_setup_of_the_previous_one(self):
+        seen = []
+
+        def look():
+            own = connections["default"]
+            seen.append((own, len(own.execute_wrappers)))
+            own.execute_wrappers.append(lambda execute, *rest: execute(*rest))
+
+        self.work()
+        with patch("pg_ruststream.django.pool.command") as check:
+            self.finish(self.start(look), self.start(look))
+        self.assertEqual(seen[0], seen[1])
+        self.assertIs(find(run.module_path), find(run.module_path))
+        check.assert_not_called()
 
     def test_a_task_that_hangs_loses_its_connection(self):
         has_connection, gate = threading.Semaphore(0), threading.Semaphore(0)

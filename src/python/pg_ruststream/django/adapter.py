@@ -60,12 +60,12 @@ class Django(Adapter):
     @contextmanager
     def around(self) -> Iterator[None]:
         assert self.pool
-        connections[DEFAULT_DB_ALIAS] = own = self.pool.wrapper()
+        own = self.pool.wrapper()
         try:
             yield
         finally:
             # An idle thread keeps no connection, which would add up and go stale.
-            own.close()
+            own.reset()
             connections.close_all()
 
     def interrupt(self, connection: Any) -> None:
@@ -73,14 +73,17 @@ class Django(Adapter):
 
     @contextmanager
     def connection(self) -> Iterator[Any]:
+        own = connections[DEFAULT_DB_ALIAS]  # Each use of the proxy would look it up.
         # The task's transaction must end after all blocks, and in the task's thread.
-        if len(wrapper.atomic_blocks) > self.depth:
+        if len(own.atomic_blocks) > self.depth:
             raise RuntimeError("call begin() outside any atomic block")
-        if self.pool and not isinstance(connections[DEFAULT_DB_ALIAS], Borrower):
+        if self.pool and not isinstance(own, Borrower):
             raise RuntimeError("call begin() in the task's own thread")
-        wrapper.close_if_health_check_failed()
-        wrapper.ensure_connection()
-        inner = wrapper.connection
+        own.close_if_health_check_failed()
+        if self.pool:
+            own.borrow_unchecked()  # If BEGIN or the guard fails, the caller tries again.
+        own.ensure_connection()
+        inner = own.connection
         if not isinstance(inner, psycopg.Connection):
             raise ImproperlyConfigured(
                 "ruststream needs PostgreSQL with psycopg 3 as the default database"
@@ -88,8 +91,8 @@ class Django(Adapter):
         try:
             yield inner
         finally:
-            if not wrapper.in_atomic_block and (inner.closed or wrapper.pool):
-                wrapper.close()
+            if not own.in_atomic_block and (inner.closed or own.pool):
+                own.close()
 
     @contextmanager
     def transaction(self, connection: Any) -> Iterator[None]:

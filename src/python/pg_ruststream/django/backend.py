@@ -48,6 +48,9 @@ _fields: dict[str, dict[str, Any]] = {}
 # The paths of these functions by the name in their payloads, which is an option too.
 _paths: dict[str, str] = {}
 
+# The results of find by name, each after the task and the OPTIONS that it was made from.
+_found: dict[str, tuple[Any, tasks.Task]] = {}
+
 
 @dataclass(frozen=True, kw_only=True)
 class Task(base.Task):
@@ -156,6 +159,7 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
         if own.name in tasks.tasks or _paths.setdefault(own.name, path) != path:
             raise ValueError(f"two tasks have the name {own.name}, so pass another")
         _fields.setdefault(path, {}).update(values)
+        _found.clear()
         if isinstance(backend, Backend):
             for queue in sorted(backend.queues):  # using can choose any of them.
                 definitions.queue(queue, max_attempts=own.max_attempts)
@@ -458,6 +462,16 @@ def find(name: str, may_import: bool = True) -> tasks.Task | None:
     task = _import(name)
     if not task:
         return None
+    # A test may replace the task or change the settings.
+    source = task, dict(settings.TASKS[task.backend].get("OPTIONS", {}))
+    known = _found.get(name)
+    if not known or known[0] != source:
+        known = _found[name] = source, _handler(task)
+    return known[1]
+
+
+def _handler(task: Any) -> tasks.Task:
+    """Return a new task of the library that runs a task of Django."""
 
     def run(*args: Any, **kwargs: Any) -> Any:
         payload = delivery().row["payload"]

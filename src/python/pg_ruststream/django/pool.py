@@ -12,7 +12,7 @@ from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
 import psycopg
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
@@ -35,16 +35,26 @@ class Pool:
         self.wrapper_class = type("DatabaseWrapper", bases, {"lender": self})
 
     def wrapper(self) -> Any:
-        """Return the DatabaseWrapper for one task."""
-        return self.wrapper_class(self.model.settings_dict)
+        """Return this thread's DatabaseWrapper, and make it the default database.
 
-    def take_idle(self) -> Any:
-        """Return an idle connection that still leads to a primary, or None."""
+        The thread's tasks share a wrapper, because a new one has to fill its caches.
+        """
+        own = connections[DEFAULT_DB_ALIAS]
+        # A wrapper keeps its closed connection if a task has left an atomic block open.
+        if type(own) is not self.wrapper_class or own.connection or own.in_atomic_block:
+            own = self.wrapper_class(self.model.settings_dict)
+            connections[DEFAULT_DB_ALIAS] = own
+        return own
+
+    def take_idle(self, checks: bool) -> Any:
+        """Return an idle connection or None.  With checks, it still leads to a primary."""
         while True:
             try:
                 connection = self.idle.pop()
             except IndexError:
                 return None
+            if not checks:
+                return connection
             with suppress(psycopg.Error):
                 if command(connection, "SHOW transaction_read_only") == "off":
                     return connection
@@ -67,6 +77,29 @@ class Borrower(BaseDatabaseWrapper):
         self.loan_lock = threading.Lock()
         self.loan: Any = None
         self.permit = ExitStack()
+        self.checks_loan = True
+
+    def reset(self) -> None:
+        """Return the connection after a task, and drop the state that belongs to that task."""
+        # A receiver of connection_created may add an execute wrapper with each loan.
+        self.execute_wrappers.clear()
+        self.queries_log.clear()
+        self.force_debug_cursor = False
+        self.rollback_exc = None
+        self.close()
+
+    def borrow_unchecked(self) -> None:
+        """Try to get a connection without a round trip, for a caller that checks it anyway."""
+        self.checks_loan = False
+        try:
+            self.ensure_connection()
+        except Error:
+            if self.connection is None:
+                raise
+            # SET ROLE or a receiver of connection_created may have met a stale connection.
+            self.close()
+        finally:
+            self.checks_loan = True
 
     def copy(self, alias: str | None = None) -> Any:
         """Return an ordinary wrapper, because a second loan could wait for the first."""
@@ -83,7 +116,8 @@ class Borrower(BaseDatabaseWrapper):
             if attempt:
                 attempt.call_on_stop(lambda: self.lender.permits.release(permit))
             permit.result()
-            loan = self.lender.take_idle() or connect(with_connect_timeout(parameters))
+            idle = self.lender.take_idle(self.checks_loan)
+            loan = idle or connect(with_connect_timeout(parameters))
             with self.loan_lock:
                 self.loan, self.permit = loan, stack.pop_all()
         if attempt and not attempt.call_on_stop(self.revoke):
