@@ -158,7 +158,7 @@ def test_a_thread_that_hangs_frees_its_place_in_the_pool(db, stack, work):
 @one_edition
 @engines
 @pytest.mark.parametrize("ours, theirs", [(1, 5), (5, 1)])
-def test_tasks_wait_for_the_smaller_pool(db, stack, work, caplog, ours, theirs):
+def test_tasks_wait_for_the_smaller_pool(db, stack, work, ours, theirs):
     counts = []
 
     def inside():
@@ -176,15 +176,13 @@ def test_tasks_wait_for_the_smaller_pool(db, stack, work, caplog, ours, theirs):
         insert.enqueue(db.connection, n)
     db.until(lambda: len(db.done()) == 5 or db.failures())
     assert db.failures() == []
-    pools = 2 if theirs < ours else 1
-    assert max(counts) <= pools + 2  # The dispatcher and the waiter have one each.
-    assert ("pool is full" in caplog.text) == (theirs < ours)
+    assert max(counts) <= 1 + 2  # The dispatcher and the waiter have one each.
 
 
 @one_edition
 @engines
 def test_tasks_whose_own_sessions_fill_the_pool(db, stack, work):
-    engine = stack.database(pool_size=3, max_overflow=0, pool_timeout=0.02)
+    engine = stack.database(pool_size=3, max_overflow=0, pool_timeout=3600)
     insert = stack.inserter(before=threading.Barrier(3, timeout=20).wait)
 
     def hold(n):

@@ -4,7 +4,6 @@ The driver begins a task's transaction, and the session uses only savepoints ins
 """
 
 import asyncio
-import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
@@ -22,7 +21,6 @@ from .api import running
 from .api.outcomes import TransactionEnded
 from .database.adapters import Adapter, AsyncAdapter, sqlstate
 from .database.network import check_client_statement, keep_alive, with_connect_timeout
-from .logs import log
 
 _NO_SUCH_SAVEPOINT = "25P01", "3B001"
 
@@ -84,16 +82,20 @@ def _check_driver(bind: Any) -> None:
 
 
 class _Source:
-    """The pool for the tasks' transactions: the engine's, or a copy after its first timeout.
+    """The pool for transactions: the engine's, or in a worker a copy of it.
 
-    Tasks that keep a session of their own while they wait in begin can hold the whole
-    pool, and would wait for each other forever.  Only begin uses the copy, so no task
-    that waits for the copy holds a part of it.  The worker's pool_size still applies.
+    Tasks that keep a session of their own while they wait in begin can hold the engine's
+    whole pool, and would wait for each other forever.  Only begin uses the copy, so no
+    task that waits for the copy holds a part of it.  The worker's pool_size still applies.
     """
 
     def __init__(self) -> None:
         self.copy: Pool | None = None
-        self.lock = threading.Lock()  # lets only one thread create the copy
+
+    def open(self, engine: Engine) -> None:
+        """Prepare for a worker."""
+        _watch(engine)  # The copy inherits the listener.
+        self.copy = engine.pool.recreate()
 
     def connect(self, engine: Engine) -> Connection | None:
         """Return a connection, or None after the pool's timeout."""
@@ -101,13 +103,6 @@ class _Source:
             if self.copy is None:
                 return engine.connect()
             return Connection(engine, self.copy.connect())
-        with self.lock:
-            if self.copy is None:
-                self.copy = engine.pool.recreate()
-                log.warning(
-                    "the engine's pool is full, so begin now uses a second pool:"
-                    " let tasks close their own sessions before begin"
-                )
         return None
 
     def close(self) -> None:
@@ -149,7 +144,7 @@ class SQLAlchemy(Adapter):
         return connection
 
     def open(self, pool_size: int) -> None:
-        _watch(self.bind)
+        self.source.open(self.bind)
 
     def close(self) -> None:
         self.source.close()
@@ -218,6 +213,7 @@ class _OnlyAsync(Adapter):
 
     def __init__(self, bind: Any) -> None:
         self.bind = bind
+        self.source = _Source()
 
     def connection(self) -> Any:
         raise TypeError(
@@ -238,12 +234,13 @@ class _OnlyAsync(Adapter):
         return psycopg.connect(**with_connect_timeout(parameters), **options)
 
     def open(self, pool_size: int) -> None:
-        _watch(self.bind.sync_engine)
+        self.source.open(self.bind.sync_engine)
 
     def for_async(self) -> AsyncAdapter:
         bind = self.bind if hasattr(self.bind, "dialect") else self.bind.get_bind()
         _check_driver(bind)
-        return (_Asyncpg if bind.dialect.driver == "asyncpg" else _Async)(self.bind)
+        kind = _Asyncpg if bind.dialect.driver == "asyncpg" else _Async
+        return kind(self.bind, self.source)
 
 
 class _Async(AsyncAdapter):
@@ -251,11 +248,11 @@ class _Async(AsyncAdapter):
 
     isolation_level = "READ COMMITTED"
 
-    def __init__(self, bind: Any) -> None:
+    def __init__(self, bind: Any, source: _Source) -> None:
         self.bind = bind
         self.is_session = not hasattr(bind, "dialect")
         self.lent: dict[Any, Any] = {}
-        self.source = _Source()
+        self.source = source
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
