@@ -8,20 +8,19 @@ import json
 import os
 import sys
 import time
-from contextlib import contextmanager
 from statistics import median
 from uuid import uuid4
 
 import celery
 import django
 import ours
-import psutil
 import redis
 import theirs
 import work
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils.module_loading import import_string
+from programs import running, wait_until, worker
 
 ROUNDS, SCALE = (1, 0.2) if "--quick" in sys.argv else (5, 1)
 TASKS = {"empty": 4000, "insert": 2500, "compute": 350, "create": 1600}
@@ -32,8 +31,6 @@ ROWS = {
     "compute": ("tasks that compute", "at least", 0.85),
     "memory": ("memory with Django (PSS), MB", "at most", 0.6),
 }
-# The workers without Django must not inherit the settings that main chooses.
-ENVIRONMENT = {**os.environ, "PYTHONPATH": sys.path[0]}
 
 
 def ask(statement):
@@ -85,37 +82,6 @@ class Celery:
 
     def is_idle(self):
         return not self.broker.exists("celery", "unacked")
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "no success within a minute"
-        time.sleep(0.005)
-
-
-@contextmanager
-def running(command, **environment):
-    """Run a program, and yield its process.  Show its output after an error."""
-    with open("output", "a+") as output:
-        start = output.tell()
-        process = psutil.Popen(
-            command, env=ENVIRONMENT | environment, stdout=output, stderr=output
-        )
-        try:
-            yield process
-        except Exception:
-            output.seek(start)
-            sys.stderr.write(output.read())
-            raise
-        finally:
-            process.terminate()
-            process.wait()
-
-
-def worker(command, **environment):
-    words = [sys.executable, "-m", *command.split(), "--concurrency", "10"]
-    return running(words, **environment)
 
 
 def measure_rate(side, kind):
