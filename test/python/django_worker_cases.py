@@ -1,9 +1,12 @@
 """Django's tasks in a real worker.  django.pl runs this in the project examples/django."""
 
 import asyncio
+import gc
+import logging
 import multiprocessing
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
@@ -247,6 +250,36 @@ class Worker(TransactionTestCase):
         self.assertEqual(seen[0], seen[1])
         self.assertIs(find(run.module_path), find(run.module_path))
         check.assert_not_called()
+
+    def test_a_failed_task_frees_its_variables(self):
+        references = []
+
+        def watched():
+            references.append(weakref.ref(data := set()))
+            return data
+
+        def in_query():
+            data = watched()
+            write.call(data or None)
+
+        async def in_coroutine():
+            data = watched()
+            raise ValueError(len(data))
+
+        async def in_awaited_query():
+            data = watched()
+            await write.acall(data or None)
+
+        # assertLogs would keep the tracebacks.
+        logging.disable()
+        self.addCleanup(logging.disable, logging.NOTSET)
+        gc.disable()
+        self.addCleanup(gc.enable)
+        self.work()
+        for function in in_query, in_coroutine, in_awaited_query:
+            with self.subTest(function.__name__):
+                self.finish(self.start(function), status="FAILED")
+                until(lambda: references[-1]() is None)
 
     def test_a_task_that_hangs_loses_its_connection(self):
         has_connection, gate = threading.Semaphore(0), threading.Semaphore(0)

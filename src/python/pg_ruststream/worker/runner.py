@@ -1,9 +1,11 @@
 """A runner calls the application's code: an async def on a loop, and a def in a thread."""
 
 import asyncio
+import inspect
 import math
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -38,6 +40,8 @@ _CLOSE_WAIT = 2  # seconds for the async adapter to close its connections
 
 # Seconds after which a runner first warns about a task's open transaction.
 LONG_TRANSACTION = 60
+
+_CAN_SUSPEND = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class Execution(Observer):
@@ -218,8 +222,9 @@ class Runner:
         del self.executions[execution.job.job]
         end = execution.report(escaped)
         if execution.attempt:
-            # The traceback holds the task's variables, and the attempt.  The garbage
-            # collector would free that cycle only many tasks later.
+            # With row locks, the row's next delivery may still have to report the error.
+            if execution.job.row is not None:
+                _free_variables(execution.attempt.error)
             execution.attempt.error = None
         self.send(end)
 
@@ -281,6 +286,25 @@ class Runner:
             if self.loop and self.owns_loop:
                 self.loop.call_soon_threadsafe(self.loop.stop)
             self.adapter.close()
+
+
+def _free_variables(error: BaseException | None) -> None:
+    """Release the variables of a failed task, which its error and the causes hold.
+
+    Tracebacks form cycles, which the garbage collector would free only many tasks later.
+    """
+    pending = [error]
+    while pending:
+        error = pending.pop()
+        if error is None or error.__traceback__ is None:
+            continue
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            # Clearing would close a coroutine of another task that has seen the same error.
+            if not frame.f_code.co_flags & _CAN_SUSPEND:
+                with suppress(RuntimeError):  # The function is still running.
+                    frame.clear()
+        error.__traceback__ = None
+        pending += error.__cause__, error.__context__
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
