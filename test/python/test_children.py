@@ -727,6 +727,41 @@ def test_warnings_at_the_start_and_no_preload(db, app):
     db.until(lambda: db.tasks("outcome") == ["completed"])
 
 
+@one_edition
+def test_children_share_no_connection_of_the_import_except_for_logs(db, app):
+    app.define(
+        """
+        import logging.handlers, socket, sys
+
+        server = socket.create_server(("127.0.0.1", 0))
+        address = server.getsockname()
+        client = socket.create_connection(address)
+        server.accept()[0].sendall(b"the answer for another task")
+
+        # A thread of the worker's main process collects the logs.
+        def collect():
+            for _ in range(2):
+                note(b"logged" in server.accept()[0].recv(100))
+
+        syslog = logging.handlers.SysLogHandler(address, socktype=socket.SOCK_STREAM)
+        logging.getLogger("app").addHandler(syslog)
+        os.dup2(socket.create_connection(address).detach(), 1)
+        if "work" in sys.argv:
+            threading.Thread(target=collect, daemon=True).start()
+
+        @task
+        def fetch(n):
+            note(len(client.recv(100)))
+            logging.getLogger("app").error("logged")
+            print("logged")
+        """
+    )
+    app.enqueue("fetch", 1)
+    app.work()
+    assert app.until_notes(3) == ["0", "True", "True"]
+    app.until_log(r"the import has started .* a connection to 127.0.0.1:\d+")
+
+
 @long
 @one_edition
 def test_a_child_whose_import_hangs_is_replaced(db, app):

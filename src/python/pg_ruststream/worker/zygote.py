@@ -8,6 +8,7 @@ zygote kills all children.
 import atexit
 import ctypes
 import gc
+import logging
 import os
 import select
 import signal
@@ -24,7 +25,7 @@ from typing import Any, NoReturn
 import psycopg
 
 from ..database.pool import CLOSED
-from . import processes
+from . import processes, sockets
 
 _REQUEST = struct.Struct("q")  # a new child's number; its socket comes with it
 _EXIT = struct.Struct("qq")  # a child's number and exit code
@@ -85,9 +86,9 @@ class Zygote:
 
 
 def _find_inherited() -> list[Any]:
-    """Return the objects of the application that processes must not share."""
+    """Return the objects of the application that need attention before a fork."""
     engine: Any = getattr(sys.modules.get("sqlalchemy"), "Engine", ())
-    kinds = engine, psycopg.BaseConnection, weakref.finalize
+    kinds = engine, psycopg.BaseConnection, weakref.finalize, logging.Handler
     gc.collect()
     # isinstance would evaluate lazy objects.
     return [each for each in gc.get_objects() if issubclass(type(each), kinds)]
@@ -96,18 +97,24 @@ def _find_inherited() -> list[Any]:
 def _describe_hazards(inherited: list[Any]) -> list[str]:
     others = set(threading.enumerate()) - {threading.current_thread()}
     hazards = sorted(f"the thread {thread.name}" for thread in others)
-    if any(isinstance(c, psycopg.BaseConnection) and not c.closed for c in inherited):
-        hazards.append("a connection")
-    return hazards
+    peers = sorted(set(_find_connections(inherited).values()))
+    return hazards + [f"a connection to {peer}" for peer in peers]
+
+
+def _find_connections(inherited: list[Any]) -> dict[int, str]:
+    handlers = (each for each in inherited if isinstance(each, logging.Handler))
+    return sockets.find_connections(handlers)
 
 
 def _disown(inherited: list[Any]) -> None:
+    # Search again, because a thread may have connected just before the fork.
+    sockets.disconnect(_find_connections(inherited))
     for each in inherited:
         if isinstance(each, psycopg.BaseConnection):
             each.pgconn = CLOSED  # Two children would mix their queries in one session.
         elif isinstance(each, weakref.finalize):
             each.atexit = False  # It might delete a common temporary directory.
-        else:
+        elif not isinstance(each, logging.Handler):
             each.dispose(close=False)
 
 
@@ -139,7 +146,8 @@ class _Server:
         _ignore(signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
         self.signal_writer.setblocking(False)
         signal.set_wakeup_fd(self.signal_writer.fileno(), warn_on_full_buffer=False)
-        _disown(inherited)
+        if self.preloads:
+            _disown(inherited)
         try:
             with suppress(ConnectionError):
                 while self.handle_event():
