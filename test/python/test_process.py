@@ -172,16 +172,20 @@ def test_signals(db, worker):
         assert any(b"finishing" in line for line in process.stderr)
         return process
 
+    def repeat_until_exit(process, number):
+        db.until(lambda: process.send_signal(number) or process.poll() is not None)
+        return process.returncode
+
     enqueue(db, 1, 3)
     db.execute("SELECT pg_advisory_lock(1), pg_advisory_lock(2)")
     process = signalled()
+    process.terminate()
     db.execute("SELECT pg_advisory_unlock(1)")
-    assert process.wait() == 0
+    assert repeat_until_exit(process, signal.SIGTERM) == 0
     assert db.done() == [1]
 
     process = signalled()
-    process.terminate()
-    assert process.wait() == 128 + signal.SIGTERM
+    assert repeat_until_exit(process, signal.SIGINT) == 128 + signal.SIGINT
     db.execute("SELECT pg_advisory_unlock(2)")
     assert db.done() == [1]
 

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import signal
 import sys
 import time
 from argparse import ArgumentParser, ArgumentTypeError
@@ -114,6 +115,12 @@ class Command(Worker):
                 except (OSError, OverflowError) as error:
                     raise SystemExit(f"cannot use --health-port {port}: {error}")
             super().run()
+
+    def _restore_signal(self, number: int, action: Any) -> None:
+        # The program is about to exit, and a late SIGTERM must not make that a crash.
+        if number == signal.SIGTERM and self.signalled_at is not None:
+            action = signal.SIG_IGN
+        super()._restore_signal(number, action)
 
     def _check_memory(self) -> None:
         most, used = self.options["max_memory"], processes.megabytes(psutil.Process())

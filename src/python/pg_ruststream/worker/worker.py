@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
@@ -31,6 +32,8 @@ CONCURRENCY = 10
 POOL_SIZE = 10
 
 GRACE = 20  # seconds; with the time for stopping, less than the 30 of Kubernetes
+
+_SIGNAL_ECHO = 1  # seconds in which a SIGINT counts as a copy of the first signal
 
 # The connections that the server, the role and the database still allow, including ours.
 _FREE_CONNECTIONS = """
@@ -76,6 +79,7 @@ class Worker:
         self.pool_size = min(pool_size, concurrency)
         self.queues = list(queues or [])
         self.grace = grace
+        self.signalled_at: float | None = None
         self.errors = ErrorLog()
         self.session = Session(self.adapter, self.errors)
         self.mailbox = Mailbox()
@@ -91,7 +95,8 @@ class Worker:
     def run(self) -> None:
         """Work until stop is called, or until the process gets SIGTERM or SIGINT.
 
-        The first signal acts like stop.  The second ends the process, like a crash.
+        The first signal acts like stop, and a further SIGTERM has no effect.  If a SIGINT
+        follows after more than a second, the process exits as in a crash.
         """
         with self._handling_signals():
             if self._wait_for_database():
@@ -247,9 +252,17 @@ class Worker:
             yield
         finally:
             for number, action in previous.items():
-                signal.signal(number, action)
+                self._restore_signal(number, action)
+
+    def _restore_signal(self, number: int, action: Any) -> None:
+        signal.signal(number, action)
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if self.mailbox.is_stopping:
+        # One signal to a process group can arrive twice, because a launcher such as
+        # "uv run" passes on its own copy.
+        now = time.monotonic()
+        if self.signalled_at is None:
+            self.signalled_at = now
+            self.stop()
+        elif number == signal.SIGINT and now > self.signalled_at + _SIGNAL_ECHO:
             os._exit(128 + number)
-        self.stop()
