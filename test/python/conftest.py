@@ -72,6 +72,10 @@ class Database:
             f"SELECT {column} FROM ruststream_tasks.task WHERE {condition} ORDER BY id"
         )
 
+    def why(self, id):
+        query = f"SELECT explanation FROM ruststream.why('ruststream_tasks.task', {id})"
+        return self.column(query)[0]
+
     def groups(self):
         """Return the queue of each task that has not ended."""
         return self.tasks("group_name", "processed_at IS NULL")

@@ -188,8 +188,9 @@ def test_a_stop_ends_the_programs_the_query_and_the_locks(db, app, reason):
     db.until("NOT EXISTS (SELECT FROM pg_locks WHERE relation = 'done'::regclass)")
     app.until_log(r"task 1 \(app.hang\) .* after \d+\.\d+ s")
     failures = db.failures("concat(message, detail)")
-    assert len(failures) == (reason == "timeout")
-    assert all("TimeoutError" in text and "in hang" in text for text in failures)
+    assert len(failures) == (reason in ("timeout", "shutdown"))
+    error = "TimeoutError" if reason == "timeout" else "Interrupted"
+    assert all(error in text and "in hang" in text for text in failures)
 
 
 @long
@@ -281,7 +282,7 @@ def test_a_frozen_task_costs_no_other_an_attempt(db, app, kind):
         {kind} bad(n):
             freeze()
 
-        @task(timeout=3, max_attempts=1)
+        @task(timeout=3, max_attempts=2)
         async def good(n):
             await asyncio.sleep(0.3)
         """
@@ -357,7 +358,7 @@ def test_a_crash_fails_one_task(db, app, kind):
         {kind} bad(n):
             crash()
 
-        @task(max_attempts=1)
+        @task(max_attempts=2)
         {kind} mail(n):
             note(n)
             {wait}()
@@ -372,9 +373,30 @@ def test_a_crash_fails_one_task(db, app, kind):
     db.until(EMPTY)
     assert db.tasks("outcome") == ["completed", "completed", "dead"]
     assert len(app.notes()) == (2 if kind == "def" else 4)
+    assert ("interrupted once" in db.why(1)) == (kind == "async def")
     expected = "ProcessLost: the task's process was ended by signal 9 (SIGKILL)"
     assert db.failures() == [expected] * 3
     app.until_log(r"task 2 \(app.mail\) of default completed in \d+\.\d+ s")
+
+
+@long
+@one_edition
+def test_the_crash_of_a_neighbour_does_not_repeat_the_only_attempt(db, app):
+    app.define(
+        """
+        @task(max_attempts=1)
+        async def step(n):
+            note(n)
+            await gate_async() if n else crash()
+        """
+    )
+    app.enqueue("step", 1)
+    app.work()
+    app.until_notes(1)
+    app.enqueue("step", 0)
+    db.until(EMPTY)
+    assert (app.notes(), db.tasks("outcome")) == (["1", "0"], ["dead", "dead"])
+    assert ["the shared process" in text for text in db.failures()] == [True, True]
 
 
 @long
@@ -606,7 +628,7 @@ def test_row_locks_count_crashes_and_are_stopped(db, app):
 def test_a_deployment_costs_neither_an_attempt_nor_the_place(db, app):
     app.define(
         """
-        @task(max_attempts=1)
+        @task(max_attempts=2)
         def step(n):
             note(n)
             gate()
@@ -619,6 +641,7 @@ def test_a_deployment_costs_neither_an_attempt_nor_the_place(db, app):
         process.terminate()  # as systemd does
     assert worker.wait(PATIENCE) == 0
     assert db.tasks("attempt", "locked_until IS NULL") == [1, 1]
+    assert "once without losing an attempt, because the worker shut down" in db.why(1)
     app.open()
     app.work("--quiet")
     db.until(EMPTY)

@@ -127,7 +127,7 @@ def test_a_cancel_ends_a_query_outside_a_transaction(db, project):
 
 
 def test_a_worker_waits_for_the_database_and_hands_tasks_back(db, project):
-    project.define(HANGS)
+    project.define(HANGS, max_attempts=2)
     project.shell(BOTH)
     with outage(db):
         worker = project.work("--grace=0", "--no-preload")
@@ -154,7 +154,7 @@ def test_a_result_has_the_crash(db, project):
         """
     )
     project.shell(f"{BOTH}; awaiting.enqueue(3)")
-    project.work()
+    project.work("--concurrency=1")
     db.until(EMPTY)
     assert db.done() == [3]
     project.shell(

@@ -455,13 +455,14 @@ RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream_internal.name_workers(s.id, task.id, c.cause[1], c.cause[2], c.cause[3])
+SELECT ARRAY[a.answer[1], concat(a.answer[2], ruststream_internal.interruptions(task.headers::text)), a.answer[3]]
 FROM ruststream_internal.read_task($1, $2) AS task
 	LEFT JOIN ruststream_internal.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (
 		queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, is_first => false) AS c (cause)
+	CROSS JOIN LATERAL ruststream_internal.name_workers(s.id, task.id, c.cause[1], c.cause[2], c.cause[3]) AS a (answer)
 ORDER BY array_position('{synchronous_standby,running,copied,paused,broken,hidden,quarantined,locked,leased,'
 	'group,not_due,partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
 LIMIT 1;

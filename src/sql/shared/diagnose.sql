@@ -174,3 +174,23 @@ BEGIN
 			id, date_trunc('second', locked_until), ': ' || nullif(reason, '')),
 		NULL] END;
 END $$;
+
+/*
+ * Return the sentence of "why" about the starts of a task that have cost no attempt, with a space before it, or NULL.
+ * The Python worker writes their number, a space and the latest cause into a header.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.interruptions(headers text)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	parts pg_catalog.text[];
+BEGIN
+	IF strpos(headers, 'ruststream-interrupted') > 0 THEN -- Most rows need no parsing.
+		parts := regexp_match(ruststream_internal.header(headers::json, 'ruststream-interrupted'), '^([0-9]+) (.+)$');
+	END IF;
+	RETURN ' The task was interrupted ' || CASE parts[1]
+		WHEN '1' THEN 'once without losing an attempt,'
+		ELSE parts[1] || ' times without losing an attempt, most recently' END || ' because ' || parts[2] || '.';
+END $$;

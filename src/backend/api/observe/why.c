@@ -182,6 +182,21 @@ find_cause(RsWhy *why)
 	rs_why_explain(why);
 }
 
+/* Add how often workers have interrupted the task, if the caller may see its headers. */
+static void
+add_interruptions(RsWhy *why)
+{
+	NullableDatum headers = {0};
+	NullableDatum sentence;
+
+	if (why->task.headers == NULL || !(why->sees_all || why->is_visible))
+		return;
+	headers.value = CStringGetTextDatum(why->task.headers);
+	sentence = rs_call_own("interruptions", 1, &headers);
+	if (!sentence.isnull)
+		why->sentence = psprintf("%s%s", why->sentence, TextDatumGetCString(sentence.value));
+}
+
 static void
 load_queue(void *arg)
 {
@@ -244,6 +259,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 		if (why.task.has_duplicate && why.sees_all)
 			rs_check_ids_differ(why.queue, /* rows */ 2, /* expected */ 1);
 		find_cause(&why);
+		add_interruptions(&why);
 	}
 	else
 		rs_why_explain(&why);

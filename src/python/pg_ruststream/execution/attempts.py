@@ -121,6 +121,7 @@ class Attempt:
         is_unknown = isinstance(self.error, UnknownTask)
         if not is_unknown and subscription.is_spent(self.delivery, self.policy):
             self.error = DeadLetter("the worker was lost during the last attempt")
+        self.has_called = False  # The handler may have had effects.
         self.is_acked = False
         self.records: list[str] = []  # statements for the transaction of the ack
 
@@ -240,6 +241,7 @@ class Attempt:
         if opening:
             await self.adapter.run(self.connection, *opening)
         arguments = [self.argument] if handler.takes_connection else []
+        self.has_called = True
         return await self.complete(handler.call(self.delivery, *arguments))
 
     async def complete(self, value: Any) -> Any:

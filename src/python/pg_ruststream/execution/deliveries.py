@@ -9,7 +9,7 @@ from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from psycopg.sql import quote
+from psycopg.sql import Identifier, quote
 
 from ..api import definitions, tasks
 from ..api.definitions import APPLY
@@ -29,6 +29,10 @@ _ACK = "'(ack,,)'"
 
 _NEEDS_NO_ESCAPE = re.compile("[A-Za-z0-9_.-]+")
 
+# This header has the number of starts that have cost no attempt, a space, and the latest
+# cause.  ruststream.why reports it.
+_INTERRUPTED = "ruststream-interrupted"
+
 
 class Policy(NamedTuple):
     """The options of a task that the worker applies, even if the task's process is gone."""
@@ -36,6 +40,11 @@ class Policy(NamedTuple):
     max_attempts: float  # infinite without a limit
     timeout: float | None
     retry_delay: float | None
+
+    @property
+    def starts_once(self) -> bool:
+        """Return true if an interruption makes a leased task dead, whatever the cause."""
+        return self.max_attempts == 1
 
 
 @dataclass(frozen=True)
@@ -59,6 +68,7 @@ class Subscription:
     backoff: str
     max_retry_delay: float  # in seconds
     can_check_client: bool
+    headers_column: str | None
 
     def handler(self, delivery: Delivery, may_import: bool = True) -> Handler:
         """Return the handler of a delivery, or raise an error if there is none."""
@@ -145,8 +155,13 @@ class Subscription:
 
     def is_spent(self, delivery: Delivery, policy: Policy) -> bool:
         """Return true if the worker of a task was lost during the task's last attempt."""
+        if delivery.attempt <= policy.max_attempts:
+            return False
+        # The claim of another task of the key removes an expired lease, and so hides a crash.
+        if policy.starts_once and self.lease and self.is_ordered(delivery):
+            return True
         # A worker that lacks the task may have used up its attempts, too.
-        return self.has_crashed(delivery) and delivery.attempt > policy.max_attempts
+        return self.has_crashed(delivery)
 
     def has_crashed(self, delivery: Delivery) -> bool:
         """Return true if the claim has found an expired lease that may be from a crash.
@@ -157,6 +172,26 @@ class Subscription:
         if not delivery.row.get(self.lease_column or ""):
             return False
         return delivery.attempt > 1 or self.name not in definitions.queues
+
+    def interruption(self, delivery: Delivery, count: int, cause: str) -> str | None:
+        """Return the statement that records a task's interruptions since its claim.
+
+        The statement can be repeated.  Return None if the queue has no headers.
+        """
+        if not self.headers_column:
+            return None
+        headers = delivery.row.get(self.headers_column)
+        if isinstance(headers, dict):
+            if earlier := re.match("[0-9]{1,9} ", str(headers.get(_INTERRUPTED))):
+                count += int(earlier[0])
+        added = json.dumps({_INTERRUPTED: f"{count} {cause}"})
+        column = Identifier(self.headers_column).as_string(None)
+        id = Identifier(self.id_column).as_string(None)
+        return (
+            f"UPDATE {self.table} SET {column} = ruststream_internal.change_headers("
+            f"{column}::pg_catalog.json, {quote([_INTERRUPTED])}, {quote(added)})"
+            f" WHERE {id} = {quote(delivery.id)}"
+        )
 
     def storable(self, text: str) -> str:
         """Escape NUL, surrogates, and the characters that the database may lack."""
@@ -178,11 +213,12 @@ _DESCRIBE = f"""
             THEN client ELSE 'ascii' END,
         q.fifo, q.group_column, q.partition_key_column, s.workers_per_key,
         s.backoff::text, extract(epoch FROM s.max_retry_delay)::float8,
-        {CAN_CHECK_CLIENT}
+        {CAN_CHECK_CLIENT}, q.headers_column
     FROM ruststream.subscriptions AS s, current_setting('client_encoding') AS client,
         jsonb_to_record(s.queue_settings)
             AS q (id_column text, locked_until_column text, outcome_column text,
-                fifo boolean, group_column text, partition_key_column text)
+                fifo boolean, group_column text, partition_key_column text,
+                headers_column text)
     WHERE s.name = """
 
 # This reads the catalog, because the role may lack the privilege to use the schema.

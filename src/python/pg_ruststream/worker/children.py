@@ -6,7 +6,7 @@ still there after CLEANUP.
 If a shared child ends with several jobs, the worker still has their leases.  So it starts
 them again within their attempts.  If it cannot tell which one was the culprit, each runs
 alone, until one of them fails in that way again.  Letting the leases expire instead would
-cost each an attempt, and make a task with max_attempts=1 dead for another's crash.
+cost each an attempt.  A task with max_attempts=1 must not start twice, so it fails.
 """
 
 import itertools
@@ -311,7 +311,7 @@ class Children(Executor):
             if child.process:
                 processes.kill_session(child.process.pid)
             for job in list(child.jobs.values()):
-                self.finish(job, Ending.RELEASED)
+                self.hand_back(job, "the worker lost its child processes")
         raise ProcessLost("the worker has lost the process that forks its children")
 
     def on_exit(self, child: _Child, code: int) -> None:
@@ -357,20 +357,23 @@ class Children(Executor):
 
     def separate(self, jobs: list[Job], child: _Child, cause: str) -> None:
         """Handle the jobs of a shared child that has ended with several of them."""
-        log.error("the shared process %s, with %s running tasks", cause, len(jobs))
+        text = f"the shared process {cause}"
+        log.error("%s, with %s running tasks", text, len(jobs))
         # The newest job is the most likely culprit, so it restarts first.
         for job in reversed(jobs):
             # A frozen child also lets innocent tasks exceed their timeouts.
             is_doubtful = job.stop_reason is Reason.TIMEOUT and not child.knows_culprit
-            if job.stop_reason and not is_doubtful:
+            if job.stop_reason and (job.policy.starts_once or not is_doubtful):
                 self.blame(job, child, cause)
-            elif job.is_closing or not job.has_lease:
-                # Only a new claim can show that the task has not committed.
+            elif job.is_closing or not job.has_lease or job.policy.starts_once:
+                # Only a new claim may start the task again, because it may have
+                # committed, or because it has only one attempt.
                 if not child.knows_culprit:
                     self.add_culprit(job)
-                self.finish(job, Ending.RELEASED)
+                self.hand_back(job, text)
             else:
                 log.warning("%s starts again, and loses no attempt", job)
+                self.note_interruption(job, text)
                 del self.child_of[job.number]
                 # A long task must not start again for each neighbour that hangs.
                 job.runs_alone = not child.knows_culprit or job.restarts > 0

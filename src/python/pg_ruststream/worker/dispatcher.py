@@ -126,6 +126,7 @@ class Dispatcher:
             for name in self.leases.unblock():
                 self.mark_due(name)
             self.leases.keep()
+            self.leases.record_interruptions()
             self.leases.settle_singly()
             self.due.difference_update(self.leases.blocked)
             self.note_unreachable(self.leases.blocked)

@@ -52,7 +52,7 @@ class Embedded(Executor):
     def check_runners(self, now: float) -> None:
         if now >= self.mailbox.grace_ends_at + CLEANUP:
             for job in list(self.jobs.values()):
-                self.finish(job, Ending.ABANDONED)
+                self.hand_back(job, "the worker shut down", Ending.ABANDONED)
 
     def close(self) -> None:
         try:

@@ -2,6 +2,7 @@
 
 It has a thread with an event loop, so timeouts and shutdowns work while the dispatcher
 waits for the server.  Other threads call only open, submit, request_stop and close.
+The dispatcher also empties the queue `interruptions`.
 """
 
 import asyncio
@@ -9,14 +10,14 @@ import math
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Hashable
 from concurrent.futures import Future
 from typing import Any
 
 from ..execution.failures import Failure
 from ..logs import log
-from .jobs import Ending, Job, Reason, State
+from .jobs import Ending, Interrupted, Job, Reason, State
 from .mailbox import Mailbox
 from .messages import Claim, Closing, Deadline, End, Found, FromRunner, Token, ToRunner
 
@@ -34,6 +35,8 @@ class Executor(ABC):
         self.jobs: dict[int, Job] = {}
         self.waiting: list[Job] = []  # for their keys, or for a runner
         self.held_keys: Counter[Hashable] = Counter()
+        # The statements that record interruptions, with the name of their subscription.
+        self.interruptions: deque[tuple[str, str]] = deque()
         self.ticked_at = time.monotonic()
         self.error: BaseException | None = None  # has made the worker stop
         self.loop = asyncio.SelectorEventLoop()
@@ -157,6 +160,7 @@ class Executor(ABC):
             self.finish(job, Ending.ACKED)
         elif end.is_stopped:
             job.stopped_in = end.failure.detail if end.failure else ""
+            job.was_stopped_early = not end.has_called
             self.on_stopped(job)
         else:
             job.failure, job.records = end.failure, end.records
@@ -203,15 +207,31 @@ class Executor(ABC):
     def finish_stopped(self, job: Job) -> None:
         if job.stop_reason is Reason.TIMEOUT:
             error = TimeoutError("the handler has exceeded its timeout")
-            if job.stopped_in:
-                error.add_note(f"It was stopped here:\n{job.stopped_in.rstrip()}")
             self.fail(job, error)
         elif job.stop_reason is Reason.LEASE_LOST:
             self.finish(job, Ending.LEASE_LOST)
         else:
-            self.finish(job, Ending.RELEASED)
+            self.hand_back(job, "the worker shut down")
+
+    def hand_back(self, job: Job, cause: str, ending: Ending = Ending.RELEASED) -> None:
+        """End a job through no fault of its task.  Fail it if it must not start again."""
+        if job.has_lease and job.is_started and not job.was_stopped_early:
+            if job.policy.starts_once:
+                text = f"{cause}, and the task has only one attempt"
+                self.fail(job, Interrupted(text))
+                return
+            self.note_interruption(job, cause)
+        self.finish(job, ending)
+
+    def note_interruption(self, job: Job, cause: str) -> None:
+        """Let the dispatcher record that the job's latest start has cost no attempt."""
+        subscription, count = job.subscription, job.restarts + 1
+        if statement := subscription.interruption(job.delivery, count, cause):
+            self.interruptions.append((subscription.name, statement))
 
     def fail(self, job: Job, error: Exception) -> None:
+        if job.stopped_in:
+            error.add_note(f"It was stopped here:\n{job.stopped_in.rstrip()}")
         job.error, job.failure = error, Failure.of(error)
         self.finish(job, Ending.FAILED)
 

@@ -23,6 +23,10 @@ class ProcessLost(Exception):
     """The process of a task has crashed, or has exceeded its memory."""
 
 
+class Interrupted(Exception):
+    """A task with one attempt was interrupted, and so must not start again."""
+
+
 class State(Enum):
     """How far the executor has come with a job.
 
@@ -102,6 +106,7 @@ class Job:
         self.stop_reason: Reason | None = None
         self.stopped_at: float | None = None
         self.stopped_in = ""  # a traceback
+        self.was_stopped_early = False  # before its runner had called the handler
 
         # The lock keeps an extension from changing the token of an ack.  A task can
         # begin to commit while it is RUNNING or STOPPING, so closing is not a state.

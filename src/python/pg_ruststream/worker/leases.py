@@ -228,6 +228,25 @@ class Leases:
                 f"cannot extend leases of {lease.subscription.name}", error
             )
 
+    def record_interruptions(self) -> None:
+        """Save the counts for ruststream.why.  An error must not prevent a hand-back."""
+        pending = self.executor.interruptions
+        while pending:
+            name, statement = pending[0]
+            if name in self.blocked:
+                return
+            try:
+                with self.session.transaction():
+                    self.session.run(statement)
+            except psycopg.Error as error:
+                if self.session.is_lost:
+                    raise
+                if error.sqlstate == LOCKED and not self.check_table(name):
+                    return
+                self.session.log_error("cannot record an interruption", error)
+            pending.popleft()
+            self.keep()  # Many interruptions take a long time.
+
     def ackable(self) -> list[Lease]:
         """Return the tasks that have succeeded without a transaction."""
         return self.unblocked(each for each in self.finished if each.settle_at is None)
@@ -277,6 +296,9 @@ class Leases:
         else:
             # The program of an abandoned thread gets one more lease to exit.
             delay = lease.seconds if job.ending is Ending.ABANDONED else 0
+            if job.subscription.is_spent(job.delivery, job.policy):
+                # Leave an expired lease, so that the next worker also sees the crash.
+                delay = 0.001
             with self.session.transaction():
                 self.session.run(release(job.delivery, delay))
             if job.is_started:

@@ -103,6 +103,7 @@ class End(NamedTuple):
     is_stopped: bool
     is_acked: bool
     records: list[str]
+    has_called: bool = True  # False if the job has ended before its handler began.
 
 
 ToRunner = Run | Stop | Token | Ping

@@ -140,7 +140,9 @@ class Execution(Observer):
         is_logged_later = failure.is_unknown or failure.sqlstate == LEASE_LOST
         if not attempt.is_stopped and not is_logged_later:
             log_failure(attempt.delivery, error, attempt.seconds())
-        return End(self.job.job, failure, attempt.is_stopped, False, [])
+        return End(
+            self.job.job, failure, attempt.is_stopped, False, [], attempt.has_called
+        )
 
 
 class Runner:

@@ -103,7 +103,10 @@ class Worker:
                 self._serve(None)
 
     def stop(self) -> None:
-        """Let the worker end.  It hands back the tasks that outlast the grace."""
+        """Let the worker end.  It hands back the tasks that outlast the grace.
+
+        If such a task has max_attempts=1, it is dead instead.
+        """
         self.mailbox.stop(self.grace)
 
     async def __aenter__(self) -> Self:

@@ -1,0 +1,50 @@
+"""A task with one attempt starts once, and "why" counts the free starts of other tasks."""
+
+import asyncio
+
+import pytest
+
+import pg_ruststream
+from pg_ruststream import task
+from pg_ruststream.worker.jobs import Reason
+
+pytestmark = pytest.mark.long
+
+
+def test_a_shutdown_ends_the_only_attempt_unless_it_has_not_begun(db, work):
+    starts = []
+
+    @task(max_attempts=1)
+    async def mail(connection):
+        starts.append(None)
+        await asyncio.Event().wait()
+
+    worker = work(grace=0, concurrency=2, pool_size=1)
+    mail.enqueue(db.connection)
+    db.until(lambda: starts)
+    mail.enqueue(db.connection)  # It waits for the connection of the first task.
+    db.until(lambda: db.tasks("attempt") == [2, 2])
+    # Stop the second task first, or it could get that connection.
+    db.until(lambda: len(worker.executor.jobs) == 2)
+    worker.mailbox.stop(1000)
+    worker.executor.request_stop([*worker.executor.jobs.values()][1], Reason.SHUTDOWN)
+    db.until(lambda: db.tasks("attempt") == [2, 1])
+    worker.stop()
+    db.until(db.dead)
+    assert (len(starts), db.tasks("outcome")) == (1, ["dead", None])
+    assert "Interrupted: the worker shut down" in db.why(1)
+    assert "interrupted" not in db.why(2)
+
+
+def test_another_task_of_the_key_does_not_hide_a_crash(db, work, url):
+    starts = []
+    mail = task(max_attempts=1)(lambda n: starts.append(n))
+    pg_ruststream.queue(max_attempts=10)
+    pg_ruststream.apply(url)
+    mail.using(partition_key="a").enqueue_many(db.connection, [(1,), (2,)])
+    db.execute(
+        "UPDATE ruststream_tasks.task SET attempt = 2, locked_until = now() WHERE id = 2"
+    )
+    work()
+    db.until(lambda: all(db.tasks("outcome")))
+    assert (starts, db.tasks("outcome")) == ([1], ["completed", "dead"])
