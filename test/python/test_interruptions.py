@@ -48,3 +48,53 @@ def test_another_task_of_the_key_does_not_hide_a_crash(db, work, url):
     work()
     db.until(lambda: all(db.tasks("outcome")))
     assert (starts, db.tasks("outcome")) == ([1], ["completed", "dead"])
+
+
+def add_conflicts(db, code, count):
+    """Make the next acks fail."""
+    db.execute(
+        f"""
+        CREATE SEQUENCE tries;
+        CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
+            IF nextval('tries') <= {count} THEN RAISE SQLSTATE '{code}'; END IF;
+            RETURN NEW;
+        END$$;
+        CREATE TRIGGER conflict BEFORE UPDATE ON ruststream_tasks.task FOR EACH ROW
+            WHEN (NEW.outcome = 'completed') EXECUTE FUNCTION conflict()
+        """
+    )
+
+
+@pytest.mark.parametrize("max_attempts, code", [(1, "40P01"), (2, "55P03")])
+def test_a_conflict_in_the_ack_is_no_failure(db, work, url, max_attempts, code):
+    starts = []
+
+    @task(max_attempts=max_attempts)
+    def insert(connection):
+        starts.append(pg_ruststream.delivery().attempt)
+        connection.execute("INSERT INTO done VALUES (1)")
+
+    pg_ruststream.apply(url)
+    add_conflicts(db, code, 2)
+    insert.enqueue(db.connection)
+    work()
+    db.until(lambda: all(db.tasks("outcome")))
+    assert (db.done(), db.failures()) == ([1], [])
+    assert starts == ([1] if max_attempts == 1 else [1, 1, 1])
+    assert ("interrupted 2 times" in db.why(1)) == (max_attempts == 2)
+
+
+def test_conflicts_in_a_handler_are_bounded(db, work):
+    starts = []
+
+    def deadlock(connection, name):
+        starts.append(name)
+        connection.execute("DO 'BEGIN RAISE deadlock_detected; END'")
+
+    once = task(name="once", max_attempts=1)(deadlock)
+    twice = task(name="twice", max_attempts=2, retry_delay=1000)(deadlock)
+    work()
+    for each in once, twice:
+        each.enqueue(db.connection, each.name)
+    db.until(lambda: len(db.failures()) == 2)
+    assert (starts, db.tasks("outcome")) == (["once"] + ["twice"] * 10, ["dead", None])

@@ -27,7 +27,7 @@ from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, s
 from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY, may_connect_later
 from ..database.pool import Permits, wait
 from . import results
-from .deliveries import Subscription, settlement
+from .deliveries import CONFLICTS, TRANSIENT, Subscription, settlement
 
 # COMMIT evaluates an open cursor WITH HOLD.  This one then fails, so a handler cannot
 # commit.  The ack closes the cursor, which fails if the handler has rolled back.
@@ -46,6 +46,9 @@ _CHECK_CLIENT = f"SET LOCAL {CHECK_CLIENT} = {CHECK_CLIENT_EVERY}"
 # In seconds, for a server that is down or full:
 _CONNECT_PATIENCE = 30
 _CONNECT_PAUSE = 0.5
+
+# The task keeps its locks between the tries of an ack, so other sessions may be waiting.
+_MAX_ACK_TRIES = 3
 
 
 def running() -> "Attempt | None":
@@ -122,6 +125,7 @@ class Attempt:
         if not is_unknown and subscription.is_spent(self.delivery, self.policy):
             self.error = DeadLetter("the worker was lost during the last attempt")
         self.has_called = False  # The handler may have had effects.
+        self.has_tried_ack = False
         self.is_acked = False
         self.records: list[str] = []  # statements for the transaction of the ack
 
@@ -389,13 +393,36 @@ class Attempt:
         if not await self.observer.may_ack(self):
             self.is_stopped = True
             raise RuntimeError("the worker has stopped the task")
-        statements = _CLOSE_GUARD, settlement(self.delivery), *self.records
+        self.has_tried_ack = True
+        statements = settlement(self.delivery), *self.records
         try:
-            await self.adapter.command(self.connection, *statements)
+            if self.policy.starts_once and self.locking is None:
+                await self.ack_with_retries(statements)
+            else:
+                await self.adapter.command(self.connection, _CLOSE_GUARD, *statements)
         except Exception as error:
             if sqlstate(error) == _NO_SUCH_CURSOR:
                 raise TransactionEnded from error
             raise
+
+    async def ack_with_retries(self, statements: tuple[str, ...]) -> None:
+        """Repeat only the ack after a conflict, for a handler that cannot run again."""
+        opening = [_CLOSE_GUARD, "SAVEPOINT ruststream_ack"]
+        for tries in range(1, _MAX_ACK_TRIES + 1):
+            try:
+                await self.adapter.command(self.connection, *opening, *statements)
+                return
+            except Exception as error:
+                if sqlstate(error) not in CONFLICTS or tries == _MAX_ACK_TRIES:
+                    raise
+            opening = ["ROLLBACK TO ruststream_ack"]
+
+    def may_repeat_after(self, code: str | None) -> bool:
+        """Return true if an error with this SQLSTATE should cost the task no attempt."""
+        if self.connection is None or self.policy.starts_once:
+            return False
+        # A lock timeout in the handler is the handler's own choice.
+        return code in (CONFLICTS if self.has_tried_ack else TRANSIENT)
 
     def check_open(self) -> None:
         if not self.is_open or self.is_stopped:

@@ -22,7 +22,8 @@ from ..logs import log, printable
 LEASE_LOST = "55R01"
 LOCKED = "55P03"
 READ_ONLY = "25006"
-CONFLICTS = LOCKED, "40001", "40P01"  # with other sessions, so no fault of the task
+TRANSIENT = "40001", "40P01"  # a serialization failure and a deadlock
+CONFLICTS = LOCKED, *TRANSIENT  # with other sessions, so no fault of the task
 
 # The result of ruststream.ack().  The server would parse that function for each task.
 _ACK = "'(ack,,)'"

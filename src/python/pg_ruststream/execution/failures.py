@@ -74,6 +74,7 @@ class Failure:
     sqlstate: str | None = None
     is_final: bool = False  # A retry would not help.
     is_unknown: bool = False  # The process lacks the task's function.
+    is_transient: bool = False  # The task may start again within its attempt.
     has_cause: bool = False  # Another exception has led to a Retry or DeadLetter.
 
     @classmethod

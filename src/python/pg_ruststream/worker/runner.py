@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import replace
 from queue import SimpleQueue
 from typing import Any
 
@@ -138,7 +139,9 @@ class Execution(Observer):
         failure = Failure.of(error)
         # Only this process has the exception, which a handler of the log may want.
         is_logged_later = failure.is_unknown or failure.sqlstate == LEASE_LOST
-        if not attempt.is_stopped and not is_logged_later:
+        if attempt.may_repeat_after(failure.sqlstate):
+            failure = replace(failure, is_transient=True)
+        elif not attempt.is_stopped and not is_logged_later:
             log_failure(attempt.delivery, error, attempt.seconds())
         return End(
             self.job.job, failure, attempt.is_stopped, False, [], attempt.has_called
