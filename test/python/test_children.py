@@ -293,6 +293,7 @@ def test_a_frozen_task_costs_no_other_an_attempt(db, app, kind):
     db.until(EMPTY)
     assert db.tasks("outcome") == ["completed", "completed", "dead"]
     assert [message[:12] for message in db.failures()] == ["TimeoutError"]
+    assert "in freeze" in db.failures("concat(message, detail)")[0]
 
 
 @long
@@ -377,6 +378,27 @@ def test_a_crash_fails_one_task(db, app, kind):
     expected = "ProcessLost: the task's process was ended by signal 9 (SIGKILL)"
     assert db.failures() == [expected] * 3
     app.until_log(r"task 2 \(app.mail\) of default completed in \d+\.\d+ s")
+
+
+@long
+@one_edition
+def test_a_crash_says_where_the_task_was(db, app):
+    app.define(
+        """
+        import resource
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+        @task(max_attempts=1)
+        def resize(n):
+            ctypes.string_at(0)
+        """
+    )
+    app.enqueue("resize", 1)
+    app.work()
+    place = r'app.py", line \d+ in resize'
+    app.until_log(place)
+    assert "SIGSEGV" in db.failures()[0]
+    assert re.search(place, db.failures("detail")[0])
 
 
 @long
@@ -491,6 +513,7 @@ def test_max_memory_ends_a_task_and_replaces_a_leaking_child(db, app, kind):
     db.until(EMPTY)
     [message] = db.failures()
     assert message.endswith("exceeded --max-memory of 200 MB")
+    assert "in leak" in db.failures("detail")[0]
 
 
 @long

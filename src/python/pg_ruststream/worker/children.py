@@ -24,7 +24,7 @@ from typing import Any
 import psutil
 
 from ..logs import ErrorLog, log
-from . import processes
+from . import processes, stacks
 from .executor import CLEANUP, Executor
 from .jobs import Ending, Job, ProcessLost, Reason
 from .link import Link
@@ -41,6 +41,7 @@ _MAX_CULPRITS = 1000
 _FORK_DELAY = 1  # after a child has failed to start
 _REFUSAL_DELAY = 3  # without forks; longer than a task's next try to connect
 _SLOW_STOP = 0.5  # A shared child gets no new jobs while a stop takes longer.
+_STACK_WAIT = 1  # for a child to write its stacks, before SIGKILL
 _FROZEN = 2  # without an answer to a ping
 _MAX_FROZEN = 30  # until the jobs of a shared child are separated
 
@@ -58,8 +59,11 @@ class Limits:
 class _Child:
     """The worker's view of a child, from the request for it until it was reaped."""
 
-    def __init__(self, owner: "Children", link: socket.socket, is_shared: bool) -> None:
+    def __init__(
+        self, owner: "Children", link: socket.socket, stack_pipe: int, is_shared: bool
+    ) -> None:
         self.link = Link(owner.loop, link, partial(owner.on_message, self))
+        self.stack_pipe = stack_pipe
         self.is_shared = is_shared
         self.process: psutil.Process | None = None  # from when it is ready
         self.jobs: dict[int, Job] = {}
@@ -69,6 +73,7 @@ class _Child:
         self.pinged_at = math.inf  # of the ping that has no answer yet
         self.stopping_since = math.inf  # the oldest stop among its jobs
         self.killed_because: str | None = None
+        self.programs: list[psutil.Process] = []  # Its descendants when we killed it.
         self.knows_culprit = False  # We killed it, although it answered, to stop a job.
 
     def has_room(self, now: float) -> bool:
@@ -88,7 +93,16 @@ class _Child:
     def kill(self, cause: str) -> None:
         self.is_retired, self.killed_because = True, cause
         if self.process and self.process.is_running():
-            processes.kill_tree(self.process.pid)
+            self.programs = processes.descendants(self.process.pid)
+            with suppress(psutil.Error):
+                stacks.write_and_exit(self.process)
+            self.link.loop.call_later(_STACK_WAIT, processes.kill, [self.process])
+
+    def close(self) -> str:
+        """Clean up after the child's exit, and return the stacks that it has written."""
+        processes.kill(self.programs)
+        self.link.close()
+        return stacks.take(self.stack_pipe)
 
 
 def _identity(job: Job) -> tuple[str, str | None]:
@@ -171,11 +185,11 @@ class Children(Executor):
     def fork(self, is_shared: bool) -> _Child | None:
         number = next(self.numbers)
         try:
-            link = self.zygote.fork(number)
+            link, stack_pipe = self.zygote.fork(number)
         except OSError as error:
             self.delay_forks(error)
             return None
-        child = self.children[number] = _Child(self, link, is_shared)
+        child = self.children[number] = _Child(self, link, stack_pipe, is_shared)
         single = self.settings._replace(is_shared=False, pool_size=1, concurrency=1)
         child.link.send(self.settings if is_shared else single)
         return child
@@ -307,7 +321,7 @@ class Children(Executor):
         self.loop.remove_reader(self.zygote.link.fileno())
         while self.children:
             _, child = self.children.popitem()
-            child.link.close()
+            child.close()
             if child.process:
                 processes.kill_session(child.process.pid)
             for job in list(child.jobs.values()):
@@ -316,16 +330,20 @@ class Children(Executor):
 
     def on_exit(self, child: _Child, code: int) -> None:
         """End or restart the jobs of a child.  If one has committed, its settlement fails."""
-        child.link.close()
+        stack = child.close()
         cause = child.killed_because or processes.describe_exit(code)
         if not child.process:
             self.delay_forks(f"it {cause}")
         running = []
         for job in list(child.jobs.values()):
             if job.is_started and job.has_claimed:
+                job.stopped_in = job.stopped_in or stack
                 running.append(job)
             else:
                 self.finish(job, Ending.RELEASED)
+        if stack and not (len(running) == 1 and running[0].has_lease):
+            # No single failure will bring these stacks into the log.
+            log.warning("a process for tasks %s here:\n%s", cause, stack.rstrip())
         if len(running) == 1:
             self.blame(running[0], child, cause)
         elif running:

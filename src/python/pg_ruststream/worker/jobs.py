@@ -153,6 +153,7 @@ class Job:
         assert self.state in (State.RUNNING, State.STOPPING)
         self.state = State.WAITING_FOR_RUNNER
         self.started_at = self.deadline = self.stop_reason = self.stopped_at = None
+        self.stopped_in = ""
         self.restarts += 1
 
     def reserve_lease(self, extension: Future[None]) -> bool:

@@ -19,13 +19,13 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, NoReturn
 
 import psycopg
 
 from ..database.pool import CLOSED
-from . import processes, sockets
+from . import processes, sockets, stacks
 
 _REQUEST = struct.Struct("q")  # a new child's number; its socket comes with it
 _EXIT = struct.Struct("qq")  # a child's number and exit code
@@ -64,12 +64,18 @@ class Zygote:
             _exit_after(lambda: _Server(theirs, main, preloads).serve(inherited))
         theirs.close()
 
-    def fork(self, number: int) -> socket.socket:
-        """Request a child, and return its socket.  read_exit reports its end."""
+    def fork(self, number: int) -> tuple[socket.socket, int]:
+        """Request a child.  Return its socket, and the pipe for its stacks.
+
+        read_exit reports the child's exit.
+        """
         ours, theirs = socket.socketpair()
-        with theirs:
+        with theirs, ExitStack() as on_error:
+            pipe = stacks.open_pipe(ours)
+            on_error.callback(os.close, pipe)
             socket.send_fds(self.link, [_REQUEST.pack(number)], [theirs.fileno()])
-        return ours
+            on_error.pop_all()
+        return ours, pipe
 
     def read_exit(self) -> tuple[int, int] | None:
         """Return the number and exit code of a child, or None if the zygote has ended."""
@@ -217,6 +223,7 @@ def _run_child(main: Main, descriptor: int) -> None:
     os.set_inheritable(descriptor, False)
     link = socket.socket(fileno=descriptor)
     link.setblocking(True)  # The application may have set a default timeout.
+    stacks.enable(link)
     main(link)
     atexit._run_exitfuncs()  # Sentry and OpenTelemetry send their buffers.
 
