@@ -518,6 +518,27 @@ def test_max_memory_ends_a_task_and_replaces_a_leaking_child(db, app, kind):
 
 @long
 @one_edition
+def test_max_memory_counts_subprocesses(db, app):
+    app.define(
+        """
+        import sys
+
+        @task(max_attempts=1)
+        def convert(n):
+            code = "import time; data = b'x' * (200 << 20); time.sleep(1000)"
+            program = subprocess.Popen([sys.executable, "-c", code], start_new_session=True)
+            note(program.pid)
+            program.wait()
+        """
+    )
+    app.enqueue("convert", 1)
+    app.work("--max-memory", "200")
+    app.until_log("exceeded --max-memory")
+    app.until_gone(*app.notes())
+
+
+@long
+@one_edition
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_failed_task_frees_its_variables(app, kind):
     app.define(

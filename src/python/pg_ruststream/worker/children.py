@@ -41,6 +41,7 @@ _MAX_CULPRITS = 1000
 _FORK_DELAY = 1  # after a child has failed to start
 _REFUSAL_DELAY = 3  # without forks; longer than a task's next try to connect
 _SLOW_STOP = 0.5  # A shared child gets no new jobs while a stop takes longer.
+_PROGRAMS_INTERVAL = 1  # between two measurements of the programs of a child
 _STACK_WAIT = 1  # for a child to write its stacks, before SIGKILL
 _FROZEN = 2  # without an answer to a ping
 _MAX_FROZEN = 30  # until the jobs of a shared child are separated
@@ -72,6 +73,8 @@ class _Child:
         self.exit_by = math.inf
         self.pinged_at = math.inf  # of the ping that has no answer yet
         self.stopping_since = math.inf  # the oldest stop among its jobs
+        self.measured_at = time.monotonic()  # together with its programs
+        self.was_too_large = False  # in that measurement
         self.killed_because: str | None = None
         self.programs: list[psutil.Process] = []  # Its descendants when we killed it.
         self.knows_culprit = False  # We killed it, although it answered, to stop a job.
@@ -280,7 +283,7 @@ class Children(Executor):
         child.stopping_since = min(stops, default=math.inf)
         memory = self.memory_share(child)
         is_spare = child.is_retired and not child.jobs
-        if memory > 1:
+        if memory > 1 or self.has_too_large_programs(child, now):
             child.kill(f"exceeded --max-memory of {self.limits.max_memory} MB")
         elif now >= child.stopping_since + CLEANUP:
             child.knows_culprit = now < child.pinged_at + _FROZEN
@@ -304,6 +307,22 @@ class Children(Executor):
         if not self.limits.max_memory or not child.process:
             return 0
         return processes.megabytes(child.process) / self.limits.max_memory
+
+    def has_too_large_programs(self, child: _Child, now: float) -> bool:
+        """Return true if a child exceeds max_memory together with its subprocesses.
+
+        This takes two measurements in a row, because a program that is just starting
+        appears to have all the memory of its parent.
+        """
+        most = self.limits.max_memory
+        if not most or now < child.measured_at + _PROGRAMS_INTERVAL:
+            return False
+        assert child.process
+        programs = processes.megabytes_below(child.process.pid)
+        is_too_large = processes.megabytes(child.process) + programs > most
+        is_confirmed = is_too_large and child.was_too_large
+        child.measured_at, child.was_too_large = now, is_too_large
+        return is_confirmed
 
     def replace(self, child: _Child) -> None:
         if not child.is_retired:

@@ -57,6 +57,18 @@ def megabytes(process: psutil.Process) -> float:
     return 0
 
 
+def megabytes_below(pid: int) -> float:
+    """Return the private memory of a process's descendants.
+
+    Resident memory would count the parent's pages again for each forked process.
+    """
+    total = 0
+    for process in descendants(pid):
+        with suppress(psutil.Error):
+            total += process.memory_full_info().uss
+    return total / 2**20
+
+
 def describe_exit(code: int) -> str:
     """Return the words for a result of os.waitstatus_to_exitcode."""
     if code >= 0:
