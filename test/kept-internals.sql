@@ -18,6 +18,7 @@ SELECT ready FROM ruststream_internal.depth(1) WHERE false;
 SELECT name, type, functions FROM ruststream_internal.options();
 SELECT ruststream_internal.citus_kind('pg_class'::regclass),
 	ruststream_internal.header('{}'::json, 'name'),
+	ruststream_internal.change_headers('{}'::json, '{}'::text[], '{}'::json),
 	ruststream_internal.release_reason('{}'::text, now());
 
 -- "ruststream work" and Python's worker run SQL handlers with these.
