@@ -84,6 +84,18 @@ def test_a_conflict_in_the_ack_is_no_failure(db, work, url, max_attempts, code):
     assert ("interrupted 2 times" in db.why(1)) == (max_attempts == 2)
 
 
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
+def test_each_driver_can_repeat_an_ack(db, work, url, stack):
+    pg_ruststream.queue(max_attempts=1)
+    insert = stack.inserter()
+    pg_ruststream.apply(url)
+    add_conflicts(db, "40001", 1)
+    insert.enqueue(db.connection, 1)
+    work(stack.database())
+    db.until(lambda: all(db.tasks("outcome")))
+    assert (db.done(), db.failures()) == ([1], [])
+
+
 def test_conflicts_in_a_handler_are_bounded(db, work):
     starts = []
 
