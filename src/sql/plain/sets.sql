@@ -120,9 +120,9 @@ $$;
  * Ack one leased row, and count it.  This does the work of prepare() and ack_set() with fewer calls, because a worker
  * pays for it with each task that has a transaction.
  *
- * Return false, and change nothing, if the session must check the subscription again, if the ack would change the
- * session's cursor, or if the row needs a decision.  For a row with a partition key, ack_template() explains that
- * decision.  Such a row must not be locked either, because its lease could expire while the statement waits.
+ * Return NULL if the session must check the subscription again.  Return false if the ack would change the session's
+ * cursor, or if the row needs a decision.  For a row with a partition key, ack_template() explains that decision.  Such
+ * a row must not be locked either, because its lease could expire while the statement waits.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.finish_template()
 RETURNS text
@@ -150,10 +150,10 @@ BEGIN
 		watched := ruststream_internal.watch_{subscription}(true) || floor(date_part('epoch', clock_timestamp()))::text;
 	EXCEPTION
 		WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
-			RETURN false; -- An object was renamed or dropped.
+			RETURN NULL; -- An object was renamed or dropped.
 	END;
 	IF (watched = current_setting('ruststream_session.watched_{subscription}', true)) IS NOT TRUE THEN
-		RETURN false;
+		RETURN NULL;
 	END IF;
 	ignored := ruststream_internal.check_caller({queue}::regclass [[handler: , {handler_oid}]]) IS NULL;
 	{use_path}
@@ -181,16 +181,24 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	finish pg_catalog.text;
-	is_acked boolean := false;
+	is_acked boolean;
+	unchecked ruststream_internal.subscription;
 BEGIN
 	SELECT concat('ruststream_internal.finish_', s.id), coalesce(s.search_path, path) INTO finish, path
 	FROM ruststream_internal.subscription AS s
 	WHERE s.name = $2
 		AND (SELECT q.locked_until_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) IS NOT NULL;
-	IF to_regproc(finish) IS NOT NULL THEN
+	IF to_regproc(finish) IS NULL THEN
+		RETURN false;
+	END IF;
+	EXECUTE format('SELECT %s($1, $2, $3)', finish) INTO is_acked USING id, lease, path;
+	-- A check lasts for a second, and only at this level.  The long way would be slow, because it is rarely used.
+	IF is_acked IS NULL AND current_setting('transaction_isolation') = 'read committed' THEN
+		unchecked := ruststream_internal.subscription_found(subscription);
+		PERFORM ruststream_internal.prepare(unchecked, ruststream_internal.queue_found(unchecked.queue));
 		EXECUTE format('SELECT %s($1, $2, $3)', finish) INTO is_acked USING id, lease, path;
 	END IF;
-	RETURN is_acked;
+	RETURN is_acked IS TRUE;
 END $$;
 
 -- Complete a claim after lease_N has returned rows.

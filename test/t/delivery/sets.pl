@@ -142,7 +142,7 @@ is( errors_of(
 	'42501 42501',
 	'each call keeps a superuser from the objects of an ordinary role');
 
-# A session's check of a subscription lasts until the next full second, so warm_up repeats it until an ack needs none.
+# warm_up acks tasks until one takes the shortcut.  An ack misses it if a new second begins during its check.
 sql(<<'SQL');
 CREATE PROCEDURE warm_up() LANGUAGE plpgsql SET track_functions = pl AS $$
 DECLARE
@@ -154,7 +154,7 @@ BEGIN
 		INSERT INTO jobs (id, group_name, locked_until) VALUES (i, 'jobs', to_timestamp(1));
 		PERFORM ruststream.settle('jobs', i::text, lease => '1000000');
 		DELETE FROM jobs WHERE id = i;
-		IF pg_stat_get_xact_function_calls(long_way) = calls THEN
+		IF pg_stat_get_xact_function_calls(long_way) IS NOT DISTINCT FROM calls THEN
 			RETURN;
 		END IF;
 	END LOOP;
