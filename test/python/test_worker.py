@@ -29,6 +29,28 @@ def test_a_timeout_needs_one_message(db, url, monkeypatch):
     assert len(deadlines) == 1
 
 
+def test_begin_travels_with_the_guard_and_allows_no_other_commit(db, work):
+    queries = []
+
+    @pg_ruststream.task(max_attempts=1)
+    def escape(connection, in_block):
+        own = f"pg_stat_activity WHERE pid = {connection.info.backend_pid}"
+        queries.extend(db.column(f"SELECT query FROM {own}"))
+        connection.execute("ROLLBACK")
+        if in_block:
+            with connection.transaction():
+                connection.execute(INSERT, [1])
+        connection.execute(INSERT, [2])
+        connection.commit()
+
+    work()
+    escape.enqueue_many(db.connection, [(True,), (False,)])
+    db.until(EMPTY)
+    assert db.done() == []
+    assert ["TransactionEnded" in message for message in db.failures()] == [True] * 2
+    assert [query.startswith("BEGIN;") for query in queries] == [True] * 2
+
+
 def test_sync_and_async_tasks_have_one_effect(db, work):
     pg_ruststream.queue(retry_delay="1 ms")
 

@@ -96,6 +96,10 @@ class Adapter(ABC):
         """Begin a transaction immediately, or set a savepoint inside a transaction."""
         return connection.transaction()
 
+    def task_transaction(self, connection: Any) -> AbstractContextManager[Any]:
+        """Like transaction, but if the connection stays idle, the caller sends BEGIN."""
+        return self.transaction(connection)
+
     def argument(self, connection: Any) -> AbstractContextManager[Any]:
         """Provide the result of begin(), until the handler returns.
 
@@ -154,6 +158,10 @@ class AsyncAdapter:
     def transaction(self, connection: Any) -> AbstractAsyncContextManager[Any]:
         """Begin a transaction, or set a savepoint inside a transaction."""
         return connection.transaction()
+
+    def task_transaction(self, connection: Any) -> AbstractAsyncContextManager[Any]:
+        """Like transaction, but if the connection stays idle, the caller sends BEGIN."""
+        return self.transaction(connection)
 
     def argument(self, connection: Any) -> AbstractAsyncContextManager[Any]:
         """Provide the result of begin_async().  The exit precedes the ack."""
@@ -234,6 +242,9 @@ class Blocking(AsyncAdapter):
 
     def transaction(self, connection: Any) -> AbstractAsyncContextManager[Any]:
         return entered(self.inner.transaction(connection))
+
+    def task_transaction(self, connection: Any) -> AbstractAsyncContextManager[Any]:
+        return entered(self.inner.task_transaction(connection))
 
     def argument(self, connection: Any) -> AbstractAsyncContextManager[Any]:
         return entered(self.inner.argument(connection))

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 import psycopg
@@ -92,6 +92,50 @@ def _lend(pgconn: Any, kind: type) -> Iterator[Any]:
         pgconn.notice_handler, pgconn.notify_handler = handlers
 
 
+class _TaskConnection(psycopg.Connection[Any]):
+    """A connection whose BEGIN can share a round trip with the task's guard.
+
+    A block of psycopg would send BEGIN separately.  Without that block, this class must
+    keep the handler from ending the transaction, and from committing another one.
+    """
+
+    _is_in_task = False
+
+    @contextmanager
+    def task_transaction(self) -> Iterator[None]:
+        """Surround a transaction for which the caller sends BEGIN."""
+        self._is_in_task = True
+        try:
+            yield
+            super().commit()  # This fails if the handler has left a block open.
+        except BaseException:
+            with suppress(psycopg.Error):  # put_back then closes the connection.
+                super().rollback()
+            raise
+        finally:
+            self._is_in_task = False
+
+    def commit(self) -> None:
+        self._refuse_in_task("commit")
+        super().commit()
+
+    def rollback(self) -> None:
+        self._refuse_in_task("rollback")
+        super().rollback()
+
+    def transaction(self, *args: Any, **kwargs: Any) -> Any:
+        # If the handler has executed ROLLBACK, the end of this block would commit.
+        if self.pgconn.transaction_status == TransactionStatus.IDLE:
+            self._refuse_in_task("commit")
+        return super().transaction(*args, **kwargs)
+
+    def _refuse_in_task(self, method: str) -> None:
+        """Raise the error that a handler gets inside a block of psycopg."""
+        if self._is_in_task:
+            text = f"Explicit {method}() forbidden within a Transaction context"
+            raise psycopg.ProgrammingError(text)
+
+
 def _limit_warnings(record: logging.LogRecord) -> bool:
     """Filter the log of psycopg_pool, which has a line for each try to connect."""
     if record.levelno != logging.WARNING or _POOL_NAME not in (record.args or ()):
@@ -147,10 +191,15 @@ class Pooled(Adapter):
     def connection(self) -> Iterator[Any]:
         connection = self.take()
         try:
-            with _lend(connection.pgconn, psycopg.Connection) as loan:
+            with _lend(connection.pgconn, _TaskConnection) as loan:
                 yield loan
         finally:
             self.put_back(connection)
+
+    def task_transaction(self, connection: Any) -> Any:
+        if connection.pgconn.transaction_status != TransactionStatus.IDLE:
+            return connection.transaction()  # With row locks, a task gets a savepoint.
+        return connection.task_transaction()
 
     def interrupt(self, connection: Any) -> None:
         super().interrupt(connection)

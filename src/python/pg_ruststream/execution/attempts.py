@@ -339,9 +339,6 @@ class Attempt:
         After a restart or a failover, all idle connections are useless.  BEGIN or the
         guard finds that out, and we try the next connection.  That must not cost an
         attempt, and neither must a short outage or a full server.
-
-        BEGIN and COMMIT have their own round trips, because psycopg refuses a handler's
-        commit() and rollback() only in a block for which it sends both itself.
         """
         adapter, locking = self.adapter, self.locking
         spare = self.permits.size if locking is None else 0
@@ -352,7 +349,7 @@ class Attempt:
             try:
                 async with loan as connection:
                     try:
-                        async with adapter.transaction(connection):
+                        async with adapter.task_transaction(connection):
                             await self.open_guard(connection)
                             has_begun = True
                             yield connection
@@ -377,6 +374,8 @@ class Attempt:
         statements = [_MAY_IDLE, _OPEN_GUARD, "SHOW transaction_read_only"]
         if self.subscription.can_check_client:
             statements.insert(0, _CHECK_CLIENT)
+        if self.adapter.status(connection) == TransactionStatus.IDLE:
+            statements.insert(0, "BEGIN")
         if await self.adapter.command(connection, *statements) == "on":
             raise ReadOnlySqlTransaction("the server is read-only")
 
