@@ -40,8 +40,9 @@ class Pool:
         The thread's tasks share a wrapper, because a new one has to fill its caches.
         """
         own = connections[DEFAULT_DB_ALIAS]
+        is_ours = type(own) is self.wrapper_class
         # A wrapper keeps its closed connection if a task has left an atomic block open.
-        if type(own) is not self.wrapper_class or own.connection or own.in_atomic_block:
+        if not is_ours or own.connection or own.in_atomic_block:
             own = self.wrapper_class(self.model.settings_dict)
             connections[DEFAULT_DB_ALIAS] = own
         return own
