@@ -202,6 +202,8 @@ class Committed(Cases, TransactionTestCase):
         with self.settings(RUSTSTREAM_IMMEDIATE=False):
             with self.assertRaisesMessage(CommandError, "RUSTSTREAM_IMMEDIATE = True"):
                 call_command("migrate", verbosity=0)
+            with self.assertRaisesMessage(ImproperlyConfigured, "RUSTSTREAM_IMMEDIATE"):
+                note.enqueue(1)
 
 
 @immediately

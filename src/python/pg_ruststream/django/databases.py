@@ -13,6 +13,7 @@ from django.db import DatabaseError, connection, transaction
 from ..api import applying, definitions
 from ..api.extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
 from .adapter import Django
+from .immediate import NEEDS_POSTGRESQL
 from .operations import Derive
 from .views import query
 
@@ -43,10 +44,7 @@ def handle_changes() -> None:
 def install(plan: Any) -> None:
     """Install the edition that the project needs, the schema and the queues."""
     if connection.vendor != "postgresql":
-        raise CommandError(
-            "ruststream needs PostgreSQL as the default database."
-            " To develop or test without it, set RUSTSTREAM_IMMEDIATE = True."
-        )
+        raise CommandError(NEEDS_POSTGRESQL)
     template = None
     # The signals of migrate do not say that a test runner has called it.
     for frame, _ in traceback.walk_stack(None):

@@ -35,6 +35,11 @@ from ..database.adapters import is_django
 from ..execution.failures import Failure, log_failure
 from ..logs import log
 
+NEEDS_POSTGRESQL = (
+    "ruststream needs PostgreSQL as the default database."
+    " To develop or test without it, set RUSTSTREAM_IMMEDIATE = True."
+)
+
 # A task, with the columns of results.READ.  In addition, "lineage" has the names of its
 # function and of all functions whose tasks have led to it.
 Row = dict[str, Any]
@@ -108,6 +113,8 @@ def _check_deployment(**kwargs: Any) -> list[Any]:
 def answer(connection: Any, statement: str, values: Any) -> list[Any] | None:
     """Return the rows for a call of callers.query, or None to ask the database."""
     if not is_on():
+        if is_django(connection) and connection.vendor != "postgresql":
+            raise ImproperlyConfigured(NEEDS_POSTGRESQL)
         return None
     # begin() returns the driver's connection, through which a task can enqueue too.
     is_inner = connection is not None and connection is wrapper.connection
