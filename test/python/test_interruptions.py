@@ -96,7 +96,7 @@ def test_each_driver_can_repeat_an_ack(db, work, url, stack):
     assert (db.done(), db.failures()) == ([1], [])
 
 
-def test_conflicts_in_a_handler_are_bounded(db, work):
+def test_conflicts_in_a_handler_are_bounded(db, work, caplog):
     starts = []
 
     def deadlock(connection, name):
@@ -110,3 +110,4 @@ def test_conflicts_in_a_handler_are_bounded(db, work):
         each.enqueue(db.connection, each.name)
     db.until(lambda: len(db.failures()) == 2)
     assert (starts, db.tasks("outcome")) == (["once"] + ["twice"] * 10, ["dead", None])
+    assert "no attempt: its transaction had a conflict (40P01)" in caplog.text

@@ -241,6 +241,7 @@ class Executor(ABC):
                 self.fail(job, Interrupted(text))
                 return
             self.note_interruption(job, cause)
+        job.handed_back_because = cause
         self.finish(job, ending)
 
     def note_interruption(self, job: Job, cause: str) -> None:

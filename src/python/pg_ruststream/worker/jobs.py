@@ -117,6 +117,7 @@ class Job:
         # In ENDED:
         self.ending: Ending | None = None
         self.seconds = 0.0
+        self.handed_back_because: str | None = None
         self.failure: Failure | None = None
         self.error: Exception | None = None  # a failure that no runner has logged
         self.records: list[str] = []  # statements for the transaction of the ack

@@ -302,8 +302,8 @@ class Leases:
             with self.session.transaction():
                 self.session.run(release(job.delivery, delay))
             if job.is_started:
-                text = "%s was handed back after %.3f s, and loses no attempt"
-                log.warning(text, job, job.seconds)
+                text = "%s was handed back after %.3f s, and loses no attempt: %s"
+                log.warning(text, job, job.seconds, job.handed_back_because)
 
     def settle_unknown(self, lease: Lease, failure: Failure) -> None:
         """Leave a task to the workers of another release, or fail it if none has come."""
