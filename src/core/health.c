@@ -7,6 +7,9 @@
  * adds one if its first attempt fails, and subtracts one when it completes.  Time alone never
  * lowers the score, so a long backoff does not look like a recovery.
  *
+ * A resume clears the score.  If the outage goes on, its tasks are already past their first
+ * attempts.  So after a resume during an outage, each failure counts until a task completes.
+ *
  * The plain edition has the same rule in SQL.  test/core/health_cases.txt checks both.
  *
  *-------------------------------------------------------------------------
@@ -36,14 +39,14 @@ rs_health_event_of(const rs_settlement *settlement, bool has_error, bool has_rea
 		if (outcome == RS_OUTCOME_SNOOZE || (asks_for_delay && !has_reason))
 			return RS_HEALTH_NOTHING;
 	}
-	return attempt <= 1 ? RS_HEALTH_FAILURE : RS_HEALTH_NOTHING;
+	return attempt <= 1 ? RS_HEALTH_FAILURE : RS_HEALTH_OTHER_FAILURE;
 }
 
 rs_health_event
 rs_health_event_of_expiry(int64_t attempt, int max_attempts)
 {
 	/* A deployment ends many first attempts, so count the second one if there is one. */
-	return attempt == (max_attempts == 1 ? 1 : 2) ? RS_HEALTH_FAILURE : RS_HEALTH_NOTHING;
+	return attempt == (max_attempts == 1 ? 1 : 2) ? RS_HEALTH_FAILURE : RS_HEALTH_OTHER_FAILURE;
 }
 
 rs_health
@@ -56,8 +59,9 @@ rs_health_after(rs_health health, rs_health_event event, bool is_schedule, int64
 		else if (health.score > 0)
 			health.score--;
 		health.progress_at = now;
+		health.counts_all = false;
 	}
-	else if (event == RS_HEALTH_FAILURE)
+	else if (event == RS_HEALTH_FAILURE || (event == RS_HEALTH_OTHER_FAILURE && health.counts_all))
 	{
 		/* The next run of a schedule may be a day away, so one failure suffices. */
 		int score = health.score + (is_schedule ? RS_FAILING_SCORE : 1);
@@ -68,6 +72,13 @@ rs_health_after(rs_health health, rs_health_event event, bool is_schedule, int64
 		health.failed_at = now;
 	}
 	return health;
+}
+
+rs_health
+rs_health_after_resume(rs_health health, int64_t now)
+{
+	return (rs_health){.progress_at = now,
+					   .counts_all = health.counts_all || health.score >= RS_FAILING_SCORE};
 }
 
 bool

@@ -14,8 +14,8 @@
 #define RS_FAILING_SCORE 3
 
 /*
- * The score of a subscription.  Times are in microseconds, on any one clock.  At first and after a
- * resume, progress_at is that moment, and the other fields are 0.
+ * The score of a subscription.  Times are in microseconds, on any one clock.  At first, and after
+ * a cancel that leaves no unfinished task, progress_at is that moment, and the other fields are 0.
  */
 typedef struct rs_health
 {
@@ -23,13 +23,15 @@ typedef struct rs_health
 	int64_t reached_at;  /* when the score last rose to RS_FAILING_SCORE */
 	int64_t failed_at;   /* the last failure that counted */
 	int64_t progress_at; /* the last completion */
+	bool counts_all;     /* a resume has cleared a high score, and no task has completed since */
 } rs_health;
 
 typedef enum rs_health_event
 {
 	RS_HEALTH_NOTHING,
 	RS_HEALTH_COMPLETION,
-	RS_HEALTH_FAILURE
+	RS_HEALTH_FAILURE,      /* the one failure of a task that always counts */
+	RS_HEALTH_OTHER_FAILURE /* counts only with counts_all */
 } rs_health_event;
 
 /*
@@ -45,6 +47,9 @@ extern rs_health_event rs_health_event_of_expiry(int64_t attempt, int max_attemp
 /* Return the health after one more event. */
 extern rs_health rs_health_after(rs_health health, rs_health_event event, bool is_schedule,
 								 int64_t now);
+
+/* Return the health after a resume. */
+extern rs_health rs_health_after_resume(rs_health health, int64_t now);
 
 extern bool rs_health_is_failing(rs_health health, int64_t now);
 
