@@ -3,6 +3,7 @@
 import io
 import os
 import sys
+import time
 from contextlib import closing
 from datetime import timedelta
 from importlib import import_module
@@ -44,6 +45,26 @@ def query(text):
 
 def texts():
     return list(Message.objects.order_by("pk").values_list("text", flat=True))
+
+
+def until(condition):
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline, failures()
+        time.sleep(0.02)
+
+
+def failures():
+    return [message for (message,) in query("SELECT message FROM ruststream.failure")]
+
+
+def enqueue_run(schedule):
+    """Run a new schedule, and wait until it has enqueued its task."""
+    query(f"SELECT ruststream.run_now('{schedule}')")
+    query(f"CALL ruststream.drain('{schedule}')")
+    # drain skips a run that a background worker has claimed first.
+    own = f"SELECT id FROM ruststream_tasks.task WHERE payload ->> 'schedule' = '{schedule}'"
+    until(lambda: query(own))
 
 
 def task_id(result):
@@ -442,8 +463,7 @@ class Migrations(TransactionTestCase):
     def test_a_schedule_from_run_time_stays_until_flush(self):
         write.schedule(connection, "greet", "@yearly", args=["hello"])
         self.assertNotIn("greet", migrate() + prune())
-        query("SELECT ruststream.run_now('greet')")
-        query("CALL ruststream.drain('greet')")
+        enqueue_run("greet")
         run_pending()
         self.assertEqual(texts(), ["hello"])
         call_command("flush", interactive=False, verbosity=0)
@@ -455,8 +475,7 @@ class Migrations(TransactionTestCase):
         [(shared,)] = query(
             "SELECT payload ->> 'token' FROM ruststream_tasks.schedule WHERE NOT is_cron"
         )
-        query("SELECT ruststream.run_now('greet')")
-        query("CALL ruststream.drain('greet')")
+        enqueue_run("greet")
         [(id, token)] = query(
             "SELECT id, payload ->> 'token' FROM ruststream_tasks.task"
             " WHERE payload ->> 'schedule' = 'greet'"

@@ -5,9 +5,9 @@ import gc
 import logging
 import multiprocessing
 import threading
-import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from unittest.mock import patch
 
 from django.db import (
@@ -19,7 +19,15 @@ from django.db import (
 )
 from django.db.backends.signals import connection_created
 from django.test import TransactionTestCase
-from django_cases import fail_once, fail_once_async, query, texts, write
+from django_cases import (
+    fail_once,
+    fail_once_async,
+    failures,
+    query,
+    texts,
+    until,
+    write,
+)
 from shop.models import Message
 from shop.tasks import task
 
@@ -43,17 +51,6 @@ def run():
 @task
 async def run_async():
     await body()
-
-
-def until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, failures()
-        time.sleep(0.02)
-
-
-def failures():
-    return [message for (message,) in query("SELECT message FROM ruststream.failure")]
 
 
 class Worker(TransactionTestCase):
@@ -80,6 +77,13 @@ class Worker(TransactionTestCase):
         for result in results:
             until(lambda: result.refresh() or result.is_finished)
             self.assertEqual(result.status, status, failures())
+
+    @contextmanager
+    def expect_log(self, text):
+        """Wait for a line after the block.  A worker logs an outcome after its commit."""
+        with self.assertLogs("ruststream") as logs:
+            yield
+            until(lambda: text in "".join(logs.output))
 
     def test_an_atomic_backend_undoes_failed_attempts(self):
         self.work(concurrency=2, max_attempts=2)
@@ -291,7 +295,7 @@ class Worker(TransactionTestCase):
 
         self.work(concurrency=3, timeout=1)
         for run.get_backend().options["atomic"] in True, False:
-            with self.assertLogs("ruststream", "ERROR"):
+            with self.expect_log("is dead"):
                 result = self.start(hang)
                 self.assertTrue(has_connection.acquire(timeout=30))
                 self.finish(write.enqueue("next"))
@@ -304,7 +308,7 @@ class Worker(TransactionTestCase):
             pg_ruststream.cancel(connection, pg_ruststream.delivery().id)
 
         self.work()
-        with self.assertLogs("ruststream"):
+        with self.expect_log("is dead"):
             self.finish(self.start(cancel), status="FAILED")
         self.assertIn("cannot cancel its own task", "".join(failures()))
         self.assertEqual(texts(), [])
