@@ -149,7 +149,9 @@ def test_a_task_that_does_not_run_is_never_acked(db, connection):
         task.enqueue(connection)
     assert pg_ruststream.run_pending(connection, raise_errors=False) == 0
     assert db.dead() == ["default"] * 5
-    assert "has not imported the task unknown" in "".join(db.failures())
+    assert "has not imported the task unknown: import its module" in "".join(
+        db.failures()
+    )
 
 
 @pytest.mark.long

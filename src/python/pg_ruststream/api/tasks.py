@@ -540,7 +540,11 @@ def find(name: str, may_import: bool = True) -> Task:
             f"the import of the task {printable(name)} called exit"
         ) from error
     if not found:
-        raise UnknownTask(f"the worker has not imported the task {printable(name)}")
+        raise UnknownTask(
+            f"the worker has not imported the task {printable(name)}:"
+            " import its module in the worker's module, or in a tasks.py with Django,"
+            " and restart the worker"
+        )
     return found
 
 
