@@ -110,6 +110,15 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: a misspelled group warns
+    interval: 1m
+    input_series:
+      - {series: 'ruststream_unsubscribed_group{queue="job", group="order-mail"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="GroupHasNoSubscription", severity="warning"}', value: 1}]
+
   - name: a console that does not answer warns
     interval: 1m
     input_series:

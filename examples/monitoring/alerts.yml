@@ -53,6 +53,14 @@ groups:
           summary: "{{ $labels.subscription }} has due tasks, but delivers none"
           description: "Check that its workers are running, and that it is not paused."
 
+      - alert: GroupHasNoSubscription
+        expr: ruststream_unsubscribed_group == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} of {{ $labels.queue }} has due tasks, but no subscription"
+          description: "Subscribe to the group, or fix its name in the publisher and in the tasks."
+
       - alert: RuststreamServeIsDown
         expr: up{job="ruststream"} == 0
         for: 5m

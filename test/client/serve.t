@@ -114,6 +114,12 @@ is_deeply(
 	[ $metrics =~ /^ruststream_function_tasks\{subscription="default",queue="ruststream_tasks.task",(.*) [1-9]/mg ],
 	['function="mail",state="ready"}'],
 	'.. and the tasks of each Python function');
+app(q{SELECT ruststream.publish('ruststream_tasks.task', '{}', 'defualt')});
+$metrics = (ask('GET', "${place}metrics"))[1];
+is_deeply(
+	[ $metrics =~ /^ruststream_unsubscribed_group\{queue="ruststream_tasks.task",(.*)/mg ],
+	['group="defualt"} 1'],
+	'.. and the groups without a subscription');
 app('DROP TABLE ruststream_tasks.task');
 open(my $parser, '|-', '/usr/bin/python3', '-c',
 	'import sys, prometheus_client.openmetrics.parser as p; list(p.text_fd_to_metric_families(sys.stdin))')

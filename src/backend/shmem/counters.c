@@ -93,7 +93,7 @@ get_counters(int32 subscription)
 	memset(counters->view.data, 0, sizeof(counters->view.data));
 	SpinLockRelease(&counters->view.mutex);
 	set_to_zero(counters);
-	rs_score_clear(counters);
+	rs_score_clear(counters, /* is_resume */ false);
 	pg_atomic_write_u64(&counters->served_at, 0);
 	SpinLockAcquire(&counters->failing.mutex);
 	counters->failing.version = InvalidTransactionId;
@@ -148,7 +148,7 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 
 		if (counters->database != dboid || is_listed(counters->subscription, keep, nkeep))
 			continue;
-		rs_score_clear(counters);
+		rs_score_clear(counters, /* is_resume */ false);
 		counters->database = InvalidOid;
 		counters->subscription = 0;
 	}
@@ -239,8 +239,24 @@ rs_stats_score(int32 subscription, rs_health_event event, bool is_schedule)
 		rs_score_add(counters, event, is_schedule);
 }
 
+bool
+rs_stats_has_score(int32 subscription)
+{
+	RsCounters *counters;
+	rs_health health = {0};
+
+	if (rs_shared == NULL)
+		return false;
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	counters = find_counters(MyDatabaseId, subscription);
+	if (counters != NULL)
+		health = rs_score_read(counters);
+	LWLockRelease(rs_shared->lock);
+	return health.score > 0 || health.counts_all;
+}
+
 void
-rs_stats_clear_score(int32 subscription)
+rs_stats_clear_score(int32 subscription, bool is_resume)
 {
 	RsCounters *counters;
 
@@ -249,7 +265,7 @@ rs_stats_clear_score(int32 subscription)
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	counters = find_counters(MyDatabaseId, subscription);
 	if (counters != NULL)
-		rs_score_clear(counters);
+		rs_score_clear(counters, is_resume);
 	LWLockRelease(rs_shared->lock);
 }
 

@@ -99,14 +99,15 @@ rs_score_add(RsCounters *counters, rs_health_event event, bool is_schedule)
 }
 
 void
-rs_score_clear(RsCounters *counters)
+rs_score_clear(RsCounters *counters, bool is_resume)
 {
-	rs_health cleared = {.progress_at = GetCurrentTimestamp()};
+	TimestampTz now = GetCurrentTimestamp();
 	rs_health before;
 
 	SpinLockAcquire(&counters->health_mutex);
 	before = counters->health;
-	counters->health = cleared;
+	counters->health =
+		is_resume ? rs_health_after_resume(before, now) : (rs_health){.progress_at = now};
 	SpinLockRelease(&counters->health_mutex);
 	if (is_high(before))
 		save(counters);

@@ -511,7 +511,7 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
 /* Read or change the score in a subscription's counters.  These raise no error. */
 extern rs_health rs_score_read(RsCounters *counters);
 extern void rs_score_add(RsCounters *counters, rs_health_event event, bool is_schedule);
-extern void rs_score_clear(RsCounters *counters);
+extern void rs_score_clear(RsCounters *counters, bool is_resume);
 
 /* Restore the scores of failing subscriptions into the empty RsShared.counters. */
 extern void rs_scores_load(RsCounters *all_counters);

@@ -88,7 +88,10 @@ extern void rs_stats_served(int32 subscription);
  * These raise no error, and a rollback does not undo them.
  */
 extern void rs_stats_score(int32 subscription, rs_health_event event, bool is_schedule);
-extern void rs_stats_clear_score(int32 subscription);
+extern void rs_stats_clear_score(int32 subscription, bool is_resume);
+
+/* Return true if rs_stats_clear_score has anything to clear. */
+extern bool rs_stats_has_score(int32 subscription);
 
 /* Show this process's state and its running delivery in its slot. */
 extern void rs_stats_state(RsWorkerState state);

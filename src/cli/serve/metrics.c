@@ -242,6 +242,30 @@ print_metric(FILE *out, const metric *one, const json_t *rows)
 	}
 }
 
+/* Print a sample for each group that has due tasks but no subscription. */
+static void
+print_unsubscribed_groups(FILE *out, const json_t *queues)
+{
+	static const char name[] = "ruststream_unsubscribed_group";
+
+	fprintf(out, "# TYPE %s gauge\n", name);
+	fprintf(out, "# HELP %s A group that has due tasks, but no subscription.\n", name);
+	for (size_t i = 0; i < json_array_size(queues); i++)
+	{
+		const json_t *queue = json_array_get(queues, i);
+		const json_t *groups = json_object_get(queue, "groups");
+
+		for (size_t j = 0; j < json_array_size(groups); j++)
+		{
+			fprintf(out, "%s{", name);
+			print_label(out, "queue", text_of(queue, "queue"));
+			fputc(',', out);
+			print_label(out, "group", json_string_value(json_array_get(groups, j)));
+			fputs("} 1\n", out);
+		}
+	}
+}
+
 char *
 metrics_text(const json_t *overview)
 {
@@ -254,6 +278,7 @@ metrics_text(const json_t *overview)
 	for (size_t i = 0; i < sizeof(metrics) / sizeof(metrics[0]); i++)
 		print_metric(out, &metrics[i], json_object_get(overview, "subscriptions"));
 	print_metric(out, &function_tasks, json_object_get(overview, "functions"));
+	print_unsubscribed_groups(out, json_object_get(overview, "unsubscribed"));
 	for (size_t i = 0; i < sizeof(view_metrics) / sizeof(view_metrics[0]); i++)
 		print_metric(out, &view_metrics[i], json_object_get(overview, "views"));
 	fputs("# EOF\n", out);

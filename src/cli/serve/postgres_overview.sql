@@ -2,6 +2,10 @@
 SELECT jsonb_build_object(
 	'database', current_database(),
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),
+	'unsubscribed', (
+		SELECT coalesce(
+			jsonb_agg(jsonb_build_object('queue', q.queue, 'groups', q.unsubscribed_groups) ORDER BY q.queue), '[]')
+		FROM ruststream.stat_queue AS q WHERE q.unsubscribed_groups <> '{}'),
 	'functions', (SELECT coalesce(jsonb_agg(f ORDER BY f.subscription, f.function), '[]')
 		FROM ruststream.stat_function AS f),
 	'external_workers', (SELECT coalesce(jsonb_agg(w ORDER BY w.host, w.pid, w.subscription), '[]')

@@ -87,6 +87,15 @@ RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after time
 LANGUAGE c VOLATILE STRICT ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_tasks';
 
+/*
+ * Return the groups of a queue that have due tasks, but that no subscription reads or uses for its dead letters.  The
+ * array can have duplicates.  Return NULL if that is unknown, for example because the index of the claims is missing.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribed_groups(queue regclass)
+RETURNS text[]
+LANGUAGE c VOLATILE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_unsubscribed_groups';
+
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean

@@ -53,6 +53,17 @@ AS $$
 SELECT (h.score >= 3 AND at - h.reached_at >= interval '1 min') IS TRUE;
 $$;
 
+-- Return true if each failure counts, because no task has completed since a resume during an outage.
+CREATE OR REPLACE FUNCTION ruststream_internal.counts_all(subscription_id integer, h ruststream_internal.health)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (h.completed_at >= h.resumed_at) IS NOT TRUE
+		AND ruststream_internal.recall(subscription_id, 'outage') IS NOT NULL;
+END $$;
+
 -- Return the health that follows from rows of a subscription's counters.
 CREATE OR REPLACE FUNCTION ruststream_internal.health_of(
 	subscription_id integer, counters ruststream_internal.counter[])
@@ -72,14 +83,18 @@ BEGIN
 	h.score := 0;
 	h.resumed_at := to_timestamp(ruststream_internal.recall(subscription_id, 'resumed')::double precision);
 	FOR one IN
-		SELECT c.since, c.health, coalesce(c.failed_after, '{}') AS failed_after,
+		SELECT c.since, c.health, coalesce(c.failed_after, '{}') AS failed_after, n.unscored,
 			coalesce(n.ack, 0) + coalesce(n.completed, 0) AS completions
-		FROM unnest(counters) AS c, jsonb_to_record(c.counts) AS n (ack bigint, completed bigint)
+		FROM unnest(counters) AS c, jsonb_to_record(c.counts) AS n (ack bigint, completed bigint, unscored bigint)
 		ORDER BY c.since
 	LOOP
 		merged := one.health;
 		IF merged.score IS NULL THEN
 			CONTINUE WHEN one.since < h.resumed_at;
+			-- "unscored" counts the failures before the row's first completion that failure_is_scored() has rejected.
+			IF one.unscored IS NOT NULL AND ruststream_internal.counts_all(subscription_id, h) THEN
+				h := ruststream_internal.health_after(h, is_schedule, 0, one.unscored, one.since);
+			END IF;
 			applied := 0;
 			FOREACH place IN ARRAY one.failed_after LOOP
 				h := ruststream_internal.health_after(h, is_schedule, place - applied, 1, one.since);
@@ -96,4 +111,94 @@ BEGIN
 		END IF;
 	END LOOP;
 	RETURN h;
+END $$;
+
+-- Return true if a subscription's score is at least "minimum", or if each failure counts.
+CREATE OR REPLACE FUNCTION ruststream_internal.has_score(subscription_id integer, minimum integer)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	h ruststream_internal.health := ruststream_internal.health_of($1,
+		ARRAY(SELECT c FROM ruststream_internal.counter AS c WHERE c.subscription_id = $1));
+BEGIN
+	RETURN h.score >= minimum OR ruststream_internal.counts_all($1, h);
+END $$;
+
+-- Clear the score of a subscription.
+CREATE OR REPLACE FUNCTION ruststream_internal.clear_score(subscription_id integer, is_resume boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream_internal.remember($1, 'outage',
+		CASE WHEN is_resume AND ruststream_internal.has_score($1, minimum => 3) THEN 'true' END);
+	PERFORM ruststream_internal.remember($1, 'resumed', extract(epoch FROM clock_timestamp())::text);
+END $$;
+
+-- Return the ids of a subscription's first and last unfinished task.  "path" is the caller's search path.
+CREATE OR REPLACE FUNCTION ruststream_internal.outer_tasks(path text, s ruststream_internal.subscription)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_sort = off
+SET jit = off
+AS $$
+DECLARE
+	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
+	group_name pg_catalog.text := 'q.' || quote_ident(queue.group_column);
+	query pg_catalog.text := format('SELECT ARRAY((%1$s %2$s LIMIT 1) UNION ALL (%1$s %3$s LIMIT 1))',
+		format('SELECT pg_catalog.concat(q.%I) FROM %s AS q WHERE %s ORDER BY',
+			queue.id_column, ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue)),
+		concat(group_name || ', ', ruststream_internal.claim_order(queue)),
+		concat(group_name || ' DESC, ', ruststream_internal.claim_order(queue, is_reversed => true)));
+	ids pg_catalog.text[];
+BEGIN
+	PERFORM set_config('search_path', path, true);
+	EXECUTE query INTO ids;
+	RETURN ids;
+END $$;
+
+/*
+ * Clear the score of each subscription of a cancelled task if it has no unfinished task left, because no completion
+ * would clear it.
+ *
+ * A search has to skip all tasks that this transaction has cancelled.  So a setting keeps the ids of two remaining
+ * tasks, and we search again only after both were cancelled.  It has a NULL instead if there is no score to clear.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.clear_scores_after_cancel(
+	path text, relation regclass, task_id text, task_group text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream_internal.subscription;
+	setting pg_catalog.text;
+	remaining pg_catalog.text[];
+BEGIN
+	IF NOT pg_has_role(ruststream_internal.owner(), 'USAGE') OR NOT has_table_privilege(relation, 'SELECT')
+		OR row_security_active(relation)
+	THEN
+		RETURN; -- the caller cannot change a score, or may not see all tasks
+	END IF;
+	FOR s IN
+		SELECT o.*
+		FROM ruststream_internal.subscription AS o JOIN ruststream_internal.queue AS q ON q.relation = o.queue
+		WHERE o.queue = $2 AND (q.group_column IS NULL
+			OR coalesce(o.group_name, o.name) IN (task_group, '*') OR o.dead_letter_group = task_group)
+	LOOP
+		setting := 'ruststream_session.remaining_' || s.id;
+		remaining := array_remove(coalesce(nullif(current_setting(setting, true), ''), '{}')::text[], task_id);
+		IF remaining = '{}' THEN
+			remaining := CASE WHEN ruststream_internal.has_score(s.id, minimum => 1)
+				THEN ruststream_internal.outer_tasks(path, s) ELSE '{NULL}' END;
+		END IF;
+		IF remaining = '{}' THEN
+			PERFORM ruststream_internal.clear_score(s.id, is_resume => false);
+		END IF;
+		PERFORM set_config(setting, remaining::text, true);
+	END LOOP;
 END $$;

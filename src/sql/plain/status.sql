@@ -1,7 +1,7 @@
 /*
  * The functions that the status views (shared/views.sql) call.
  *
- * Four of them are SECURITY DEFINER, because a role that monitors the queues should not need to read their rows.  Each
+ * Some of them are SECURITY DEFINER, because a role that monitors the queues should not need to read their rows.  Each
  * role with EXECUTE can call them directly.  So unless their caller is a member of the owner, they return no row id and
  * no error text, and plan no query that could reach a user's code.  They also turn off debug_print_plan, which would
  * show the values of their variables.
@@ -399,6 +399,66 @@ BEGIN
 EXCEPTION
 	WHEN OTHERS THEN
 		NULL; -- status shows that the table is locked or altered
+END $$;
+
+/*
+ * Return the groups of a queue that have due tasks, but that no subscription reads or uses for its dead letters.  The
+ * array can have duplicates.  Return NULL if that is unknown, for example because the index of the claims is missing.
+ *
+ * As in groups.c, the query jumps from group to group.  In an unknown group, it reads the first task of each priority
+ * until one is due.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribed_groups(queue regclass)
+RETURNS text[]
+LANGUAGE plpgsql STRICT SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET debug_print_plan = off
+SET lock_timeout = '10 ms'
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_indexscan = on
+SET enable_sort = off
+SET jit = off
+AS $$
+DECLARE
+	probe_limit CONSTANT integer := 100;
+	q ruststream_internal.queue := ruststream_internal.queue_of($1);
+	known pg_catalog.text[] := array_remove(ARRAY(
+		SELECT unnest(ARRAY[coalesce(s.group_name, s.name), s.dead_letter_group])
+		FROM ruststream_internal.subscription AS s WHERE s.queue = $1), NULL);
+	priority pg_catalog.text := coalesce('q.' || quote_ident(q.priority_column), 'NULL::integer');
+	unfinished pg_catalog.text := format('FROM %s AS q WHERE %s%s', ruststream_internal.only($1),
+		ruststream_internal.is_named($1), ' AND q.' || quote_ident(q.processed_at_column) || ' IS NULL');
+	groups pg_catalog.text[];
+BEGIN
+	IF q.group_column IS NULL OR '*' = ANY (known) THEN
+		RETURN '{}';
+	END IF;
+	PERFORM ruststream_internal.check_superuser(ruststream_internal.owner(), $1, handler => 0);
+	IF ruststream_internal.read_refusal($1) IS NULL AND NOT row_security_active($1)
+		AND (SELECT i.is_present FROM ruststream_internal.indexes(q) AS i WHERE i.number = 1)
+	THEN
+		EXECUTE format($query$
+			WITH RECURSIVE head AS (
+				(%1$s AND q.%3$I = (SELECT min(q.%3$I) %2$s) %5$s)
+				UNION ALL
+				SELECT n.* FROM head AS h, LATERAL (
+					(%1$s AND NOT (h.is_known OR h.is_due) AND q.%3$I = h.name AND %4$s > h.priority %5$s)
+					UNION ALL (%1$s AND q.%3$I = (SELECT min(q.%3$I) %2$s AND q.%3$I > h.name) %5$s)
+					LIMIT 1) AS n)
+			SELECT coalesce(array_agg(h.name) FILTER (WHERE h.is_due), CASE WHEN count(*) < $3 THEN '{}'::text[] END)
+			FROM (SELECT * FROM head WHERE NOT is_known LIMIT $3) AS h
+			$query$,
+			format('SELECT q.%1$I::text AS name, q.%1$I = ANY ($2) AS is_known, %2$s AS priority, %3$s AS is_due %4$s',
+				q.group_column, priority, coalesce('q.' || quote_ident(q.retry_after_column) || ' <= $1', 'true'),
+				unfinished),
+			unfinished, q.group_column, priority, format('ORDER BY %s LIMIT 1', ruststream_internal.claim_order(q)))
+		INTO groups USING clock_timestamp(), known, probe_limit;
+	END IF;
+	RAISE SQLSTATE 'RS000'; -- release the locks
+EXCEPTION
+	WHEN OTHERS THEN
+		RETURN groups; -- status shows if the table is locked or altered
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.counters(

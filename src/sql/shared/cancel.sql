@@ -24,7 +24,8 @@ $$;
  * Return a statement that depends on no search path.  $1 is the task's id, and $2 the current time.  "guard" is a
  * further condition for each row.  The steps are:
  *
- *	find	return a row if the task is waiting, running or dead.  Its column is true if the task has a lease
+ *	find	return a row if the task is waiting, running or dead.  Its first column is true if the task has a lease.
+ *			The second is the task's group, or empty
  *	end		end such a task
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.cancel_statement(relation regclass, step text, reason text, guard text)
@@ -61,8 +62,9 @@ BEGIN
 	condition := concat_ws(' AND ', guard, format('q.%I OPERATOR(pg_catalog.=) $1', queue.id_column),
 		'(' || is_open || coalesce(' OR ' || is_dead, '') || ')');
 	IF step = 'find' THEN
-		RETURN format('SELECT %s FROM %s WHERE %s',
-			coalesce('q.' || quote_ident(queue.locked_until_column) || ' IS NOT NULL', 'false'), target, condition);
+		RETURN format('SELECT %s, pg_catalog.concat(%s) FROM %s WHERE %s',
+			coalesce('q.' || quote_ident(queue.locked_until_column) || ' IS NOT NULL', 'false'),
+			coalesce('q.' || quote_ident(queue.group_column), 'NULL::pg_catalog.text'), target, condition);
 	END IF;
 
 	ASSERT step = 'end';

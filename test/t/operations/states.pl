@@ -168,6 +168,90 @@ sub serve_until
 		DO \$\$ BEGIN WHILE ($query) IS NOT TRUE LOOP CALL ruststream.drain('$name', 1); COMMIT; END LOOP; END \$\$");
 }
 
+# Let a real worker make one more attempt of each unfinished task.
+sub attempt_all
+{
+	my ($name) = @_;
+	my $deliveries = "(SELECT deliveries FROM ruststream.stat_subscription WHERE subscription = '$name')";
+	my $goal = sql(
+		"WITH due AS (UPDATE $name SET retry_after = now() WHERE processed_at IS NULL RETURNING 1)
+		SELECT count(*) + $deliveries FROM due");
+
+	return serve_until($name, "$deliveries >= $goal");
+}
+
+sub test_resume
+{
+	sql(<<'SQL');
+CREATE FUNCTION bill(task jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN PERFORM 1 / task::int; END $$;
+SELECT ruststream.subscribe('billing', ruststream.create_queue('billing'), 'bill',
+	retry_delay => '1 d', max_retry_delay => '1 d', max_wait => '1 d');
+INSERT INTO billing (payload, retry_after) SELECT '0', 'infinity' FROM generate_series(1, 4);
+SQL
+	attempt_all('billing');
+	sql("SELECT ruststream.resume('billing');" x 2);
+	attempt_all('billing');
+	pass_minutes(2);
+	shows('billing', qr/^failing/, 'an outage goes on after resume');
+
+	sql("SELECT ruststream.resume('billing'); INSERT INTO billing (payload) VALUES ('1')");
+	serve_until('billing', "SELECT acked = 1 FROM ruststream.stat_subscription WHERE subscription = 'billing'");
+	attempt_all('billing');
+	pass_minutes(2);
+	shows('billing', qr/^(running|external)/, 'after a completion, retries no longer count');
+
+	sql("INSERT INTO billing (payload, retry_after) SELECT '0', 'infinity' FROM generate_series(1, 3)");
+	attempt_all('billing');
+	pass_minutes(2);
+	sql(<<'SQL');
+SELECT ruststream.cancel('billing', 1);
+BEGIN; SELECT ruststream.cancel('billing', id) FROM billing; ROLLBACK;
+BEGIN; SAVEPOINT s; SELECT ruststream.cancel('billing', id) FROM billing; ROLLBACK TO s; COMMIT;
+SQL
+	shows('billing', qr/^failing/, 'neither one cancel nor a rollback ends an outage');
+	sql("SELECT ruststream.cancel('billing', id) FROM billing");
+	shows('billing', qr/^(running|external)/, 'a cancel of all failed tasks does');
+	return;
+}
+
+sub test_groups
+{
+	my $groups = "SELECT unsubscribed_groups FROM ruststream.stat_queue WHERE queue = 'job'::regclass;";
+	my $read = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+		WHERE oid = 'job'::regclass OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'job'::regclass)";
+
+	sql(<<'SQL');
+SELECT ruststream.create_queue('job', 'lease', groups => true);
+INSERT INTO job (group_name) VALUES ('mail'), ('mail'), ('mail');
+SQL
+	is(sql($groups), '{mail}', "$edition: a queue without any subscription shows its groups");
+	sql("SELECT ruststream.subscribe('mail', 'job', NULL, dead_letter => 'hopeless')");
+	is(sql($groups), '{}', "$edition: a subscribed group does not count");
+	settle('mail', "dead_letter('no')", 3);
+	sql(<<'SQL');
+INSERT INTO job (group_name) SELECT 'e-mail' FROM generate_series(1, 1000);
+INSERT INTO job (group_name, priority, retry_after)
+VALUES ('later', 0, 'infinity'), ('post', 0, 'infinity'), ('post', 5, now()), ('cancelled', 0, now());
+SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'cancelled';
+SQL
+	is(sql($groups, $_), '{e-mail,post}', "$edition: $_ sees groups with due tasks, except dead letters")
+	  for qw(app monitor);
+	like(sql("BEGIN; $groups $read; COMMIT"), qr/\n\d\d?$/, "$edition: that scans no backlog");
+	unlike(sql("EXPLAIN $groups"), qr/depth/, "$edition: .. and counts no rows");
+
+	pass_minutes(2);
+	shows('mail', qr/^failing/, 'a cancel in another group ends no outage');
+	sql("SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'hopeless'");
+	shows('mail', qr/^external/, 'a cancel of its dead letters does, although other groups have tasks');
+
+	sql('INSERT INTO job (group_name) SELECT generate_series(1, 300)');
+	is(sql($groups) =~ tr/,//, 99, "$edition: the list has at most 100 groups");
+	sql("SELECT 'DROP INDEX ' || indexrelid::regclass FROM pg_index
+		WHERE indrelid = 'job'::regclass AND NOT indisunique \\gexec");
+	is(sql($groups), '', "$edition: without the index, it is NULL");
+	return;
+}
+
 sub test_dead_run
 {
 	my $result = q{SELECT result = '%s' FROM ruststream.schedules WHERE name = 'nightly'};
@@ -215,7 +299,7 @@ for (qw(extension plain))
 	sql(slurp_file(plain_script()) . <<'SQL') if $edition eq 'plain';
 GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO monitor;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO monitor;
-GRANT SELECT ON ruststream.status, ruststream_internal.visible_heartbeat TO monitor;
+GRANT SELECT ON ruststream.status, ruststream.stat_queue, ruststream_internal.visible_heartbeat TO monitor;
 SQL
 	sql(<<'SQL');
 CREATE TABLE released (is_released boolean);
@@ -230,6 +314,8 @@ SQL
 	test_stuck($_) for qw(row_lock lease);
 	test_stalled();
 	test_backfill();
+	test_resume();
+	test_groups();
 	test_dead_run();
 	test_hung_schedule();
 }

@@ -327,17 +327,6 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 	return true;
 }
 
-/* Make a condition on a column of an index, counted from 0. */
-static void
-compare(ScanKey key, Relation index, int column, StrategyNumber strategy, Datum value)
-{
-	Oid type = index->rd_opcintype[column];
-
-	ScanKeyEntryInitialize(
-		key, 0, column + 1, strategy, InvalidOid, index->rd_indcollation[column],
-		get_opcode(get_opfamily_member(index->rd_opfamily[column], type, type, strategy)), value);
-}
-
 /* Make the condition on the first column of an index.  Return the number of conditions, 0 or 1. */
 static int
 make_key(const Rows *rows, Relation index, ScanKey key)
@@ -348,7 +337,7 @@ make_key(const Rows *rows, Relation index, ScanKey key)
 		ScanKeyEntryInitialize(key, SK_ISNULL | SK_SEARCHNOTNULL, 1, InvalidStrategy, InvalidOid,
 							   InvalidOid, InvalidOid, (Datum) 0);
 	else
-		compare(key, index, 0, rows->strategy, CStringGetTextDatum(rows->group));
+		rs_index_key(key, index, 0, rows->strategy, CStringGetTextDatum(rows->group));
 	return 1;
 }
 
@@ -427,12 +416,12 @@ find_oldest(Rows *rows, IndexScanDesc scan, ScanKey keys, int count, int column,
 			return;
 		if (roles[column] == RS_ROLE_GROUP || roles[column] == RS_ROLE_PRIORITY)
 		{
-			compare(&keys[count], index, column, BTEqualStrategyNumber, value);
+			rs_index_key(&keys[count], index, column, BTEqualStrategyNumber, value);
 			find_oldest(rows, scan, keys, count + 1, column + 1, depth);
 		}
 		else if (roles[column] != RS_ROLE_RETRY_AFTER || n > 0)
 			return;
-		compare(&keys[count], index, column, BTGreaterStrategyNumber, value);
+		rs_index_key(&keys[count], index, column, BTGreaterStrategyNumber, value);
 	}
 }
 

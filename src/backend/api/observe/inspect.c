@@ -22,6 +22,7 @@
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
 #include "utils/resowner.h"
@@ -34,6 +35,16 @@ rs_open_without_waiting(Oid relid, Oid *locked)
 	if (OidIsValid(blocker))
 		*locked = blocker;
 	return OidIsValid(*locked) ? NULL : try_table_open(relid, NoLock);
+}
+
+void
+rs_index_key(ScanKey key, Relation index, int column, StrategyNumber strategy, Datum value)
+{
+	Oid type = index->rd_opcintype[column];
+
+	ScanKeyEntryInitialize(
+		key, 0, column + 1, strategy, InvalidOid, index->rd_indcollation[column],
+		get_opcode(get_opfamily_member(index->rd_opfamily[column], type, type, strategy)), value);
 }
 
 /* Lock the queue without waiting, so that loading the subscription does not wait for it later. */

@@ -10,11 +10,17 @@
 
 #include "backend/catalog/catalog.h"
 
+#include "access/skey.h"
+
 /*
  * Open a table and lock its indexes, without waiting.  Returns NULL if the table no longer exists,
  * or if another session holds one of the locks.  *locked is then that table or index.
  */
 extern Relation rs_open_without_waiting(Oid relid, Oid *locked);
+
+/* Make a condition on a column of an index, counted from 0. */
+extern void rs_index_key(ScanKey key, Relation index, int column, StrategyNumber strategy,
+						 Datum value);
 
 /*
  * Become a subscription's owner, load the subscription, and pass it to a function.  If the owner
