@@ -73,6 +73,30 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: a long task in a busy queue is quiet
+    interval: 1m
+    input_series:
+      - {series: 'ruststream_oldest_task_seconds{subscription="s", queue="q"}', values: '900x30'}
+      - {series: 'ruststream_max_wait_seconds{subscription="s", queue="q"}', values: '300x30'}
+      - {series: 'ruststream_tasks{subscription="s", queue="q", state="ready"}', values: '5x30'}
+      - {series: 'ruststream_tasks{subscription="s", queue="q", state="running"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+
+  - name: a view that lags warns, also during a run
+    interval: 1m
+    input_series:
+      - {series: 'ruststream_oldest_task_seconds{subscription="s"}', values: '900x30'}
+      - {series: 'ruststream_max_wait_seconds{subscription="s"}', values: '300x30'}
+      - {series: 'ruststream_tasks{subscription="s", state="ready"}', values: '5x30'}
+      - {series: 'ruststream_tasks{subscription="s", state="running"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="TasksWaitTooLong", severity="warning"}', value: 1}]
+
   - name: a forgotten pause warns
     interval: 1m
     input_series:

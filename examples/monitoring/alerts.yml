@@ -27,11 +27,13 @@ groups:
           summary: "A task of {{ $labels.subscription }} is dead or keeps failing"
           description: "ruststream.status names it. Fix the cause, then redrive or cancel it."
 
-      # Views, paused subscriptions and those without workers never have the state behind.
+      # Views, paused subscriptions and those without workers never have the state behind.  A queue that runs a task
+      # can have it, and its oldest task may be the running one.
       - alert: TasksWaitTooLong
         expr: >
           ruststream_oldest_task_seconds > ruststream_max_wait_seconds
           and ignoring (state) ruststream_tasks{state="ready"} > 0
+          unless ignoring (state) ruststream_tasks{state="running", queue!=""} > 0
           unless ruststream_behind == 1
           unless ruststream_healthy == 0
         for: 5m
