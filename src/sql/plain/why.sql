@@ -272,7 +272,7 @@ DECLARE
 	ordering_group_word pg_catalog.text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
 	ordering_group_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change pg_catalog.text := format('UPDATE %s SET ', label);
-	this_row pg_catalog.text := format(' WHERE %I = %L', queue.id_column, task.id);
+	this_row pg_catalog.text := format(' WHERE %I OPERATOR(pg_catalog.=) %L', queue.id_column, task.id);
 	-- Beside an old snapshot, the floor would hide a task that joins a subscription with a due time in the past.
 	new_due pg_catalog.text := CASE WHEN queue.locked_until_column IS NOT NULL AND queue.retry_after_column IS NOT NULL
 		THEN format(', %I = greatest(%1$I, clock_timestamp())', queue.retry_after_column) ELSE '' END;

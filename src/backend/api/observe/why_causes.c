@@ -60,7 +60,7 @@ last_failure(const RsWhy *why)
 static char *
 set_column(const RsWhy *why, rs_role role, const char *value)
 {
-	return psprintf("UPDATE %s SET %s = %s WHERE %s = %s", why->label,
+	return psprintf("UPDATE %s SET %s = %s WHERE %s OPERATOR(pg_catalog.=) %s", why->label,
 					quote_identifier(why->queue->table.column[role]), value,
 					quote_identifier(why->queue->table.column[RS_ROLE_ID]),
 					quote_literal_cstr(why->task.id_text));
