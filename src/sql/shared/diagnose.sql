@@ -81,7 +81,8 @@ END $$;
 
 /*
  * Name the oldest session, prepared transaction or replication slot that keeps vacuum from removing this database's
- * dead rows, and the remedy.  Return NULL if none is older than min_age.
+ * dead rows, and the remedy.  Return NULL if none is older than min_age.  Never advise ending a session, because it
+ * may be a backup that has nothing to do with the backlog.
  *
  * A slot has no time, and the server hides the times of other roles' sessions.  These count as old after 10,000
  * transactions.
@@ -98,7 +99,7 @@ BEGIN
 	RETURN (
 		WITH session AS (
 			SELECT a.*, concat('process ', a.pid, ', application "' || nullif(a.application_name, '') || '"') AS name,
-				format('let it finish, or call pg_terminate_backend(%s)', a.pid) AS remedy
+				text 'claims may be slower until it finishes' AS remedy
 			FROM pg_stat_activity AS a
 			-- Vacuum ignores other vacuums.  A parallel worker has the snapshot of its leader.
 			WHERE a.pid NOT IN (SELECT v.pid FROM pg_stat_progress_vacuum AS v) AND a.leader_pid IS NULL),

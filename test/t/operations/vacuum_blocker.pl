@@ -73,7 +73,7 @@ for my $edition (@editions)
 	explains('patient', $nothing, 'a young snapshot is not blamed', $edition);
 	explains(
 		'hasty',
-		qr/snapshot of process $pid, application "backup" \([\d:]+ old\): .*pg_terminate_backend\($pid\)$/,
+		qr/snapshot of process $pid, application "backup" \([\d:]+ old\): claims may be slower until it finishes$/,
 		'an older one is named', $edition);
 	$own->quit;
 
