@@ -142,6 +142,22 @@ sub test_stalled
 	return;
 }
 
+sub test_occasional_worker
+{
+	make('hourly', 'lease');
+	add('hourly', 2);
+	pass_minutes(3);
+	shows('hourly', qr/^unserved.*for a minute/, 'by default, a worker must come within a minute');
+	sql("SELECT ruststream.alter_subscription('hourly', max_wait => '1 h')");
+	shows('hourly', qr/^external/, 'a raised max_wait gives it more time');
+	pass_minutes(60);
+	shows('hourly', qr/^unserved.*for max_wait/, 'but only that much');
+	settle('hourly', 'ack()', 1);
+	pass_minutes(3);
+	shows('hourly', qr/^behind/, 'its visit counts for as long');
+	return;
+}
+
 sub test_backfill
 {
 	sql("SELECT ruststream.create_queue('backfill', 'lease')");
@@ -313,6 +329,7 @@ SQL
 	test_failing();
 	test_stuck($_) for qw(row_lock lease);
 	test_stalled();
+	test_occasional_worker();
 	test_backfill();
 	test_resume();
 	test_groups();
