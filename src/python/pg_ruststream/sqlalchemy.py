@@ -338,5 +338,8 @@ class _Asyncpg(_Async):
             return TransactionStatus.INTRANS
         return TransactionStatus.IDLE
 
+    def backend_pid(self, connection: Any) -> int:
+        return connection.get_server_pid()
+
     async def abandon(self, connection: Any) -> None:
         connection.terminate()

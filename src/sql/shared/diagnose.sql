@@ -59,7 +59,16 @@ BEGIN
 	END IF;
 	FOR subscription_id, pid, row_ids IN
 		SELECT w.subscription_id, w.pid, array_agg(w.row_id)
-		FROM ruststream_internal.workers() AS w WHERE w.pid = ANY (waiting) GROUP BY 1, 2 ORDER BY 1, 2
+		FROM (
+			SELECT o.subscription_id, o.pid, o.row_id FROM ruststream_internal.workers() AS o
+			UNION ALL
+			-- A leased task can run in another session than its claim.
+			SELECT h.subscription_id, t.pid, t.row_id
+			FROM ruststream_internal.heartbeats() AS h, unnest(h.session_pids, h.session_tasks) AS t (pid, row_id)
+			-- If the wait began after the heartbeat, the session may have passed to another task.
+			WHERE h.is_alive
+				AND NOT EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = t.pid AND l.waitstart > h.seen_at)) AS w
+		WHERE w.pid = ANY (waiting) GROUP BY 1, 2 ORDER BY 1, 2
 	LOOP
 		head := ruststream_internal.first_blocker(pid);
 		IF head = ANY (committing) THEN
@@ -77,6 +86,38 @@ BEGIN
 			RETURN NEXT;
 		END IF;
 	END LOOP;
+END $$;
+
+/*
+ * Name a function that has unfinished tasks although workers lack it, and the remedy.  Return NULL if there is none.
+ * A worker learns that it lacks a function only when it claims such a task, so the other workers may lack it too.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.missing_function(subscription_id integer)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	workers bigint;
+	has_reports boolean;
+BEGIN
+	SELECT count(*), bool_or(h.missing_functions <> '{}') INTO workers, has_reports
+	FROM ruststream_internal.heartbeats() AS h WHERE h.subscription_id = $1 AND h.is_alive;
+	IF has_reports IS NOT TRUE THEN
+		RETURN NULL; -- spare the call of tasks(), which reads the queue
+	END IF;
+	RETURN (
+		SELECT format(CASE WHEN count(*) >= workers THEN 'no worker has the function %s'
+				ELSE 'the function %s is missing in %s of %s workers' END,
+			ruststream_internal.left(m.name, 200), count(*), workers)
+			|| ': deploy a worker that imports it, or cancel its tasks'
+		FROM ruststream_internal.heartbeats() AS h, unnest(h.missing_functions) AS m (name)
+		WHERE h.subscription_id = $1 AND h.is_alive
+			AND m.name = ANY (ARRAY(
+				SELECT DISTINCT t.function FROM ruststream_internal.tasks($1) AS t WHERE NOT t.is_dead))
+		GROUP BY m.name
+		ORDER BY count(*) DESC, m.name
+		LIMIT 1);
 END $$;
 
 /*
@@ -155,6 +196,7 @@ SELECT ARRAY[t.cause,
 	CASE WHEN t.blocker = pg_backend_pid() THEN 'COMMIT'
 		-- A worker releases its locks when its task ends.
 		WHEN t.blocker NOT IN (SELECT w.pid FROM ruststream_internal.workers() AS w WHERE w.pid IS NOT NULL)
+			AND t.blocker NOT IN (SELECT unnest(h.session_pids) FROM ruststream_internal.heartbeats() AS h)
 		THEN 'SELECT pg_terminate_backend(' || t.blocker || ')' END]
 FROM ruststream_internal.stalls() AS t
 WHERE t.subscription_id = $1 AND (NOT is_claimed OR t.pid = holder OR id = ANY (t.row_ids))

@@ -25,7 +25,9 @@ BEGIN
 	IF jsonb_typeof(subscriptions) = 'object' THEN
 		PERFORM FROM jsonb_each(subscriptions) AS e
 		WHERE e.value <> 'null' AND (e.value ->> 'slots' ~ '^[0-9]{1,9}$' AND e.value ->> 'free_slots' ~ '^[0-9]{1,9}$'
-			AND jsonb_typeof(e.value -> 'tasks') = 'array') IS NOT TRUE;
+			AND jsonb_typeof(e.value -> 'tasks') = 'array'
+			AND jsonb_typeof(coalesce(e.value -> 'sessions', '{}')) = 'object'
+			AND jsonb_typeof(coalesce(e.value -> 'missing_functions', '[]')) = 'array') IS NOT TRUE;
 		IF NOT FOUND THEN
 			RETURN;
 		END IF;
@@ -66,10 +68,16 @@ BEGIN
 		CONTINUE WHEN one.report = 'null';
 		is_new := is_new OR NOT FOUND;
 		INSERT INTO ruststream_internal.external_worker (
-			subscription_id, seen_at, host, pid, started_at, slots, free_slots, running, tasks)
-		VALUES (one.id, now, host, pid, started_at, (one.report ->> 'slots')::integer,
+			subscription_id, seen_at, host, pid, started_at, slots, free_slots, running, tasks,
+			session_pids, session_tasks, missing_functions)
+		SELECT one.id, now, host, pid, started_at, (one.report ->> 'slots')::integer,
 			(one.report ->> 'free_slots')::integer, jsonb_array_length(one.report -> 'tasks'),
-			ARRAY(SELECT jsonb_array_elements_text(one.report -> 'tasks') LIMIT 1000));
+			ARRAY(SELECT jsonb_array_elements_text(one.report -> 'tasks') LIMIT 1000),
+			array_agg(t.value::integer), array_agg(t.key),
+			ARRAY(SELECT DISTINCT jsonb_array_elements_text(one.report -> 'missing_functions') LIMIT 100)
+		-- A pooler invents process ids, which can be any number.
+		FROM (SELECT * FROM jsonb_each_text(one.report -> 'sessions') AS e WHERE e.value ~ '^[0-9]{1,9}$' LIMIT 1000)
+			AS t;
 	END LOOP;
 	-- Delete the rows of crashed workers and of deleted subscriptions.  That reads all row versions, so do it only
 	-- when the table has grown.
@@ -85,7 +93,9 @@ END $$;
 CREATE OR REPLACE VIEW ruststream_internal.visible_heartbeat WITH (security_barrier) AS
 SELECT w.subscription_id, s.name AS subscription, w.host, w.pid, w.slots, w.free_slots, w.running,
 	CASE WHEN s.is_member THEN w.tasks END AS tasks, w.started_at, w.seen_at,
-	w.seen_at > statement_timestamp() - interval '30 s' AS is_alive
+	w.seen_at > statement_timestamp() - interval '30 s' AS is_alive,
+	w.session_pids, CASE WHEN s.is_member THEN w.session_tasks END AS session_tasks,
+	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL (
 		SELECT * FROM ruststream_internal.external_worker AS o

@@ -74,6 +74,7 @@ sub test_failing
 	pass_minutes(2);
 	sql('SELECT ruststream.reset_stats()');
 	shows('mixed', qr/^failing\|.*last error: hopeless \.\.\).*resume/, 'three are, also after reset_stats');
+	shows('mixed', qr/; 1 task is dead/, 'an outage does not hide the dead tasks');
 	unlike(status('mixed', 'monitor'), qr/hopeless/, "$edition: a monitor sees no error");
 
 	add('mixed', 1);

@@ -189,6 +189,10 @@ class AsyncAdapter:
         """Return the state of the transaction, or UNKNOWN for a broken connection."""
         return connection.info.transaction_status
 
+    def backend_pid(self, connection: Any) -> int:
+        """Return the server's process id, or the number that a pooler has invented."""
+        return connection.pgconn.backend_pid
+
     async def abandon(self, connection: Any) -> None:
         """Close a connection, so that it is not lent again."""
         connection.pgconn.finish()

@@ -119,6 +119,8 @@ class Borrower(BaseDatabaseWrapper):
             permit.result()
             idle = self.lender.take_idle(self.checks_loan)
             loan = idle or connect(with_connect_timeout(parameters))
+            if attempt:
+                attempt.backend_pid = loan.info.backend_pid
             with self.loan_lock:
                 self.loan, self.permit = loan, stack.pop_all()
         if attempt and not attempt.call_on_stop(self.revoke):
@@ -133,6 +135,8 @@ class Borrower(BaseDatabaseWrapper):
             if self.connection is not self.loan:
                 super()._close()
             return
+        if attempt := attempts.running():
+            attempt.backend_pid = None
         with self.loan_lock, self.permit:
             loan, self.loan = self.loan, None
             is_idle = loan and loan.info.transaction_status == TransactionStatus.IDLE

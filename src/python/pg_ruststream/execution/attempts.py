@@ -127,6 +127,7 @@ class Attempt:
         self.has_called = False  # The handler may have had effects.
         self.has_tried_ack = False
         self.is_acked = False
+        self.backend_pid: int | None = None  # of the session that runs its queries
         self.records: list[str] = []  # statements for the transaction of the ack
 
         self.beginning: Any = threading.Lock() if self.is_blocking else asyncio.Lock()
@@ -327,6 +328,7 @@ class Attempt:
                 self.permit = stack.enter_context(self.permits.request())
                 await wait(self.adapter, self.permit)
             connection = await stack.enter_async_context(self.guarded())
+            self.backend_pid = self.adapter.backend_pid(connection)
             with self.lock:
                 self.check_open()
                 self.connection, self.began_at = connection, time.monotonic()

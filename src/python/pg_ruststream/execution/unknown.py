@@ -22,6 +22,7 @@ _MIN_SPACING = 0.02  # between the returns of the tasks that one worker has rele
 _MAX_COST = 30  # of one task, so that an outage does not hide the tasks for hours
 
 _SHARE = 1 / 3  # of a queue's time, which the returning tasks may use
+_MAX_MISSING = 20  # functions of a queue in a heartbeat
 
 
 def _first_due(delivery: Delivery) -> str:
@@ -49,6 +50,17 @@ def save_first_due(delivery: Delivery) -> list[str]:
         f"UPDATE {TABLE} SET first_due_at = {_first_due(delivery)}"
         f" WHERE id OPERATOR(pg_catalog.=) {quote(delivery.id)}"
     ]
+
+
+class Missing:
+    """The latest functions that a worker has lacked in one queue, for its heartbeat."""
+
+    def __init__(self) -> None:
+        self.names: list[str] = []
+
+    def add(self, name: str) -> None:
+        if name not in self.names:
+            self.names = [*self.names, name][-_MAX_MISSING:]
 
 
 class Pace:

@@ -170,15 +170,24 @@ class Dispatcher:
 
     def send_heartbeat(self) -> None:
         tasks: dict[str, list[str]] = {name: [] for name in self.turns}
+        sessions: dict[str, dict[str, int]] = {name: {} for name in self.turns}
         for job in (*self.leases.running, *self.locked):
             tasks[job.subscription.name].append(job.delivery.id)
+            if pid := job.backend_pid:
+                sessions[job.subscription.name][job.delivery.id] = pid
         # A slot that only looks for a row to lock is still free.
         used = self.slots - Counter(self.claiming)
         report = {}
         for name, ids in tasks.items():
             slots = min(self.most_slots[name], self.concurrency)
             free = self.slots_for(name, used)
-            report[name] = {"slots": slots, "free_slots": free, "tasks": ids}
+            report[name] = {
+                "slots": slots,
+                "free_slots": free,
+                "tasks": ids,
+                "sessions": sessions[name],
+                "missing_functions": self.leases.missing[name].names,
+            }
         self.heartbeat.send(report)
 
     # Waiting

@@ -19,7 +19,17 @@ from ..execution.failures import Failure
 from ..logs import log
 from .jobs import Ending, Interrupted, Job, Reason, State
 from .mailbox import Mailbox
-from .messages import Claim, Closing, Deadline, End, Found, FromRunner, Token, ToRunner
+from .messages import (
+    Backend,
+    Claim,
+    Closing,
+    Deadline,
+    End,
+    Found,
+    FromRunner,
+    Token,
+    ToRunner,
+)
 
 # In seconds:
 CLEANUP = 3  # between the exception that stops a task and SIGKILL
@@ -131,6 +141,8 @@ class Executor(ABC):
                 job.close()
             case Deadline():
                 job.deadline = message.at if math.isfinite(message.at) else None
+            case Backend():
+                job.backend_pid = message.pid
             case Found():
                 job.policy = message.policy
             case Claim():

@@ -101,6 +101,7 @@ class Job:
         self.started_at: float | None = None
         self.warn_after: float = LONG_TASK
         self.deadline: float | None = None  # of the timeout, while that is counting
+        self.backend_pid: int | None = None  # known only after some seconds
 
         # From STOPPING on:
         self.stop_reason: Reason | None = None

@@ -22,6 +22,7 @@ from ..execution.deliveries import (
     Subscription,
     release,
     settlement,
+    task_name,
 )
 from ..execution.failures import Failure, fail, log_failure
 from ..logs import log, task_log
@@ -109,6 +110,7 @@ class Leases:
         self.finished: set[Lease] = set()
         self.search_at = 0.0
         self.paces: dict[str, unknown.Pace] = defaultdict(unknown.Pace)
+        self.missing: dict[str, unknown.Missing] = defaultdict(unknown.Missing)
         # The subscriptions whose tables are locked, and when to look again.  A timeout
         # for each of their leases would stop the dispatcher for many seconds.
         self.blocked: dict[str, float] = {}
@@ -308,6 +310,8 @@ class Leases:
     def settle_unknown(self, lease: Lease, failure: Failure) -> None:
         """Leave a task to the workers of another release, or fail it if none has come."""
         job = lease.job
+        function = job.subscription.storable(task_name(job.delivery))
+        self.missing[job.subscription.name].add(function)
         with self.session.transaction():
             [(age,)] = self.session.run(unknown.age(job.delivery))
             if age < unknown.PATIENCE:

@@ -3,8 +3,9 @@
     executor:  Run                                [Token]
     runner:        [Claim] [Found] [Deadline ..] Closing   ack; COMMIT; End
 
-The runner sends Closing only if the task has a transaction and a lease.  Stop can come
-at any time.  A message holds only plain data, so reading it runs no application code.
+The runner sends Closing only if the task has a transaction and a lease.  Stop and
+Backend can come at any time.  A message holds only plain data, so reading it runs no
+application code.
 """
 
 import pickle
@@ -81,6 +82,13 @@ class Deadline(NamedTuple):
     at: float
 
 
+class Backend(NamedTuple):
+    """The server process that runs the task's queries, for the worker's heartbeat."""
+
+    job: int
+    pid: int | None
+
+
 class Refusal(NamedTuple):
     """The server has given the task no connection, and the task tries again."""
 
@@ -107,7 +115,7 @@ class End(NamedTuple):
 
 
 ToRunner = Run | Stop | Token | Ping
-FromRunner = Claim | Found | Deadline | Refusal | Closing | End
+FromRunner = Claim | Found | Deadline | Backend | Refusal | Closing | End
 
 # Pickling a class takes longer than the rest of a message, so we send its name.
 _KINDS = {

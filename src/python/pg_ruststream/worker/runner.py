@@ -23,6 +23,7 @@ from ..execution.locked import LockedQueue
 from ..logs import log
 from .jobs import ProcessLost
 from .messages import (
+    Backend,
     Claim,
     Closing,
     Deadline,
@@ -38,6 +39,7 @@ from .messages import (
 )
 
 _CLOSE_WAIT = 2  # seconds for the async adapter to close its connections
+_WATCH_INTERVAL = 4  # seconds between two looks at the sessions of the running tasks
 
 # Seconds after which a runner first warns about a task's open transaction.
 LONG_TRANSACTION = 60
@@ -55,6 +57,7 @@ class Execution(Observer):
         self.token: Future[str | None] | None = None
         self.is_stopped = False
         self.warn_after: float = LONG_TRANSACTION
+        self.reported_pid: int | None = None
 
     async def run(self, adapter: AsyncAdapter) -> None:
         runner, name = self.runner, self.job.subscription
@@ -106,6 +109,13 @@ class Execution(Observer):
 
     async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
         await wait(adapter, token)
+
+    def report_backend(self) -> None:
+        """Report the task's session if it has changed, so that status finds its waits."""
+        pid = self.attempt.backend_pid if self.attempt else None
+        if pid != self.reported_pid:
+            self.reported_pid = pid
+            self.runner.send(Backend(self.job.job, pid))
 
     def check_transaction(self, now: float) -> float:
         """Warn if the transaction is old.  Return the time of the next warning."""
@@ -180,18 +190,21 @@ class Runner:
         self.for_threads: SimpleQueue[Execution | None] = SimpleQueue()
         self.idle_threads = threading.Semaphore(0)
         self.is_closed = threading.Event()
-        threading.Thread(target=self.watch_transactions, daemon=True).start()
+        threading.Thread(target=self.watch_sessions, daemon=True).start()
 
-    def watch_transactions(self) -> None:
-        """Warn about old transactions.  The executor would need a message for each BEGIN."""
-        pause: float = LONG_TRANSACTION
+    def watch_sessions(self) -> None:
+        """Report the sessions of long tasks, and warn about old transactions.
+
+        This polls, because a message for each BEGIN would slow short tasks down.
+        """
+        interval = min(_WATCH_INTERVAL, LONG_TRANSACTION)
+        pause: float = interval
         while not self.is_closed.wait(pause):
             now = time.monotonic()
-            times = [
-                execution.check_transaction(now)
-                for execution in self.executions.copy().values()
-            ]
-            pause = min([now + LONG_TRANSACTION, *times]) - now
+            pause = interval
+            for execution in self.executions.copy().values():
+                execution.report_backend()
+                pause = min(pause, execution.check_transaction(now) - now)
 
     def receive(self, message: ToRunner) -> None:
         match message:
