@@ -5,8 +5,10 @@ import socket
 import psycopg
 import pytest
 import test_children
+import test_children_django
 
 app = test_children.app
+project = test_children_django.project
 
 # Let the workers report without the usual delays.
 HASTE = """
@@ -81,6 +83,16 @@ def test_tasks_wait_for_a_lock(app, db, url, monitor):
         answer = "locked", f"SELECT pg_terminate_backend({pid})"
         db.until(lambda: all(why(db, id) == answer for id in (1, 2, 3)), pause=0.3)
     until_status(db, "external: ")
+
+
+@pytest.mark.long
+def test_a_django_task_waits_for_a_lock_without_a_transaction(project, db, url):
+    project.define(HASTE + "def body(n): query('TABLE done')", atomic=False)
+    project.shell("blocking.enqueue(1)")
+    with psycopg.connect(url) as migration:
+        migration.execute("LOCK done")
+        project.work()
+        until_status(db, f"a lock that process {migration.info.backend_pid} holds")
 
 
 def test_no_worker_has_a_function(app, db, monitor):
