@@ -137,5 +137,6 @@ def test_a_worker_that_cron_starts(app, db):
     assert status(db).startswith("unserved: ")
     db.execute("SELECT ruststream.alter_subscription('default', max_wait => '1 h')")
     assert status(db).startswith("external: ")
-    assert app.work("--drain").wait() == 0
-    assert not db.groups() and status(db).startswith("external: ")
+    app.work()
+    db.until(test_children.EMPTY)
+    assert status(db).startswith("external: ")
