@@ -120,6 +120,21 @@ is_deeply(
 	[ $metrics =~ /^ruststream_unsubscribed_group\{queue="ruststream_tasks.task",(.*)/mg ],
 	['group="defualt"} 1'],
 	'.. and the groups without a subscription');
+
+# Return the answer for the tasks of a Python function in a state.
+sub of_function
+{
+	my ($function, $state) = @_;
+	return (ask('GET', "${place}api/tasks?name=default&choice=" . choice(function => $function, state => $state)))[1];
+}
+is_deeply([ map { $_->{id} } @{ of_function('mail', 'ready')->{tasks} } ], [1], 'a function filters the tasks');
+is_deeply(of_function($_, 'ready')->{tasks}, [], ".. and $_ is another name") for 'mai', q{%s' OR true --};
+app(q{INSERT INTO ruststream_tasks.task (group_name, payload, processed_at, outcome)
+	SELECT 'default', jsonb_build_object('task', CASE WHEN n <= 30 THEN 'mail' ELSE 'other' END), now(), 'dead'
+	FROM generate_series(1, 10005) AS n});
+my $filtered;
+eventually { !($filtered = of_function('mail', 'dead'))->{timed_out} };
+is_deeply($filtered->{ids}, [ reverse 10 .. 34 ], '.. among the newest 10,000 dead tasks, with the ids of all pages');
 app('DROP TABLE ruststream_tasks.task');
 open(my $parser, '|-', '/usr/bin/python3', '-c',
 	'import sys, prometheus_client.openmetrics.parser as p; list(p.text_fd_to_metric_families(sys.stdin))')

@@ -534,10 +534,10 @@ function listedTask(one) {
 		return taskItem(one, null, choice.text !== undefined && taskState(one.state));
 	return taskItem(one,
 		overview.allows_actions && h('input', {type: 'checkbox', value: one.id, checked: selected.has(one.id), 'aria-label': `Select task ${one.id}`}),
-		one.reason && choice.error === undefined && chooser('Same error', {state: 'dead', error: one.reason}, {class: 'link', title: 'List all dead tasks with this error'}));
+		one.reason && choice.error === undefined && chooser('Same error', {state: 'dead', error: one.reason, function: choice.function}, {class: 'link', title: 'List all dead tasks with this error'}));
 }
 
-/* Offer to redrive or cancel the selected dead tasks, or else all with the chosen error. */
+/* Offer to redrive or cancel the selected dead tasks, or else all with the chosen error or function. */
 function deadActions(list, name) {
 	const checked = list.tasks.map(one => one.id).filter(id => selected.has(id));
 	if (checked.length === 0 && !list.ids)
@@ -559,6 +559,9 @@ function listNote(list) {
 		return note(list.error, 'notice ill');
 	if (list.timed_out)
 		return note('The search stopped at its time limit, so this list may be incomplete. The table may be large or locked.', 'notice late');
+	if (choice.function !== undefined)
+		return note(`${list.tasks.length > 0 ? '' : 'No task was found. '}The filter by function covers only the ` +
+			`${hasEnded(choice.state) ? 'newest' : 'first'} 10,000 ${choice.state} tasks.`);
 	if (list.capped)
 		return note('Only the newest 10,000 dead tasks were searched for this error.', 'notice late');
 	if (choice.text !== undefined)
@@ -570,11 +573,15 @@ function listNote(list) {
 
 function tasksPart(row, more, name) {
 	const list = more.choice === choice ? more.list : null, skip = choice.skip ?? 0;
-	const tab = (label, state) => chooser(label, {state}, {'aria-pressed': String(choice.state === state)});
+	const tab = (label, state) => chooser(label, {state, function: choice.function}, {'aria-pressed': String(choice.state === state)});
+	const counted = state => choice.function === undefined ? `${state} ${count(row, state)}` : state;
 	const ends = ENDS.filter(state => state === 'completed' ? more.keeps_ended : more.has_outcome);
 	return section('Tasks',
 		idForm('search', 'An id, or text in the payload', 'Find', choice.text),
-		h('div', {class: 'tabs states'}, STATES.map(state => tab(`${state} ${count(row, state)}`, state)), ends.map(state => tab(state, state))),
+		more.has_functions && idForm('function', 'The full name of a function', 'Filter', choice.function),
+		h('div', {class: 'tabs states'}, STATES.map(state => tab(counted(state), state)), ends.map(state => tab(state, state))),
+		choice.function !== undefined && h('p', {class: 'answer facts', 'data-key': 'function'}, `Only tasks of ${choice.function} · `,
+			chooser('Show all functions', {state: choice.state}, {class: 'link'})),
 		choice.error !== undefined && h('p', {class: 'answer facts', 'data-key': 'same'}, `Only dead tasks with an error like: ${choice.error}`),
 		listNote(list),
 		overview.allows_actions && choice.state === 'dead' && list?.tasks?.length > 0 &&
@@ -702,7 +709,7 @@ function workersPart(name) {
 
 /* Make a form with one field.  The listener of "submit" knows the purposes. */
 const idForm = (purpose, label, verb, value = null) => h('form', {'data-purpose': purpose},
-	h('input', {name: purpose === 'everywhere' ? 'text' : 'id', value, placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
+	h('input', {name: {everywhere: 'text', function: 'function'}[purpose] ?? 'id', value, placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
 	h('button', {}, verb));
 
 const whyPart = name => section('Why is a key waiting?', idForm('key', 'A key', 'Ask'),
@@ -717,12 +724,23 @@ function timesPart(row) {
 		kinds.map(key => h('tr', {}, h('th', {}, key), [50, 95, 99].map(p => h('td', {}, duration(row[`${key}_p${p}`])))))));
 }
 
-function functionsPart(name) {
+/* Return the first state that has tasks according to these counts.  Dead tasks matter most. */
+const firstState = counts => ['dead', ...STATES].find(state => counts?.[state] > 0);
+
+/* Return the choice that lists the tasks of a function of the shown subscription. */
+function functionChoice(name) {
+	const counts = overview.functions.find(one => one.subscription === chosen() && one.function === name);
+	return {state: firstState(counts) ?? 'completed', function: name};
+}
+
+/* Count the tasks of each Python function.  If the page has lists, a function's name filters them. */
+function functionsPart(name, hasLists) {
+	const label = text => hasLists ? chooser(text, functionChoice(text), {class: 'link', title: 'List the tasks of this function'}) : text;
 	const keys = ['ready', 'waiting', 'running', 'failing', 'dead'];
 	const functions = (overview.functions ?? []).filter(one => one.subscription === name);
 	return functions.length > 0 && section('Functions', h('table', {},
 		h('tr', {}, ['', ...keys].map(text => h('th', {}, text))),
-		functions.map(one => h('tr', {}, h('th', {}, one.function), keys.map(key => h('td', {}, number(one[key])))))));
+		functions.map(one => h('tr', {}, h('th', {}, label(one.function)), keys.map(key => h('td', {}, number(one[key])))))));
 }
 
 function runningTask(one, name, noun) {
@@ -765,7 +783,7 @@ function subscriptionPage(name) {
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
 				more.schedule && schedule(more.schedule, name),
-				functionsPart(name),
+				functionsPart(name, lists),
 				// In an outage, the errors must not hide below a long list.
 				row.state === 'failing' && failures,
 				lists && tasksPart(row, more, name),
@@ -869,7 +887,7 @@ async function askDetail(name) {
 	if (!one.has_tasks)
 		return {...one, name};
 	if (choice.state === undefined && choice.text === undefined)
-		choice = {state: ['dead', ...STATES].find(state => row[state] > 0) ?? (one.keeps_ended ? 'completed' : 'ready')};
+		choice = {state: firstState(row) ?? (one.keeps_ended ? 'completed' : 'ready')};
 	Object.assign(one, {name, choice});
 	one.list = await askList(name);
 	if (one.list.refused)
@@ -932,6 +950,8 @@ async function choose(wanted) {
 	choice = wanted;
 	selected = new Set();
 	document.querySelector('input[name=id]').value = wanted.text ?? '';
+	if (detail.has_functions)
+		document.querySelector('input[name=function]').value = wanted.function ?? '';
 	show();
 	await loop();
 }
@@ -1022,6 +1042,8 @@ addEventListener('submit', event => {
 	const {purpose} = event.target.dataset, text = event.target.elements[0].value.trim();
 	if (purpose === 'search')
 		choose({text});
+	else if (purpose === 'function')
+		choose(functionChoice(text));
 	else if (purpose === 'everywhere')
 		searchEverywhere(text);
 	else if (purpose === 'task')

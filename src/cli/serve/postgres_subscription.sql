@@ -1,6 +1,7 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
 	'has_tasks', s.kind = 'queue',
+	'has_functions', s.queue::text = 'ruststream_tasks.task',
 	'keeps_ended', s.queue_settings ? 'processed_at_column',
 	'has_outcome', s.queue_settings ? 'outcome_column',
 	'times', ARRAY(SELECT o.name FROM ruststream_internal.options() AS o WHERE o.type = 'interval'),

@@ -37,6 +37,8 @@ WITH part AS MATERIALIZED (
 				|| ARRAY(SELECT (k ->> 'key') || '=' || (k -> 'value')::text
 					FROM jsonb_path_query(p.body, '$.kwargs.keyvalue()', silent => true) AS k), ', ') || ')'
 			FROM to_jsonb(q.payload) AS p (body))$$ ELSE 'NULL' END AS call,
+		CASE WHEN s.queue::text = 'ruststream_tasks.task' AND c.payload_column = 'payload'
+			THEN $$(to_jsonb(q.payload) ->> 'task')$$ ELSE 'NULL' END AS function,
 		CASE
 			WHEN c.headers_column IS NULL THEN 'nullif(NULL, %L)'
 			WHEN EXISTS (SELECT FROM pg_attribute AS a
@@ -76,7 +78,7 @@ clause AS (
 			WHEN w.state = 'dead'
 				THEN format($$((SELECT * FROM %s AS q WHERE %s AND NOT %s AND %s = 'dead' ORDER BY %s DESC LIMIT %s)
 						UNION ALL (SELECT * FROM %1$s AS q WHERE %7$s AND %3$s ORDER BY %8$s DESC LIMIT 100000))$$,
-					c.relation, c.in_group, c.is_open, c.outcome, c.id, w.skip + w.limit, c.in_dead_group,
+					c.relation, c.in_group, c.is_open, c.outcome, c.id, n.needed, c.in_dead_group,
 					concat_ws(' DESC, ', c.priority, c.due, c.id))
 			WHEN w.state IS NOT NULL
 				THEN format($$(SELECT * FROM %s AS q WHERE NOT %s AND (%s IS NULL OR %3$s <> 'dead')
@@ -104,8 +106,13 @@ clause AS (
 			WHEN w.state IN ('ready', 'waiting', 'running') THEN c.claim_order
 			WHEN w.state <> 'dead' THEN coalesce(c.ended, c.id) || ' DESC'
 			ELSE c.id || ' DESC'
-		END AS ordering
-	FROM condition AS c, jsonb_to_record(c.choice) AS w (state text, id text, text text, skip bigint, "limit" bigint))
+		END AS ordering,
+		n.needed,
+		coalesce(c.function || ' = ' || quote_literal(w.function), 'true') AS has_function
+	FROM condition AS c,
+		jsonb_to_record(c.choice) AS w (state text, id text, text text, function text, skip bigint, "limit" bigint),
+		-- The number of rows to read from the list.  No index finds a function, so its filter gets a fixed number.
+		LATERAL (SELECT CASE WHEN w.function IS NULL THEN w.skip + w.limit ELSE 10000 END) AS n (needed))
 SELECT CASE
 	WHEN q.kind <> 'queue' THEN jsonb_build_object('refused', true, 'error', 'this subscription has no queue')
 	WHEN ruststream_internal.citus_kind(q.queue) IS NOT NULL
@@ -125,13 +132,15 @@ SELECT CASE
 				left(%s, %L) AS call, left(%s, 20000) AS detail,
 				%s AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,
 				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended
-			FROM (SELECT * FROM %s AS q WHERE %s ORDER BY %s OFFSET %L LIMIT %L) AS q) AS t$$,
+			FROM (
+				SELECT * FROM (SELECT * FROM %s AS q WHERE %s ORDER BY %s LIMIT %s) AS q
+				WHERE %s OFFSET %L LIMIT %L) AS q) AS t$$,
 		q.uses_row_locks, q.name, q.id, q.state, q.attempt, q.payload, q.choice ->> 'length',
 		q.call, q.choice ->> 'length',
 		CASE WHEN q.choice ->> 'id' IS NULL THEN 'NULL' ELSE format(q.header, 'ruststream-detail') END,
 		format(q.header, 'ruststream-reason'), format(q.header, 'ruststream-origin-group'),
 		q.published, coalesce(q.due, 'NULL'),
 		coalesce(q.ended, 'NULL'), format(q.header, 'ruststream-dead-lettered-at'),
-		q.candidates, q.is_chosen, q.ordering, q.choice ->> 'skip', q.choice ->> 'limit'))
+		q.candidates, q.is_chosen, q.ordering, q.needed, q.has_function, q.choice ->> 'skip', q.choice ->> 'limit'))
 	END
 FROM clause AS q

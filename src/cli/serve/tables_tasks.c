@@ -120,6 +120,9 @@ condition_of(tables *me, const rs_plan *plan, const json_t *choice, const char *
 {
 	const char *state = text_of(choice, "state"); /* tasks.c has checked this word */
 
+	/* Python's tasks exist only on PostgreSQL. */
+	if (text_of(choice, "function") != NULL)
+		return "FALSE";
 	/* MySQL would take the text "12 chairs" for the number 12. */
 	if (text_of(choice, "id") != NULL)
 		return IN_EITHER_GROUP " AND {id} = :id AND CAST({id} AS CHAR) = :id";

@@ -9,6 +9,8 @@
  *	id		the task with this id
  *	text	the tasks with this text in their payload, in upper or lower case
  *	error	only tasks with a reason like this (errors.c).  The answer has all of their "ids"
+ *	function	only tasks of this Python function, among the first 10,000 of the chosen list.
+ *			For dead tasks, the answer has all of their "ids"
  *	skip	the number of tasks on earlier pages
  *
  * A source gets the checked choice with "skip", "limit", and the "length" at which it cuts
@@ -36,6 +38,7 @@ typedef struct choice
 	const char *id;
 	const char *text;
 	const char *error;
+	const char *function;
 	int skip;
 } choice;
 
@@ -59,9 +62,10 @@ is_valid(const choice *chosen)
 static json_t *
 read_tasks(source *from, const char *name, const choice *chosen, int skip, int limit)
 {
-	json_t *wanted = json_pack("{s:s?, s:s?, s:s?, s:i, s:i, s:i}", "state", chosen->state, "id",
-							   chosen->id, "text", chosen->text, "skip", skip, "limit", limit,
-							   "length", chosen->id != NULL ? PAYLOAD_LENGTH : PREVIEW_LENGTH);
+	json_t *wanted =
+		json_pack("{s:s?, s:s?, s:s?, s:s?, s:i, s:i, s:i}", "state", chosen->state, "id",
+				  chosen->id, "text", chosen->text, "function", chosen->function, "skip", skip,
+				  "limit", limit, "length", chosen->id != NULL ? PAYLOAD_LENGTH : PREVIEW_LENGTH);
 	char *text = json_dumps(wanted, JSON_COMPACT);
 	json_t *answer;
 
@@ -73,13 +77,16 @@ read_tasks(source *from, const char *name, const choice *chosen, int skip, int l
 	return answer;
 }
 
-/* Return a page of the tasks with the chosen error.  "capped" says that some were not compared. */
+/*
+ * Return a page of the tasks with the chosen error or function, and the ids of all pages, so that
+ * the user can act on exactly these tasks.  "capped" says that some were not compared.
+ */
 static json_t *
-read_same_error(source *from, const char *name, const choice *chosen)
+read_with_ids(source *from, const char *name, const choice *chosen)
 {
 	json_t *answer = read_tasks(from, name, chosen, 0, MAX_COMPARED);
-	const json_t *all = json_object_get(answer, "tasks");
-	json_t *same = tasks_with_error(all, chosen->error);
+	json_t *all = json_object_get(answer, "tasks");
+	json_t *same = chosen->error != NULL ? tasks_with_error(all, chosen->error) : json_incref(all);
 	json_t *page = json_array();
 	json_t *ids = json_array();
 	json_t *task;
@@ -105,12 +112,13 @@ source_tasks(source *from, const char *name, const char *text)
 	choice chosen = {0};
 	json_t *answer;
 
-	if (json_unpack(given, "{s?s, s?s, s?s, s?s, s?i}", "state", &chosen.state, "id", &chosen.id,
-					"text", &chosen.text, "error", &chosen.error, "skip", &chosen.skip) != 0 ||
+	if (json_unpack(given, "{s?s, s?s, s?s, s?s, s?s, s?i}", "state", &chosen.state, "id",
+					&chosen.id, "text", &chosen.text, "error", &chosen.error, "function",
+					&chosen.function, "skip", &chosen.skip) != 0 ||
 		!is_valid(&chosen))
 		answer = source_error("the task filter is invalid", "Choose a state, an id or a text.");
-	else if (chosen.error != NULL)
-		answer = read_same_error(from, name, &chosen);
+	else if (chosen.error != NULL || (chosen.function != NULL && is_equal(chosen.state, "dead")))
+		answer = read_with_ids(from, name, &chosen);
 	else
 		answer = read_tasks(from, name, &chosen, chosen.skip, PAGE_LIMIT);
 	json_decref(given);
