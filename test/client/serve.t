@@ -68,6 +68,7 @@ is_deeply(
 	[ @$jobs{qw(queue state ready waiting dead delivered failed)} ],
 	[ 'app.jobs', 'no_workers', 1, 1, 2, 5, 2 ],
 	'the overview has metrics');
+is($jobs->{failed_in_hour}, 2, '.. and the recent failures from before the start of the program');
 is(scalar @{ $jobs->{delivered_by_minute} }, 60, '.. and the last hour');
 ok(!$overview->{allows_actions}, '.. and says that actions are disabled');
 

@@ -56,6 +56,7 @@ sub check
 		[ @$row{qw(subscription state waiting dead delivered failed dead_lettered)} ],
 		[ 'mailer', 'no_workers', 1, 2, 1, 2, 2 ],
 		"$engine: the overview");
+	is($row->{failed_in_hour}, 2, "$engine: .. counts the recent failures");
 	my $one = $ask->('subscription?name=mailer');
 	is_deeply([ @{ $one->{settings} }{qw(queue max_attempts retry_delay)} ], [ 'task', 1, 1 ], "$engine: settings");
 	is($one->{failures}[0]{count}, 2, "$engine: failures are grouped");
@@ -113,6 +114,8 @@ sub check
 
 	my $next = sub { return $ask->('subscription?name=report')->{schedule}{next_time} };
 	my $planned = $next->();
+	my ($report) = grep { $_->{subscription} eq 'report' } @{ $ask->('overview')->{subscriptions} };
+	is("@$report{qw(schedule next_time)}", "\@yearly $planned", "$engine: the overview has the times of a schedule");
 	$browser->go("$place#report");
 	press('[data-action=run]');
 	shows('1 delivered', "$engine: run a schedule now");

@@ -44,6 +44,7 @@ struct history
 {
 	series *all;
 	size_t count;
+	time_t since; /* the time of the first sample, or 0 */
 };
 
 history *
@@ -188,6 +189,9 @@ history_add(history *all, json_t *overview, time_t now)
 	size_t i;
 	json_t *row;
 
+	if (all->since == 0)
+		all->since = now;
+	json_object_set_new(overview, "recorded_seconds", json_integer(now - all->since));
 	prune(all, minute);
 	json_array_foreach(json_object_get(overview, "subscriptions"), i, row)
 	{

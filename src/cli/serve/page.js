@@ -10,7 +10,9 @@
 const REFRESH = 2000;
 const PAGE = 20; // tasks per page
 const RUNS = 10; // earlier runs of a schedule are folded
+const ERRORS = 4; // older groups of failures are folded
 const COUNT_LIMIT = 10000;
+const FAILURE_LIMIT = 1000; // the database keeps so many failures per subscription
 const STATES = ['ready', 'waiting', 'running', 'dead']; // the overview counts these
 const ENDS = ['completed', 'discarded', 'cancelled'];
 const PAYLOAD_LENGTH = 20000; // as in tasks.c
@@ -171,7 +173,8 @@ const chart = row => barChart(lastHour(row), 1.03 * most(row),
 const timeAxis = peak => h('p', {class: 'line facts'}, h('span', {}, '60 min ago'), h('span', {}, `peak: ${peak}`), h('span', {}, 'now'));
 
 const hourPart = row => h('figure', {},
-	h('figcaption', {}, h('h2', {}, 'The last hour'),
+	h('figcaption', {}, h('h2', {}, 'The last hour',
+		overview.recorded_seconds < 3540 && h('span', {class: 'facts'}, `recording began ${relativeTime(overview.recorded_seconds)}`)),
 		['delivered', 'failed'].map(key => h('span', {class: 'key ' + key}, `${number(sum(row[key + '_by_minute']))} ${key}`))),
 	chart(row),
 	timeAxis(`${number(most(row))} per minute`));
@@ -182,7 +185,7 @@ const progressPart = row => typeof row.progress === 'number' && h('div', {class:
 	`${Math.floor(100 * row.progress)} %`, row.time_left !== null && ` · ${duration(row.time_left)} left`);
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
-	failed: 'Failed deliveries since the counters were reset', dead: 'Tasks that have failed and will not be retried', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
+	'failed, 1 h': 'Failed attempts in the last hour', dead: 'Tasks that have failed and will not be retried', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
 	busy: 'The share of the last minute that workers spent on this view', lag: 'The age of the oldest change that is not applied yet',
 	'last periodic refresh': 'When the view was last refreshed because its query depends on the current time'};
 
@@ -190,12 +193,28 @@ const metric = (label, value, mark) =>
 	h('div', {class: 'metric' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
 		h('span', {}, label), h('b', {}, value));
 
+/*
+ * Show the failures of the last hour.  Both sources can miss some, so take the larger number.  The chart begins when
+ * the program starts.  The database keeps only the newest failures, and shows them only to members of the owner.
+ */
+function failedMetric(row) {
+	const charted = sum(row.failed_by_minute), kept = row.failed_in_hour ?? 0;
+	const isCapped = kept >= FAILURE_LIMIT && overview.recorded_seconds < 3600;
+	return metric('failed, 1 h', number(Math.max(charted, kept)) + (isCapped ? '+' : ''), row.state === 'failing' && 'bad');
+}
+
+/* Show the times and the last run of a schedule.  Only PostgreSQL records runs. */
+const scheduleMetrics = row => [
+	metric(`schedule (${row.time_zone ?? 'UTC'})`, row.schedule, 'times'),
+	failedMetric(row),
+	'last_time' in row && metric(['last run ', row.last_time && when(row.last_time)], row.last_result ?? '–', row.last_result === 'failed' ? 'run bad' : 'run')];
+
 const metrics = row => [
 	metric('per second', rate(row.rate)),
 	metric('ready', count(row, 'ready')),
 	metric('waiting', count(row, 'waiting')),
 	metric('running', number(row.running)),
-	metric('failed', number(row.failed), row.state === 'failing' && 'bad'),
+	failedMetric(row),
 	metric('dead', count(row, 'dead'), row.dead > 0 && 'bad'),
 	metric('oldest', row.oldest === null ? '–' : duration(row.oldest), {behind: 'late', stalled: 'bad'}[row.state])];
 
@@ -384,7 +403,7 @@ function viewPage(row, more, error) {
 		h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
 				more?.verification && verificationPart(more.verification),
-				more?.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(one => failure(one, 'key')))),
+				more && failuresPart(more.failures, 'key'),
 				view.target && analysisParts()),
 			h('div', {},
 				section('Last full refresh', h('p', {}, view.last_full_refresh_reason ?? 'none is recorded')),
@@ -430,7 +449,7 @@ function subscriptionRow(row) {
 	const problem = row.state === 'failing' && row.last_error ? `last error: ${row.last_error}` : row.explanation;
 	return h('a', {class: 'row ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time || hasProblem ? subject(row) : row.explanation ?? subject(row))),
-		chart(row), ...metrics(row), hasProblem && h('p', {class: 'problem'}, problem), progressPart(row));
+		chart(row), row.schedule ? scheduleMetrics(row) : metrics(row), hasProblem && h('p', {class: 'problem'}, problem), progressPart(row));
 }
 
 /* Say in one line whether something needs attention. */
@@ -484,8 +503,17 @@ const errorParts = one => [
 	detailPart(one.detail),
 	one.hint && h('p', {}, 'Hint: ' + one.hint)];
 
+/* Show a group of failures.  All facts except the count are those of the newest failure. */
 const failure = (one, noun) => h('li', {}, errorParts(one),
-	factsLine(some(one.count, 'time', 'times'), when(one.at), idLink(one.id, noun), one.sqlstate));
+	factsLine(some(one.count, 'time', 'times'), [one.count > 1 ? 'newest ' : '', when(one.at)], idLink(one.id, noun),
+		one.function, one.worker && `worker ${one.worker}`, one.sqlstate));
+
+/* List the groups of failures, newest first.  Fold the older ones, so that the tasks below stay within reach. */
+function failuresPart(failures, noun) {
+	const items = failures.map(one => failure(one, noun));
+	return items.length > 0 && section('Failures', h('ul', {}, items.slice(0, ERRORS)),
+		items.length > ERRORS && folded(some(items.length - ERRORS, 'older error', 'older errors'), h('ul', {}, items.slice(ERRORS))));
+}
 
 /* ---------------------------------------------------------------- tasks */
 
@@ -623,7 +651,8 @@ function historyPart(task, failures) {
 	const event = (title, at, ...content) => h('li', {}, h('div', {class: 'bar'}, h('b', {}, title), time(at)), ...content);
 	const events = [
 		task.published && event('published', task.published),
-		...failures.map(one => event(one.attempt ? `attempt ${one.attempt} failed` : 'failed', one.at, errorParts(one))).reverse(),
+		...failures.map(one => event(one.attempt ? `attempt ${one.attempt} failed` : 'failed', one.at, errorParts(one),
+			factsLine(one.worker && `worker ${one.worker}`, one.duration && `took ${duration(one.duration)}`))).reverse(),
 		task.state === 'waiting' && event('due', task.due),
 		hasEnded(task.state) && event(task.state, task.ended, task.reason !== failures[0]?.message && h('p', {}, task.reason),
 			task.state === 'dead' && task.detail !== failures[0]?.detail && detailPart(task.detail))].filter(Boolean);
@@ -700,7 +729,8 @@ const runsPart = runs => section('Runs', h('ul', {}, runs.slice(0, RUNS).map(run
 function workersPart(name) {
 	const workers = (overview.external_workers ?? []).filter(one => name === undefined || one.subscription === name);
 	return workers.length > 0 && section('Workers outside the server', h('ul', {}, workers.map(one => h('li', {},
-		h('div', {class: 'line'}, h('p', {class: 'message'}, one.host),
+		h('div', {class: 'bar worker'}, h('p', {class: 'message'}, one.host),
+			one.failed > 0 && h('span', {class: 'state ill'}, `${number(one.failed)} failed in 5 min`),
 			h('span', {class: 'state ' + (one.free_slots > 0 ? 'well' : 'late')}, one.free_slots > 0 ? `${number(one.free_slots)} free` : 'full')),
 		factsLine(name === undefined && h('a', {class: 'link', href: '#' + encodeURIComponent(one.subscription)}, one.subscription),
 			`process ${one.pid}`, some(one.slots, 'slot', 'slots'), `${number(one.running)} running`,
@@ -770,7 +800,6 @@ function subscriptionPage(name) {
 	if (viewOf(row))
 		return viewPage(row, more, error);
 	const lists = more?.list && !more.letters, noun = nounOf(row, more);
-	const failures = more?.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(one => failure(one, noun))));
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
@@ -783,14 +812,13 @@ function subscriptionPage(name) {
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
 				more.schedule && schedule(more.schedule, name),
-				functionsPart(name, lists),
 				// In an outage, the errors must not hide below a long list.
-				row.state === 'failing' && failures,
+				failuresPart(more.failures, noun),
+				functionsPart(name, lists),
 				lists && tasksPart(row, more, name),
 				more.letters && unlistedParts(row, more, name),
 				hasKeys(row) && whyPart(name),
 				more.runs?.length > 0 && runsPart(more.runs),
-				row.state !== 'failing' && failures,
 				// This list comes last, because its length changes all the time.
 				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name, noun))))),
 			h('div', {}, workersPart(name), timesPart(row), section('Settings', h('dl', {}, settings.map(one => setting(one, more.times)))))));

@@ -66,9 +66,11 @@ static const char *const statements[QUESTION_COUNT] = {
 	[ASK_SUBSCRIPTION] = rs_postgres_subscription_sql,
 	[ASK_DEAD_LETTERS] = rs_postgres_dead_letters_sql,
 	[ASK_TASKS] = rs_postgres_tasks_sql,
-	[ASK_FAILURES] = "SELECT jsonb_build_object('failures', ARRAY("
-					 "SELECT to_jsonb(f) FROM ruststream.failure AS f"
-					 " WHERE f.subscription = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 50))",
+	[ASK_FAILURES] =
+		"SELECT jsonb_build_object('failures', ARRAY("
+		"SELECT to_jsonb(f) || jsonb_build_object('duration', extract(epoch FROM f.duration))"
+		" FROM ruststream.failure AS f"
+		" WHERE f.subscription = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 50))",
 	[ASK_VIEW] = rs_postgres_view_sql,
 	[ASK_WHY] = rs_postgres_why_sql,
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",

@@ -47,6 +47,19 @@ add_status(void *arg, const ruststream_status *row)
 
 #define COUNTERS "subscription,acked,retried,delayed,discarded,dead_lettered,lease_lost,transient"
 
+/* Return the number of failures that each subscription has recorded in the last hour. */
+static const json_t *
+count_recent_failures(tables *me)
+{
+	const char *query = "SELECT subscription, COUNT(*) FROM ruststream_failure"
+						" WHERE at > UTC_TIMESTAMP() - INTERVAL 1 HOUR GROUP BY subscription";
+
+	if (me->db->driver->dialect == RS_DIALECT_SQLITE)
+		query = "SELECT subscription, COUNT(*) FROM ruststream_failure"
+				" WHERE julianday(at) > julianday('now', '-1 hour') GROUP BY subscription";
+	return tables_query(me, "subscription,failed_in_hour", query, NULL, NULL);
+}
+
 static json_t *
 answer_overview(tables *me)
 {
@@ -56,9 +69,12 @@ answer_overview(tables *me)
 					 "SELECT subscription, acked, retried, `delayed`, discarded, "
 					 "dead_lettered, lease_lost, transient FROM ruststream_counter",
 					 NULL, NULL);
-	const json_t *limits =
-		tables_query(me, "subscription,max_wait",
-					 "SELECT name, max_wait_ms / 1e3 FROM ruststream_subscription", NULL, NULL);
+	const json_t *settings = tables_query(
+		me, "subscription,max_wait,schedule,next_time",
+		"SELECT s.name, s.max_wait_ms / 1e3, s.schedule, CASE WHEN NOT s.paused THEN r.due END"
+		" FROM ruststream_subscription AS s LEFT JOIN ruststream_schedule AS r ON r.id = s.name",
+		NULL, NULL);
+	const json_t *failures = count_recent_failures(me);
 	json_t *row;
 	size_t i;
 
@@ -66,10 +82,12 @@ answer_overview(tables *me)
 		(void) tables_fail(me);
 	json_array_foreach(rows, i, row)
 	{
+		const char *name = text_of(row, "subscription");
+
 		json_object_set_new(row, "oldest", seconds_since(me, text_of(row, "since")));
-		json_object_update(row,
-						   find_member(counters, "subscription", text_of(row, "subscription")));
-		json_object_update(row, find_member(limits, "subscription", text_of(row, "subscription")));
+		json_object_update(row, find_member(counters, "subscription", name));
+		json_object_update(row, find_member(settings, "subscription", name));
+		json_object_update(row, find_member(failures, "subscription", name));
 	}
 	return json_pack("{s:s, s:s, s:o}", "database", me->db->url.database, "server",
 					 me->db->driver->dialect == RS_DIALECT_SQLITE ? "SQLite" : "MySQL or MariaDB",
