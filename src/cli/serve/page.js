@@ -452,11 +452,17 @@ function subscriptionRow(row) {
 		chart(row), row.schedule ? scheduleMetrics(row) : metrics(row), hasProblem && h('p', {class: 'problem'}, problem), progressPart(row));
 }
 
+/* Warn of a queue's groups that have due tasks but no subscription.  No row of the overview counts these tasks. */
+const unsubscribedNotice = ({queue, groups}) => h('p', {class: 'notice late', 'data-key': 'unsubscribed ' + queue},
+	`${plain(queue)} has due tasks in ${groups.length === 1 ? 'a group' : 'groups'} without a subscription: `, h('b', {}, groups.join(', ')),
+	'. Add a subscription, or cancel these tasks.');
+
 /* Say in one line whether something needs attention. */
 function headline(views, others) {
 	const problems = [
 		[others.filter(row => !row.healthy), 'subscription needs', 'subscriptions need', 'attention'],
 		[views.filter(row => !row.healthy), 'view needs', 'views need', 'attention'],
+		[overview.unsubscribed ?? [], 'queue has', 'queues have', 'tasks without a subscription'],
 		[others.filter(row => row.state === 'behind'), 'subscription is', 'subscriptions are', 'behind'],
 		[views.filter(row => health(row) === 'late'), 'view is', 'views are', 'behind'],
 		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead tasks'],
@@ -480,11 +486,13 @@ function overviewPage() {
 	const top = Math.max(...views.map(row => peak(viewOf(row), 'busy')));
 	const viewRows = [...views.filter(row => matches(row.subscription)).map(row => viewRow(row, top)), ...candidates.filter(matches).map(candidateRow)];
 	const otherRows = others.filter(row => matches(row.subscription + ' ' + (row.queue ?? ''))).map(subscriptionRow);
-	if (all === 0)
+	const notices = (overview.unsubscribed ?? []).map(unsubscribedNotice);
+	if (all === 0 && notices.length === 0)
 		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There are no subscriptions or views, or this database user may not see them.'));
 	return h('main', {'data-key': 'all'},
 		h('header', {}, h('h1', {}, headline(views, others)),
 			(all > 8 || filter !== '') && h('input', {type: 'search', value: filter, placeholder: 'Find by name', 'aria-label': 'Find by name'})),
+		notices,
 		viewRows.length > 0 && h('div', {class: 'group', 'data-key': 'views'},
 			h('h2', {}, 'Views', h('span', {class: 'facts'}, 'busiest first')), h('div', {class: 'rows'}, viewRows)),
 		otherRows.length > 0 && h('div', {class: 'group', 'data-key': 'others'},
