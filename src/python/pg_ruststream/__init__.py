@@ -2,6 +2,7 @@
 
     api/          the calls of an application: define, apply and enqueue tasks
     testing.py    run_pending
+    operating.py  the commands status, why, redrive and cancel
     worker/       claims many tasks, and runs them in processes, threads or a loop
     execution/    one attempt of one task: its transaction and its outcome
     database/     connections, drivers and pools

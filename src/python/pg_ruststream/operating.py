@@ -1,0 +1,96 @@
+"""The commands status, why, redrive and cancel.  Each runs one SQL statement."""
+
+import sys
+from argparse import ArgumentParser, Namespace
+from typing import Any
+
+import psycopg
+from psycopg.errors import InvalidSchemaName, UndefinedTable
+
+from .api.definitions import APPLY, TABLE
+from .database.adapters import check_url, execute
+
+_COLUMNS = ["subscription", "state", "ready", "waiting", "running", "dead", "oldest"]
+
+
+def _status(connection: Any, options: Namespace) -> None:
+    """Print a table.  The long texts of a subscription go below its row."""
+    cells = ", ".join(f"coalesce({name}::pg_catalog.text, '-')" for name in _COLUMNS)
+    rows = [(_COLUMNS, None, None)] + execute(
+        connection,
+        f"SELECT ARRAY[{cells}], explanation, last_error FROM ruststream.status"
+        " ORDER BY subscription",
+    )
+    widths = [max(map(len, column)) for column in zip(*(row[0] for row in rows))]
+    for values, explanation, last_error in rows:
+        _print("  ".join(map(str.ljust, values, widths)).rstrip())
+        if explanation:
+            _print(f"  {explanation}")
+        if last_error:
+            _print(f"  last error: {last_error}")
+
+
+def _why(connection: Any, options: Namespace) -> None:
+    query = "SELECT explanation, remedy FROM ruststream.why(%(table)s, %(id)s)"
+    [(explanation, remedy)] = execute(connection, query, vars(options))
+    _print(explanation)
+    if remedy:
+        _print(f"Remedy: {remedy}")
+
+
+def _redrive(connection: Any, options: Namespace) -> None:
+    query = "SELECT ruststream.redrive(%(table)s, %(id)s, %(queue)s)"
+    [(count,)] = execute(connection, query, vars(options))
+    print(count)
+
+
+def _cancel(connection: Any, options: Namespace) -> None:
+    query = "SELECT ruststream.cancel(%(table)s, %(id)s, %(reason)s)"
+    [(is_cancelled,)] = execute(connection, query, vars(options))
+    print("true" if is_cancelled else "false")
+
+
+def _print(line: str) -> None:
+    """Print a line without control characters, because an error can quote any input."""
+    print("".join(each if each.isprintable() else " " for each in line))
+
+
+def _print_notice(notice: psycopg.errors.Diagnostic) -> None:
+    print(f"{notice.severity}: {notice.message_primary}", file=sys.stderr)
+
+
+def add_commands(commands: Any, common: ArgumentParser) -> None:
+    """Add the commands to a result of add_subparsers.  `common` has --database."""
+
+    def add(name: str, function: Any, text: str) -> ArgumentParser:
+        parser = commands.add_parser(
+            name, parents=[common], help=text, description=text
+        )
+        parser.set_defaults(run=_run, function=function)
+        return parser
+
+    add("status", _status, "show the state of each queue and schedule")
+    why = add("why", _why, "say why a task waits, or how it has finished")
+    why.add_argument("id", help="the task's id")
+    redrive = add("redrive", _redrive, "run dead tasks again, and print their number")
+    redrive.add_argument("id", nargs="?", default="*", help="only this task")
+    redrive.add_argument("--queue", help="only the tasks of this queue")
+    cancel = add("cancel", _cancel, "cancel a task, and print true or false")
+    cancel.add_argument("id", help="the task's id")
+    cancel.add_argument("--reason", help="a text that the task keeps")
+    for parser in why, redrive, cancel:
+        parser.add_argument("--table", default=TABLE, help="by default, %(default)s")
+
+
+def _run(options: Namespace) -> None:
+    """Connect and run a command.  Raise SystemExit if that fails."""
+    try:
+        check_url(options.database)
+        with psycopg.connect(options.database, autocommit=True) as connection:
+            connection.add_notice_handler(_print_notice)
+            options.function(connection, options)
+    except (InvalidSchemaName, UndefinedTable) as error:
+        message = error.diag.message_primary
+        raise SystemExit(f"{message}: check --database, or {APPLY}") from None
+    except (psycopg.Error, ValueError) as error:
+        raise SystemExit(f"{options.command} failed: {error}") from None

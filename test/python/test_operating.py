@@ -1,0 +1,41 @@
+"""The commands status, why, redrive and cancel of python -m pg_ruststream."""
+
+import re
+
+import pytest
+
+import pg_ruststream
+from pg_ruststream.__main__ import main
+
+
+def test_an_outage(db, url, work, monkeypatch, capsys):
+    def run(*arguments):
+        monkeypatch.setattr("sys.argv", ["pg_ruststream", *arguments])
+        main()
+        return capsys.readouterr().out
+
+    @pg_ruststream.task(max_attempts=1)
+    def send():
+        raise OSError("no route\x1b[2J")
+
+    monkeypatch.setenv("DATABASE_URL", url)
+    work()
+    for _ in range(4):
+        send.enqueue(db.connection)
+    db.until(lambda: len(db.dead()) == 4)
+    db.execute("SELECT ruststream.pause('default')")
+
+    status = run("status")
+    assert re.search(r"(?m)^default +paused +0 +0 +\d +4 ", status)
+    assert "last error: OSError: no route [2J" in status
+    assert re.search(r"dead .*no route.*\nRemedy: .*redrive", run("why", "1"))
+    assert run("cancel", "1", "--reason", "it's spam") == "true\n"
+    assert run("cancel", "1") == "false\n"
+    assert "it's spam" in run("why", "1")
+    assert run("redrive", "2") == "1\n"
+    assert run("redrive", "--queue", "other") == "0\n"
+    assert run("redrive") == "2\n"
+    with pytest.raises(SystemExit, match="why failed: .*done"):
+        run("why", "1", "--table", "done")
+    with pytest.raises(SystemExit, match="check --database, or apply"):
+        run("status", "--database", "dbname=postgres")
