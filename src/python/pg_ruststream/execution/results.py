@@ -43,14 +43,16 @@ _END_RUN = f"""
     UPDATE ruststream_tasks.last_run
     SET outcome = %s, ended_at = pg_catalog.clock_timestamp() {_OF_RUN}"""
 
-# Further elements of the arrays date from before a redrive or a snooze.  The reader may
-# lack the privilege to call ruststream_internal.release_reason, so this reads the header.
+# The condition that a worker holds an unfinished task.  The reader may lack the privilege
+# to call ruststream_internal.release_reason, so this reads the header.
+IS_LEASED = """locked_until > clock_timestamp()
+    AND split_part(headers ->> 'ruststream-released', ' ', 1)
+        IS DISTINCT FROM extract(epoch FROM locked_until)::text"""
+
+# Further elements of the arrays date from before a redrive or a snooze.
 READ = f"""
     SELECT id, payload::text, published_at, processed_at, return_value,
-        CASE WHEN processed_at IS NULL AND locked_until > clock_timestamp()
-                AND split_part(headers ->> 'ruststream-released', ' ', 1)
-                    IS DISTINCT FROM extract(epoch FROM locked_until)::text
-                THEN 'RUNNING'
+        CASE WHEN processed_at IS NULL AND {IS_LEASED} THEN 'RUNNING'
             WHEN processed_at IS NULL THEN 'READY'
             WHEN outcome <> 'completed' THEN 'FAILED'
             ELSE 'SUCCESSFUL' END AS status,

@@ -1,0 +1,342 @@
+"""The pages for Django's admin, which imports this module if it is installed.
+
+The pages are read-only, and each action calls a SQL function.  An error's message can
+quote arguments, and an explanation can quote that message.  So both need the permission
+view_details, as arguments and tracebacks do.
+"""
+
+import json
+from typing import Any
+
+from django.contrib import admin, messages
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connection, transaction
+from django.db.models import BooleanField, QuerySet, TextField
+from django.db.models.expressions import RawSQL
+from django.urls import reverse
+from django.utils.formats import date_format
+from django.utils.html import format_html, format_html_join
+from django.utils.timezone import template_localtime
+
+from ..api.definitions import QUEUES, TABLE
+from ..execution.results import IS_LEASED
+from .models import QueueStatus, ScheduleStatus, StoredTask
+from .views import query
+
+# The most tasks that a list reads from one end of an index.  Functions have no index.
+SEARCH_LIMIT = 10_000
+
+_UNFINISHED = ["ready", "waiting", "running"]
+_OUTCOMES = ["dead", "completed", "discarded", "cancelled"]
+
+_STATE = f"""CASE WHEN processed_at IS NOT NULL THEN coalesce(outcome, 'completed')
+    WHEN {IS_LEASED} THEN 'running'
+    WHEN greatest(retry_after, locked_until) > pg_catalog.clock_timestamp() THEN 'waiting'
+    ELSE 'ready' END"""
+
+_FAILURES = f"""
+    SELECT attempt, at, worker, duration, message, detail FROM ruststream.failure
+    WHERE queue = '{TABLE}'::regclass AND id = %(id)s::text ORDER BY at"""
+
+_PRE = (
+    '<pre style="white-space: pre-wrap; margin: 0; padding: 0; color: inherit">{}</pre>'
+)
+
+
+def _of_each_queue(condition: str, order: str) -> str:
+    """Return a query for the first ids of each queue, in the order of a partial index.
+
+    With "=" instead of ANY, the planner could filter the whole primary key.  With a
+    constant limit and old statistics, it could read and sort the whole partial index.
+    Without unnest, it would expect a thousand queues, and spend time on JIT compilation.
+    """
+    queues = f"pg_catalog.unnest(ARRAY(SELECT name FROM {QUEUES}))"
+    return f"""SELECT t.id FROM {queues} AS q (name), LATERAL (
+        SELECT id FROM {TABLE} WHERE group_name = ANY (ARRAY[q.name]) AND {condition}
+        ORDER BY {order} LIMIT (SELECT {SEARCH_LIMIT})) AS t"""
+
+
+def _searched(request: Any) -> tuple[RawSQL, str]:
+    """Return the condition for the tasks that a list searches, and words for them."""
+    state = request.GET.get("state")
+    if state == "dead":
+        is_dead = "processed_at IS NOT NULL AND outcome = 'dead'"
+        ids = _of_each_queue(is_dead, "group_name DESC, id DESC")
+        words = f"the {SEARCH_LIMIT:,} newest dead tasks of each queue"
+    elif state in _UNFINISHED:
+        # Running tasks are at the front of a backlog, and retries are at the back.
+        front = "group_name, priority, retry_after, id"
+        back = "group_name DESC, priority DESC, retry_after DESC, id DESC"
+        ids = " UNION ".join(
+            _of_each_queue("processed_at IS NULL", order) for order in (front, back)
+        )
+        words = f"the first and last {SEARCH_LIMIT:,} unfinished tasks of each queue"
+    else:
+        ids = f"SELECT id FROM {TABLE} ORDER BY id DESC LIMIT {SEARCH_LIMIT}"
+        words = f"the {SEARCH_LIMIT:,} newest tasks"
+    return RawSQL(f"id = ANY (ARRAY({ids}))", [], BooleanField()), words
+
+
+def _stored(task: StoredTask, expression: str) -> Any:
+    """Return an expression over a task's row, or None if the row was just pruned."""
+    text = f"SELECT (SELECT {expression} FROM {TABLE} WHERE id = %(id)s)"
+    return query(text, id=task.pk)[0][0]
+
+
+def _time(value: Any) -> str:
+    return date_format(template_localtime(value), "Y-m-d H:i:s")
+
+
+class ReadOnlyAdmin(admin.ModelAdmin):
+    show_facets = admin.ShowFacets.NEVER
+    show_full_result_count = False
+    details: list[str] = []  # the fields that need the permission view_details
+
+    def get_queryset(self, request: Any) -> Any:
+        # The manager has no rows, and a router could choose a replica.
+        return QuerySet(self.model, using=DEFAULT_DB_ALIAS)
+
+    def get_list_display(self, request: Any) -> list[str]:
+        return self._visible(request, self.list_display)
+
+    def get_fields(self, request: Any, obj: Any = None) -> list[str]:
+        return self._visible(request, self.fields or self.list_display)
+
+    def _visible(self, request: Any, fields: list[str]) -> list[str]:
+        sees_all = request.user.has_perm("ruststream.view_details")
+        return [name for name in fields if sees_all or name not in self.details]
+
+    def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
+        # A URL with "?last_error__contains=.." would reveal a hidden field.
+        return lookup in [each.parameter_name for each in self.list_filter]
+
+    def has_add_permission(self, request: Any) -> bool:
+        return False
+
+    def has_change_permission(self, request: Any, obj: Any = None) -> bool:
+        return False
+
+    def has_delete_permission(self, request: Any, obj: Any = None) -> bool:
+        return False
+
+    def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
+        context = {"title": self.opts.verbose_name_plural.capitalize()}
+        return super().changelist_view(request, context | (extra_context or {}))
+
+    def _act(
+        self, request: Any, queryset: Any, verb: str, statement: str, **values: Any
+    ) -> None:
+        """Run a statement for each selected row, and log each one that returns true.
+
+        A change and its log entry are one transaction.  The first error stops the action.
+        """
+        rows, changed = list(queryset.order_by("pk")), 0
+        for row in rows:
+            try:
+                with transaction.atomic():
+                    [(has_changed,)] = query(statement, pk=row.pk, **values)
+                    if has_changed:
+                        self.log_change(request, row, f"{verb}.")
+            except DatabaseError as error:
+                self.message_user(request, f"{row}: {error}", messages.ERROR)
+                break
+            changed += has_changed
+        level = messages.SUCCESS if 0 < changed == len(rows) else messages.WARNING
+        text = f"{verb}: {changed} of {len(rows)} {self.opts.verbose_name_plural}."
+        self.message_user(request, text, level)
+
+
+class SubscriptionAdmin(ReadOnlyAdmin):
+    actions = ["pause", "resume"]
+    ordering = ["name"]
+
+    def has_pause_permission(self, request: Any) -> bool:
+        return request.user.has_perm("ruststream.pause")
+
+    def has_resume_permission(self, request: Any) -> bool:
+        return request.user.has_perm("ruststream.resume")
+
+    @admin.action(permissions=["pause"])
+    def pause(self, request: Any, queryset: Any) -> None:
+        statement = "SELECT true FROM ruststream.pause(%(pk)s)"
+        self._act(request, queryset, "Paused", statement)
+
+    @admin.action(permissions=["resume"])
+    def resume(self, request: Any, queryset: Any) -> None:
+        statement = "SELECT true FROM ruststream.resume(%(pk)s)"
+        self._act(request, queryset, "Resumed", statement)
+
+
+class QueueAdmin(SubscriptionAdmin):
+    details = ["explanation", "last_error"]
+    list_display = "name state ready waiting running dead oldest".split() + details
+
+    def get_queryset(self, request: Any) -> Any:
+        schedules = RawSQL("SELECT name FROM ruststream.schedules", [])
+        return super().get_queryset(request).exclude(name__in=schedules)
+
+
+class ScheduleAdmin(SubscriptionAdmin):
+    details = ["error"]
+    list_display = "name state times time_zone next_time last_time result error".split()
+
+    def get_queryset(self, request: Any) -> Any:
+        # A correlated subquery would compute the view again for each schedule.
+        state = """(SELECT pg_catalog.jsonb_object_agg(subscription, state)
+            FROM ruststream.status) ->> name"""
+        return super().get_queryset(request).annotate(state=RawSQL(state, []))
+
+    def state(self, schedule: ScheduleStatus) -> str:
+        return schedule.state
+
+
+class ExactFilter(admin.SimpleListFilter):
+    def queryset(self, request: Any, queryset: Any) -> Any:
+        if self.value() is None:
+            return queryset
+        return queryset.filter(**{self.parameter_name: self.value()})
+
+
+class StateFilter(ExactFilter):
+    title = parameter_name = "state"
+
+    def lookups(self, request: Any, model_admin: Any) -> list[Any]:
+        return [(state, state) for state in _UNFINISHED + _OUTCOMES]
+
+
+class QueueFilter(ExactFilter):
+    title = parameter_name = "queue"
+
+    def lookups(self, request: Any, model_admin: Any) -> list[Any]:
+        return query(f"SELECT name, name FROM {QUEUES} ORDER BY 1")
+
+
+class FunctionFilter(ExactFilter):
+    title = parameter_name = "function"
+
+    def lookups(self, request: Any, model_admin: Any) -> list[Any]:
+        condition, _ = _searched(request)
+        tasks = model_admin.get_queryset(request).filter(condition)
+        names = {self.value(), *tasks.values_list("function", flat=True).distinct()}
+        return [(name, name) for name in sorted(names - {None})]
+
+
+class TaskAdmin(ReadOnlyAdmin):
+    actions = ["redrive", "cancel"]
+    ordering = ["-id"]
+    list_display = "id function state queue attempts published_at processed_at".split()
+    list_display_links = ["id", "function"]
+    list_filter = [StateFilter, FunctionFilter, QueueFilter]
+    search_fields = ["id"]
+    search_help_text = "Enter an id to find a task of any age."
+    fields = [
+        *"function call state cause why queue published_at processed_at".split(),
+        *"attempts started failures traceback manage".split(),
+    ]
+    details = ["call", "why", "failures", "traceback"]
+
+    def get_queryset(self, request: Any) -> Any:
+        function = RawSQL("payload ->> 'task'", [], TextField())
+        state = RawSQL(_STATE, [], TextField())
+        return super().get_queryset(request).annotate(function=function, state=state)
+
+    def get_search_results(self, request: Any, queryset: Any, search_term: str) -> Any:
+        """Limit a list to one id, or else to a bounded number of tasks."""
+        if not search_term:
+            condition, _ = _searched(request)
+            return queryset.filter(condition), False
+        try:
+            # The id of a TaskResult has a token after the task's id.
+            return queryset.filter(pk=int(search_term.partition("-")[0])), False
+        except ValueError:
+            return queryset.none(), False
+
+    def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
+        context = dict(extra_context or {})
+        if not request.GET.get("q"):
+            _, words = _searched(request)
+            context["subtitle"] = f"This list and its filters search {words}."
+        return super().changelist_view(request, context)
+
+    def function(self, task: StoredTask) -> str | None:
+        return task.function
+
+    def state(self, task: StoredTask) -> str:
+        return task.state
+
+    def attempts(self, task: StoredTask) -> int:
+        return task.attempt - 1
+
+    def call(self, task: StoredTask) -> str:
+        text = _stored(task, "payload::text")
+        match json.loads(text or "null"):
+            case {"task": name, "args": list(args), "kwargs": dict(kwargs)}:
+                named = [f"{key}={value!r}" for key, value in kwargs.items()]
+                text = f"{name}({', '.join([*map(repr, args), *named])})"
+        # SQL can publish a payload of another shape, which appears as JSON.
+        return format_html(_PRE, text)
+
+    def cause(self, task: StoredTask) -> str:
+        statement = f"SELECT cause FROM ruststream.why('{TABLE}', %(id)s)"
+        return query(statement, id=task.pk)[0][0]
+
+    def why(self, task: StoredTask) -> str:
+        statement = f"SELECT explanation, remedy FROM ruststream.why('{TABLE}', %(id)s)"
+        [(explanation, remedy)] = query(statement, id=task.pk)
+        return format_html("{}" + _PRE, explanation, remedy or "")
+
+    def started(self, task: StoredTask) -> str:
+        times = _stored(task, "attempted_at[:attempt - 1]") or []
+        return ", ".join(map(_time, times)) or "-"
+
+    def failures(self, task: StoredTask) -> str:
+        entries = []
+        rows = query(_FAILURES, id=task.pk)
+        for attempt, at, worker, duration, message, detail in rows:
+            summary = f"Attempt {attempt} failed at {_time(at)}"
+            if worker:
+                summary += f" on {worker}"
+            if duration is not None:
+                summary += f" after {duration.total_seconds():.3f} s"
+            entries.append((summary, message, detail or "There is no traceback."))
+        html = "<details><summary>{}: {}</summary>" + _PRE + "</details>"
+        return format_html_join("", html, entries) or "-"
+
+    @admin.display(description="last traceback")
+    def traceback(self, task: StoredTask) -> str:
+        # Prefer the task's own row, because ruststream.failure has only recent failures.
+        text = _stored(task, "headers ->> 'ruststream-detail'")
+        if not text and (errors := _stored(task, "errors")):
+            text = json.loads(errors[-1])["traceback"]
+        if not text and (failures := query(_FAILURES, id=task.pk)):
+            *_, text = failures[-1]
+        return format_html(_PRE, text or "-")
+
+    def manage(self, task: StoredTask) -> str:
+        url = reverse(f"{self.admin_site.name}:ruststream_storedtask_changelist")
+        link = (
+            '<a href="{}?q={}">Select this task in the list to redrive or cancel it</a>'
+        )
+        return format_html(link, url, task.pk)
+
+    def has_redrive_permission(self, request: Any) -> bool:
+        return request.user.has_perm("ruststream.redrive")
+
+    def has_cancel_permission(self, request: Any) -> bool:
+        return request.user.has_perm("ruststream.cancel")
+
+    @admin.action(permissions=["redrive"], description="Redrive (run dead tasks again)")
+    def redrive(self, request: Any, queryset: Any) -> None:
+        statement = f"SELECT ruststream.redrive('{TABLE}', %(pk)s) > 0"
+        self._act(request, queryset, "Redriven", statement)
+
+    @admin.action(permissions=["cancel"])
+    def cancel(self, request: Any, queryset: Any) -> None:
+        statement = f"SELECT ruststream.cancel('{TABLE}', %(pk)s, %(reason)s)"
+        reason = f"cancelled in the admin by {request.user.get_username()}"
+        self._act(request, queryset, "Cancelled", statement, reason=reason)
+
+
+if connection.vendor == "postgresql":
+    admin.site.register(QueueStatus, QueueAdmin)
+    admin.site.register(ScheduleStatus, ScheduleAdmin)
+    admin.site.register(StoredTask, TaskAdmin)

@@ -1,0 +1,138 @@
+"""Django's admin, in the database in which django_admin.pl has staged an outage.
+
+Tasks 1 and 2 are dead, 3 has completed, 4 waits for a retry, and 5 is ready.  Each case
+rolls back its changes.
+"""
+
+import json
+from io import StringIO
+from unittest.mock import patch
+
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
+from django.core.management import call_command
+from django.test import TestCase
+
+from pg_ruststream.django.views import query
+
+TASKS = "/admin/ruststream/storedtask/"
+QUEUES = "/admin/ruststream/queuestatus/"
+SCHEDULES = "/admin/ruststream/schedulestatus/"
+VIEWS = {"view_storedtask", "view_queuestatus", "view_schedulestatus"}
+ALL = VIEWS | {"view_details", "redrive", "cancel", "pause", "resume"}
+
+
+class Admin(TestCase):
+    def setUp(self):
+        self.user = User.objects.create(username="operator", is_staff=True)
+        self.client.force_login(self.user)
+        self.permit(ALL)
+
+    def permit(self, names):
+        self.user.user_permissions.set(Permission.objects.filter(codename__in=names))
+
+    def rows(self, url):
+        listed = self.client.get(url).context_data["cl"].result_list
+        return {row.pk: row.state for row in listed}
+
+    def test_other_commands_see_nothing(self):
+        call_command("makemigrations", check=True, verbosity=0)
+        for options in [], ["--all"]:
+            call_command("dumpdata", "ruststream", *options, stdout=(out := StringIO()))
+            self.assertEqual(json.loads(out.getvalue()), [])
+
+    def test_lists(self):
+        self.assertEqual(list(self.rows(QUEUES)), ["default"])
+        self.assertContains(self.client.get(SCHEDULES), "0 3 29 2 *")
+        self.assertContains(self.client.get(f"{SCHEDULES}report/change/"), "0 3 29 2 *")
+        for search, ids in {
+            "": [5, 4, 3, 2, 1],
+            "state=dead&queue=default": [2, 1],
+            "state=completed": [3],
+            "state=waiting": [4],
+            "state=ready": [5],
+            "function=shop.tasks.send_receipt": [5, 3, 2, 1],
+            "function=shop.tasks.sync&state=dead": [],
+            "q=3-0123abcd": [3],
+            "q=text": [],
+        }.items():
+            self.assertEqual(list(self.rows(f"{TASKS}?{search}")), ids, search)
+        query("SELECT ruststream.claim('default')")
+        self.assertEqual(self.rows(f"{TASKS}?state=running"), {5: "running"})
+
+    def test_details_need_their_permission(self):
+        tasks = [f"{TASKS}1/change/", f"{TASKS}4/change/"]
+        for url in QUEUES, f"{QUEUES}default/change/", *tasks:
+            self.permit(ALL)
+            self.assertContains(self.client.get(url), "@example.org")
+            self.permit(ALL - {"view_details"})
+            self.assertNotContains(self.client.get(url), "@example.org")
+        with self.assertLogs("django.security"):
+            guess = self.client.get(f"{QUEUES}?last_error__contains=ada")
+        self.assertEqual(guess.status_code, 400)
+        self.permit(ALL - VIEWS)
+        for url in TASKS, QUEUES, SCHEDULES, *tasks:
+            self.assertEqual(self.client.get(url).status_code, 403)
+
+    def test_a_retry_shows_its_escaped_traceback(self):
+        page = self.client.get(f"{TASKS}4/change/")
+        self.assertContains(page, "Traceback (most recent call last)", 2)
+        self.assertContains(page, "&lt;eve@example.org&gt;")
+        self.assertNotContains(page, "<eve")
+
+    def test_any_payload(self):
+        query("UPDATE ruststream_tasks.task SET payload = '[47, 11]' WHERE id = 5")
+        self.assertIn(5, self.rows(TASKS))
+        self.assertContains(self.client.get(f"{TASKS}5/change/"), "[47, 11]")
+
+    def test_actions_need_their_permission_and_are_logged(self):
+        for url, action, key, message, state, has_state in [
+            (TASKS, "redrive", 1, "Redriven.", "dead", False),
+            (TASKS, "cancel", 2, "Cancelled.", "cancelled", True),
+            (QUEUES, "pause", "default", "Paused.", "paused", True),
+            (QUEUES, "resume", "default", "Resumed.", "paused", False),
+            (SCHEDULES, "pause", "report", "Paused.", "paused", True),
+            (SCHEDULES, "resume", "report", "Resumed.", "paused", False),
+        ]:
+            # Task 3 has completed, so no action changes or logs it.
+            form = {"action": action, "_selected_action": [key, 3], "index": 0}
+            for names, expected in (ALL - {action}, not has_state), (ALL, has_state):
+                self.permit(names)
+                self.client.post(url, form)
+                self.assertEqual(self.rows(url)[key] == state, expected, action)
+            entry = LogEntry.objects.get(user=self.user)
+            self.assertEqual(
+                (entry.object_id, entry.change_message), (str(key), message)
+            )
+            entry.delete()
+
+    def test_a_superuser_cannot_edit(self):
+        User.objects.update(is_superuser=True)
+        for path in "add/", "1/change/", "1/delete/":
+            self.assertEqual(self.client.post(TASKS + path).status_code, 403)
+
+    @patch("pg_ruststream.django.admin.SEARCH_LIMIT", 20)
+    def test_lists_read_few_tasks(self):
+        query(
+            """
+            INSERT INTO ruststream_tasks.queue VALUES ('bulk', false);
+            INSERT INTO ruststream_tasks.task (group_name, payload, outcome, processed_at)
+            SELECT 'bulk', '{"task": "bulk"}', o, CASE WHEN o IS NOT NULL THEN now() END
+            FROM generate_series(1, 4000), unnest('{dead,completed,NULL}'::text[]) AS o;
+            ANALYZE ruststream_tasks.task"""
+        )
+        # An index-only scan counts only for its index.
+        reads = """SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+            WHERE relnamespace = 'ruststream_tasks'::regnamespace"""
+        for search, ids in {
+            "function=shop.tasks.send_receipt": [],
+            "function=shop.tasks.send_receipt&state=dead": [2, 1],
+            "state=waiting": [4],
+            "state=cancelled&o=4&_facets=1": [],
+            "queue=default": [],
+            "q=3": [3],
+        }.items():
+            [(before,)] = query(reads)
+            self.assertEqual(list(self.rows(f"{TASKS}?{search}")), ids, search)
+            self.assertLess(query(reads)[0][0] - before, 1000, search)
+        self.assertContains(self.client.get(TASKS), "search the 20 newest tasks")
