@@ -129,7 +129,7 @@ BEGIN
 	CASE job.payload->>'do'
 		WHEN 'error' THEN RAISE EXCEPTION 'no good';
 		WHEN 'role' THEN SET LOCAL ROLE rs_auto_other; PERFORM ruststream.autonomous('SELECT');
-		ELSE RETURN ROW(job.payload->>'do', NULL, NULL)::ruststream.outcome;
+		ELSE RETURN ROW(job.payload->>'do', NULL, NULL, NULL, NULL, NULL, NULL, NULL)::ruststream.outcome;
 	END CASE;
 END $$;
 SELECT ruststream.subscribe('auto', 'jobs', 'handle', workers => 0, on_error => 'discard');

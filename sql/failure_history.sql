@@ -33,7 +33,7 @@ CREATE FUNCTION handle(p jsonb) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM rs_failure.inner_function(p);
-	RETURN CASE p->>'answer' WHEN 'ack' THEN ROW('ack', NULL, 'a reason of an ack')::ruststream.outcome
+	RETURN CASE p->>'answer' WHEN 'ack' THEN ROW('ack', NULL, 'a reason of an ack', NULL, NULL, NULL, NULL, NULL)::ruststream.outcome
 		WHEN 'retry' THEN ruststream.retry('not yet') WHEN 'retry_after' THEN ruststream.retry_after('1 hour', 'later')
 		WHEN 'discard' THEN ruststream.discard('useless') WHEN 'dead_letter' THEN ruststream.dead_letter('hopeless')
 		WHEN 'silent' THEN ruststream.discard() ELSE ruststream.ack() END;
@@ -57,7 +57,7 @@ INSERT INTO jobs (id, payload) VALUES (1, '{"do": "raise"}'), (8, '{"do": "perce
 CALL ruststream.drain('failure');
 \set VERBOSITY terse
 
--- reasons of outcomes; an ack has none
+-- reasons of outcomes; an ack and a discard are no failures
 DELETE FROM ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('failure', on_error => 'retry_after');
 INSERT INTO jobs (id, payload) SELECT n, jsonb_build_object('answer', a)

@@ -69,7 +69,7 @@ BEGIN
 		WHEN 'dead_letter' THEN RETURN ruststream.dead_letter(job->>'reason');
 		WHEN 'error' THEN RAISE EXCEPTION 'no good' USING ERRCODE = 'RS001';
 		WHEN 'null' THEN RETURN NULL;
-		WHEN 'odd' THEN RETURN ROW(job->>'word', NULL, NULL)::ruststream.outcome;
+		WHEN 'odd' THEN RETURN ROW(job->>'word', NULL, NULL, NULL, NULL, NULL, NULL, NULL)::ruststream.outcome;
 	END CASE;
 END $$;
 

@@ -193,7 +193,8 @@ try_answer(worker *me, task *one)
 		if (run_for_task(
 				me, one,
 				"SELECT ruststream.settle($1, $2, ROW($3, CASE WHEN $4 THEN $5::interval END,"
-				" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END)::ruststream.outcome,"
+				" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END,"
+				" NULL, NULL, NULL, NULL, NULL)::ruststream.outcome,"
 				" CASE WHEN $7 OPERATOR(pg_catalog.<>) '' THEN $7 END)",
 				PARAMETERS(me->thread->name, one->delivery.id, action,
 						   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))

@@ -559,7 +559,8 @@ def test_outcome_survives_a_conflict(db, url, work, code):
     unwanted.enqueue(db.connection)
     work()
     db.until(lambda: db.tasks("outcome") == ["discarded"])
-    assert (attempts, db.failures()) == ([1], ["unwanted"])
+    assert (attempts, db.failures()) == ([1], [])
+    assert db.tasks("headers ->> 'ruststream-reason'") == ["unwanted"]
 
 
 def test_the_dispatcher_wakes_at_a_deadline_that_passes_as_it_begins_to_wait():

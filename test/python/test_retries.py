@@ -1,6 +1,8 @@
 """The options and the information that a task has for its own retries."""
 
 import asyncio
+import os
+import socket
 
 import pytest
 
@@ -83,6 +85,28 @@ def test_a_dead_task_keeps_the_cause_of_its_outcome(db, url, outcome):
     pg_ruststream.run_pending(db.connection, raise_errors=False)
     assert db.tasks("headers ->> 'ruststream-reason'") == ["no number"]
     assert db.tasks("headers ->> 'ruststream-detail' ~ 'ValueError'") == [True]
+
+
+def test_each_failure_says_what_has_failed_and_where(db, work, caplog):
+    @pg_ruststream.task(name="charge", max_attempts=1)
+    def charge():
+        raise ValueError("declined\nby the bank")
+
+    @pg_ruststream.task(name="mail", max_attempts=2)
+    def mail():
+        raise pg_ruststream.Retry("421", delay=0.001)
+
+    work()
+    charge.enqueue(db.connection)
+    mail.enqueue(db.connection)
+    db.until("sum(failed) = 3 FROM ruststream.stat_subscription")
+    assert caplog.text.count("failed in attempt") == 3
+    found = sorted(db.failures("concat_ws(' ', function, sqlstate, message)"))
+    assert found == ["charge P0001 ValueError: declined"] + ["mail 00000 421"] * 2
+    assert db.failures("detail ~ ('in ' || function)") == [True] * 3
+    assert db.failures("worker") == [f"{socket.gethostname()}:{os.getpid()}"] * 3
+    assert None not in db.failures("duration")
+    assert "Traceback" not in db.why(1)
 
 
 @pytest.mark.parametrize("delay", ["30 s", -1, float("nan")])

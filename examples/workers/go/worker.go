@@ -295,7 +295,7 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 		}
 	}
 	if o := (Outcome{}); errors.As(err, &o) { // an invalid outcome is a failure of the task
-		err = w.settle(task, "ROW($5, nullif($6, '')::interval, nullif($4, ''))", o.Reason, o.Action, o.Delay)
+		err = w.settle(task, "ROW($5, nullif($6, '')::interval, nullif($4, ''), NULL, NULL, NULL, NULL, NULL)", o.Reason, o.Action, o.Delay)
 	}
 	if err != nil && sqlstate(err) != "55R01" { // without its lease, the task is no longer ours
 		log.Printf("task %s of %s failed: %v", task.ID, task.subscription, err)

@@ -216,7 +216,8 @@ export class Worker {
       if (this.signals > 1) throw new Error("the worker was stopped");
       await this.attempt(delivery).catch((error) => {
         if (!(error instanceof Outcome)) throw error;
-        return this.settle(delivery, "ROW($4, $5, $6)", [error.action, error.delay, error.reason]);
+        const outcome = "ROW($4, $5, $6, NULL, NULL, NULL, NULL, NULL)";
+        return this.settle(delivery, outcome, [error.action, error.delay, error.reason]);
       });
     } catch (error) {
       // An ORM wraps the server's error in its own.

@@ -71,8 +71,11 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 static void
 fail(const RsRun *run, char *id, int attempt, const ErrorData *error)
 {
-	rs_failure_record(run->compiled->subscription,
-					  &(RsDelivery){.row.id_text = id, .row.attempt = attempt}, error);
+	RsDelivery failed = {.row.id_text = id, .row.attempt = attempt};
+
+	/* A crash has happened in an earlier process. */
+	failed.ran.is_here = error->sqlerrcode != ERRCODE_CRASH_SHUTDOWN;
+	rs_failure_record(run->compiled->subscription, &failed, error);
 }
 
 /* Count each written key and each failure as one delivery, as for the rows of a queue. */

@@ -133,7 +133,11 @@ class _Drain:
         async with self.adapter.connection() as connection:
             try:
                 return attempt, await fail(
-                    self.adapter, connection, *task, Failure.of(error)
+                    self.adapter,
+                    connection,
+                    *task,
+                    Failure.of(error),
+                    attempt.seconds(),
                 )
             except Exception as second:
                 if sqlstate(second) != deliveries.LEASE_LOST:

@@ -221,6 +221,9 @@ BEGIN
 				PERFORM ruststream_internal.trace_step('SAVEPOINT ruststream_claim');
 			END IF;
 			call := ruststream_internal.handle(state, s.id, call, ends => state.traces IS NOT true);
+			IF s.batch_size IS NOT NULL OR (call[1]).outcome IS NULL THEN
+				call := ruststream_internal.note_worker(call, clock_timestamp() - call_began);
+			END IF;
 			d := call[1];
 			-- In a batch, the first rows may not have reached the handler.
 			IF s.batch_size IS NOT NULL THEN

@@ -18,7 +18,13 @@ CREATE TYPE ruststream.form AS ENUM ('row_lock', 'lease', 'advisory_lock');
 CREATE TYPE ruststream.outcome AS (
 	action text,
 	delay interval,
-	reason text
+	reason text,
+	-- With the remaining fields, a worker outside the server describes a failure.
+	sqlstate text, -- if the handler has raised an error
+	detail text, -- the traceback
+	worker text, -- "host:pid"
+	duration interval,
+	function text
 );
 
 -- A delivery, as its handler sees it.

@@ -22,7 +22,7 @@ setup
 		IF payload = 'raise' THEN
 			RAISE EXCEPTION 'as the payload says';
 		END IF;
-		RETURN ROW(payload, NULL, NULL)::ruststream.outcome;
+		RETURN ROW(payload, NULL, NULL, NULL, NULL, NULL, NULL, NULL)::ruststream.outcome;
 	END $$;
 
 	CREATE FUNCTION settles() RETURNS trigger LANGUAGE plpgsql AS $$

@@ -189,7 +189,8 @@ recorded AS (
 SELECT (SELECT count(*) FROM ((TABLE failed EXCEPT ALL TABLE recorded) UNION ALL
 	(TABLE recorded EXCEPT ALL TABLE failed)) AS differs)
 	+ (SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'
-		AND message NOT IN ('the first attempt fails', 'the lease expired before the task was settled'))
+		AND message NOT IN ('the first attempt fails', 'the lease expired before the task was settled')
+		AND NOT (message = 'the handler returned retry' AND id::bigint % 6 = 4 AND attempt = 1))
 SQL
 	return;
 }

@@ -75,7 +75,7 @@ foreach my $queue (sort keys %queues)
 		"SELECT deliveries, acked, retried, delayed, dead_lettered, failed FROM ruststream.stat_subscription"
 		  . " WHERE subscription = '$queue'",
 		"$queue: the counters count rows, not batches",
-		join('|', map { $_ * $fifth } 7, 4, 1, 1, 1, 0));
+		join('|', map { $_ * $fifth } 7, 4, 1, 1, 1, 2));
 }
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 

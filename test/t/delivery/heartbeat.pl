@@ -154,8 +154,8 @@ is($node->safe_psql('postgres', "SELECT string_agg(id::text, ' ' ORDER BY id) FR
 is(join(' ', map { begun($_) } 1 .. 3), '1 1 2', 'a row that asked for a retry was delivered twice, the others once');
 is( $node->safe_psql(
 		'postgres', "SELECT lease_lost || ' ' || failed FROM ruststream.stat_subscription WHERE subscription = 'jobs'"),
-	'0 0',
-	'no lease was lost');
+	'0 1',
+	'no lease was lost, and only the retry is a failure');
 is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE $heartbeat AND pid = $pid"),
 	'1', 'the same heartbeat has extended all leases');
 wait_for(

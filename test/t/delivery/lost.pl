@@ -1,4 +1,5 @@
 # In both editions, a claim records an expired lease as a failure, and a dead task keeps its traceback.
+# The counter, the view and the log agree on what a failure is.
 use strict;
 use warnings;
 
@@ -99,7 +100,7 @@ END $$;
 SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', 'lease'), 'fail', max_attempts => 2, workers => 0);
 INSERT INTO jobs (id, payload) VALUES (1, '1'), (2, '2');
 SQL
-	is(sql(crash('jobs') . "CALL ruststream.drain('jobs');" . lost('jobs')), '2|1.1',
+	is(sql(crash('jobs') . "CALL ruststream.drain('jobs');" . lost('jobs')), '3|1.1',
 		"$database: drain records it too");
 	like(
 		sql(q{SELECT headers ->> 'ruststream-reason', headers ->> 'ruststream-detail'
@@ -108,6 +109,44 @@ SQL
 		"$database: a dead task keeps the detail and the context, or the further lines of its reason");
 	is(sql(q{SELECT ruststream.redrive('jobs'); SELECT DISTINCT headers FROM jobs}),
 		"2\n{}", "$database: redrive removes them");
+	is( sql(q{SELECT sqlstate, worker ~ '^pid \d+$', duration IS NOT NULL FROM ruststream.failure
+			WHERE subscription = 'jobs' ORDER BY 1}),
+		"00000|t|t\n55R01||f\nP0001|t|t",
+		"$database: a failure has its worker and duration, but an expired lease blames no worker");
+
+	my $log_start = -s $node->logfile;
+	sql(<<'SQL');
+CREATE FUNCTION answer(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql AS $$
+	SELECT (ARRAY[ruststream.dead_letter(), ruststream.retry_after('1 h', E'busy\nline 1'), ruststream.retry_after('1 h'),
+		ruststream.snooze('1 h'), ruststream.discard('useless'), ruststream.retry()])[payload::integer] $$;
+SELECT ruststream.subscribe('answers', ruststream.create_queue('answers'), 'answer', workers => 0);
+INSERT INTO answers (payload) SELECT to_jsonb(n) FROM generate_series(1, 6) AS n;
+CALL ruststream.drain('answers', 6);
+SQL
+	is( sql(q{SELECT id, message, detail FROM ruststream.failure WHERE subscription = 'answers' ORDER BY id}),
+		"1|the handler returned dead_letter|\n2|busy|line 1\n6|the handler returned retry|",
+		"$database: dead_letter, retry_after with a reason, and retry are failures");
+	is(sql(lost('answers')), '3|', "$database: the counter has the same failures");
+	is(join(' ', slurp_file($node->logfile, $log_start) =~ /"answers": delivery of row (\d) failed/g),
+		'1 2 6', "$database: the log has the same failures");
+
+	is(sql(<<'SQL' . lost('outside')), <<'END' . '3|', "$database: an external worker describes its failures");
+SELECT FROM ruststream.subscribe('outside', ruststream.create_queue('outside', 'lease'), NULL);
+INSERT INTO outside (payload) VALUES ('1'), ('2'), ('3');
+SELECT count(ruststream.settle('outside', id, (ARRAY[
+	ruststream.failed('no', '22012', 'trace', worker => 'web:7', duration => '2 s', function => 'mail'),
+	'(dead_letter,,never,23505,trace,web:8,3 s,bill)', '(retry_after,1 h,later,,trace,web:9,4 s,)'])[id::integer], lease))
+FROM ruststream.claim('outside', 3);
+SELECT sqlstate, message, detail, worker, duration, function FROM ruststream.failure
+WHERE subscription = 'outside' ORDER BY id;
+SELECT (ruststream.failed('no', '22012', 'trace')).action;
+SQL
+3
+22012|no|trace|web:7|00:00:02|mail
+23505|never|trace|web:8|00:00:03|bill
+00000|later|trace|web:9|00:00:04|
+failed
+END
 }
 
 $node->stop;

@@ -188,11 +188,11 @@ if (long_run())
 as('keeper', <<'SQL');
 SET search_path = keeper;
 SELECT ruststream.create_queue('thrown', retention => '0');
-CREATE FUNCTION handle_thrown(job thrown) RETURNS ruststream.outcome LANGUAGE sql AS $$ SELECT ruststream.discard('because') $$;
+CREATE FUNCTION handle_thrown(job thrown) RETURNS ruststream.outcome LANGUAGE sql AS $$ SELECT ruststream.dead_letter('because') $$;
 INSERT INTO thrown (payload) SELECT '{}' FROM generate_series(1, 1200);
 SELECT ruststream.subscribe('thrown', 'thrown', 'handle_thrown');
 SQL
-wait_for_empty($node, 'keeper.thrown', 'all rows are discarded');
+wait_for_empty($node, 'keeper.thrown', 'all rows are dead');
 wait_for(
 	$node,
 	'SELECT count(*) = 1000 FROM ruststream_internal.failure_history',
@@ -212,11 +212,11 @@ BEGIN
 		WHEN 'cancel' THEN
 			PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(3600);
 		ELSE
-			RETURN ruststream.discard('because');
+			RETURN ruststream.dead_letter('because');
 	END CASE;
 END $$;
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
-INSERT INTO jobs (payload) SELECT '{"do": "discard"}' FROM generate_series(1, 2100);
+INSERT INTO jobs (payload) SELECT '{"do": "fail"}' FROM generate_series(1, 2100);
 INSERT INTO jobs (payload) VALUES ('{"do": "count"}'), ('{"do": "cancel"}');
 SQL
 isnt($plain->psql('postgres', "CALL ruststream.drain('jobs')"), 0, 'a drain is cancelled');

@@ -188,7 +188,7 @@ BEGIN
 	IF job.payload->>'end' = 'raise' THEN
 		RAISE EXCEPTION 'as asked';
 	END IF;
-	RETURN ROW(job.payload->>'end', NULL, NULL)::ruststream.outcome;
+	RETURN ROW(job.payload->>'end', NULL, NULL, NULL, NULL, NULL, NULL, NULL)::ruststream.outcome;
 END $$;
 SQL
 app(q{SELECT ruststream.subscribe('dirty', 'dirty', 'leave', on_error => 'discard')});

@@ -18,49 +18,80 @@
 #include "executor/executor.h"
 #include "utils/builtins.h"
 
+/* Return a text field of an outcome, or NULL. */
+static char *
+text_field(HeapTupleHeader outcome, RsOutcomeField field)
+{
+	bool isnull;
+	Datum value = GetAttributeByNum(outcome, field, &isnull);
+
+	return isnull ? NULL : TextDatumGetCString(value);
+}
+
 /*
- * Store the worker's outcome.  The action of ruststream.failed includes the SQLSTATE, for example
- * "failed 22012".  The detail follows after a line break.
+ * Return the code of a SQLSTATE, or P0001 for a missing or invalid one.  An error here would keep
+ * the worker from recording its failure.
  */
+static int
+error_code(const char *state)
+{
+	if (state == NULL || strlen(state) != 5 ||
+		strspn(state, "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ") != 5)
+		return ERRCODE_RAISE_EXCEPTION;
+	return MAKE_SQLSTATE(state[0], state[1], state[2], state[3], state[4]);
+}
+
+/* Store the fields that describe a failure.  With a SQLSTATE, any action reports an error. */
+static void
+read_failure(RsDelivery *delivery, HeapTupleHeader outcome)
+{
+	const char *state = text_field(outcome, RS_FIELD_SQLSTATE);
+	bool isnull;
+	Datum duration = GetAttributeByNum(outcome, RS_FIELD_DURATION, &isnull);
+
+	delivery->ran.has_duration = !isnull;
+	if (!isnull)
+		delivery->ran.duration = *DatumGetIntervalP(duration);
+	delivery->ran.worker = text_field(outcome, RS_FIELD_WORKER);
+	delivery->ran.function = text_field(outcome, RS_FIELD_FUNCTION);
+	delivery->answer.detail = text_field(outcome, RS_FIELD_DETAIL);
+	if (delivery->status == RS_ATTEMPT_ERROR || state != NULL)
+	{
+		char *message = text_field(outcome, RS_FIELD_REASON);
+
+		delivery->error = palloc0(sizeof(ErrorData));
+		delivery->error->sqlerrcode = error_code(state);
+		delivery->error->message = message != NULL ? message : "";
+		delivery->error->detail = delivery->answer.detail;
+	}
+}
+
+/* Store the worker's outcome. */
 static void
 read_answer(RsDelivery *delivery, Datum outcome)
 {
-	static const char failed[] = "failed";
-	bool isnull;
-	Datum value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 1, &isnull);
-	char *word = isnull ? "" : TextDatumGetCString(value);
-	char *line_break = strchr(word, '\n');
-	const char *state;
+	HeapTupleHeader fields = DatumGetHeapTupleHeader(outcome);
+	const char *action = text_field(fields, RS_FIELD_ACTION);
 
 	delivery->error = NULL;
-	delivery->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
-	delivery->status = RS_ATTEMPT_ANSWERED;
-	if (strncmp(word, failed, strlen(failed)) != 0)
+	memset(&delivery->ran, 0, sizeof(delivery->ran));
+	if (action != NULL && strcmp(action, "failed") == 0)
 	{
-		delivery->answer = rs_read_outcome("outside the server", outcome);
+		bool isnull;
+		Datum delay = GetAttributeByNum(fields, RS_FIELD_DELAY, &isnull);
+
+		delivery->status = RS_ATTEMPT_ERROR;
+		delivery->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK, .has_delay = !isnull};
+		if (!isnull)
+			delivery->answer.delay =
+				rs_interval_microseconds(DatumGetIntervalP(delay), "delay", 0, RS_MAX_INTERVAL);
+		read_failure(delivery, fields);
 		return;
 	}
-	delivery->status = RS_ATTEMPT_ERROR;
-	delivery->error = palloc0(sizeof(ErrorData));
-	delivery->error->sqlerrcode = ERRCODE_RAISE_EXCEPTION;
-	if (line_break != NULL)
-	{
-		*line_break = '\0';
-		delivery->error->detail = line_break + 1;
-	}
-	if (strlen(word) == strlen("failed 22012"))
-	{
-		state = word + strlen("failed ");
-		delivery->error->sqlerrcode =
-			MAKE_SQLSTATE(state[0], state[1], state[2], state[3], state[4]);
-	}
-	value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 3, &isnull);
-	delivery->error->message = isnull ? "" : TextDatumGetCString(value);
-	value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 2, &isnull);
-	delivery->answer.has_delay = !isnull;
-	if (!isnull)
-		delivery->answer.delay =
-			rs_interval_microseconds(DatumGetIntervalP(value), "delay", 0, RS_MAX_INTERVAL);
+	delivery->status = RS_ATTEMPT_ANSWERED;
+	delivery->answer = rs_read_outcome("outside the server", outcome);
+	if (delivery->answer.outcome != RS_OUTCOME_ACK && delivery->answer.outcome != RS_OUTCOME_SNOOZE)
+		read_failure(delivery, fields);
 }
 
 /*

@@ -32,10 +32,11 @@
 /* The statement that records a failure.  Each backend prepares it once. */
 static SPIPlanPtr insert_plan;
 
-static const char insert_text[] = "INSERT INTO ruststream_internal.failure_history (at, "
-								  "subscription_id, subscription, queue, row_id, "
-								  "attempt, sqlstate, message, detail, hint, context) "
-								  "VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+static const char insert_text[] =
+	"INSERT INTO ruststream_internal.failure_history (at, "
+	"subscription_id, subscription, queue, row_id, "
+	"attempt, sqlstate, message, detail, hint, context, worker, duration, function) "
+	"VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)";
 
 /*
  * Keep the newest RS_FAILURES_KEPT failures of each subscription, and delete those of deleted
@@ -84,17 +85,29 @@ void
 rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery,
 				  const ErrorData *error)
 {
-	static Oid types[] = {TIMESTAMPTZOID, INT4OID, TEXTOID, OIDOID,  TEXTOID, INT8OID,
-						  TEXTOID,        TEXTOID, TEXTOID, TEXTOID, TEXTOID};
+	static Oid types[] = {TIMESTAMPTZOID, INT4OID, TEXTOID, OIDOID,  TEXTOID, INT8OID,     TEXTOID,
+						  TEXTOID,        TEXTOID, TEXTOID, TEXTOID, TEXTOID, INTERVALOID, TEXTOID};
 	Datum values[lengthof(types)];
 	char nulls[lengthof(types)];
 	MemoryContext save_context = CurrentMemoryContext;
+	const char *message = error->message != NULL ? error->message : "";
+	const char *line_break = strchr(message, '\n');
+	const char *detail = error->detail;
+	const char *worker =
+		delivery->ran.is_here ? psprintf("pid %d", MyProcPid) : delivery->ran.worker;
 	RsIdentity before;
 	int rc;
 
 	/* PL/pgSQL would expect the old type of any other table's column until we exit (engine.c). */
 	if (error->sqlerrcode == ERRCODE_DATATYPE_MISMATCH)
 		ResetPlanCache();
+
+	/* Without a detail, the further lines of a message are usually a traceback. */
+	if (detail == NULL && line_break != NULL && line_break != message)
+	{
+		detail = line_break[1] != '\0' ? line_break + 1 : NULL;
+		message = pnstrdup(message, line_break - message);
+	}
 
 	memset(nulls, ' ', sizeof(nulls));
 	values[0] = TimestampTzGetDatum(GetCurrentTimestamp());
@@ -104,10 +117,14 @@ rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery
 	values[4] = CStringGetTextDatum(delivery->row.id_text);
 	values[5] = Int64GetDatum(delivery->row.attempt);
 	values[6] = CStringGetTextDatum(unpack_sql_state(error->sqlerrcode));
-	values[7] = clipped_text(error->message ? error->message : "");
-	values[8] = optional_text(error->detail, &nulls[8]);
+	values[7] = clipped_text(message);
+	values[8] = optional_text(detail, &nulls[8]);
 	values[9] = optional_text(error->hint, &nulls[9]);
 	values[10] = optional_text(error->context, &nulls[10]);
+	values[11] = optional_text(worker, &nulls[11]);
+	values[12] = PointerGetDatum(&delivery->ran.duration);
+	nulls[12] = delivery->ran.has_duration ? ' ' : 'n';
+	values[13] = optional_text(delivery->ran.function, &nulls[13]);
 
 	rs_become(rs_objects()->owner, &before);
 	PushActiveSnapshot(GetTransactionSnapshot());

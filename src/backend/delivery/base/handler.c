@@ -171,7 +171,7 @@ rs_read_outcome(const char *answerer, Datum outcome)
 	Datum value;
 	char *word;
 
-	value = GetAttributeByNum(header, 1, &isnull);
+	value = GetAttributeByNum(header, RS_FIELD_ACTION, &isnull);
 	word = isnull ? NULL : TextDatumGetCString(value);
 	if (word == NULL || !rs_outcome_find(word, &answer.outcome))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -180,13 +180,13 @@ rs_read_outcome(const char *answerer, Datum outcome)
 				errhint("Make outcomes with ruststream.ack(), retry(), retry_after(), snooze(), "
 						"discard() or dead_letter()."));
 
-	value = GetAttributeByNum(header, 2, &isnull);
+	value = GetAttributeByNum(header, RS_FIELD_DELAY, &isnull);
 	if (!isnull)
 	{
 		answer.has_delay = true;
 		answer.delay = delay_microseconds(DatumGetIntervalP(value));
 	}
-	value = GetAttributeByNum(header, 3, &isnull);
+	value = GetAttributeByNum(header, RS_FIELD_REASON, &isnull);
 	if (!isnull)
 		answer.reason = TextDatumGetCString(value);
 	return answer;

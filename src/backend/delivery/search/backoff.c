@@ -218,7 +218,7 @@ rs_failure_level(RsEngine *engine, int level)
 	SpinLockRelease(&failing->mutex);
 
 	/* By default, a notice reaches the caller, but not the server's log. */
-	if (engine->is_drain)
+	if (engine->is_drain && level == WARNING)
 		return number <= LOGGED_PER_MINUTE ? level : NOTICE;
 	if (left_out > 0)
 		ereport(level,

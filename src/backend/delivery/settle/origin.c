@@ -85,6 +85,8 @@ add_reason(StringInfo object, const RsDelivery *delivery)
 
 	if (is_dead && error != NULL)
 		add_detail(object, traceback_of(error));
+	else if (is_dead && delivery->answer.detail != NULL)
+		add_detail(object, delivery->answer.detail);
 	else if (is_dead && line_break != NULL)
 	{
 		add_detail(object, line_break + 1);

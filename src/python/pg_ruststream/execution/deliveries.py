@@ -3,8 +3,10 @@
 import codecs
 import json
 import math
+import os
 import random
 import re
+import socket
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -26,13 +28,26 @@ TRANSIENT = "40001", "40P01"  # a serialization failure and a deadlock
 CONFLICTS = LOCKED, *TRANSIENT  # with other sessions, so no fault of the task
 
 # The result of ruststream.ack().  The server would parse that function for each task.
-_ACK = "'(ack,,)'"
+_ACK = "'(ack,,,,,,,)'"
 
 _NEEDS_NO_ESCAPE = re.compile("[A-Za-z0-9_.-]+")
 
 # This header has the number of starts that have cost no attempt, a space, and the latest
 # cause.  ruststream.why reports it.
 _INTERRUPTED = "ruststream-interrupted"
+
+
+class Outcome(NamedTuple):
+    """The fields of the type ruststream.outcome."""
+
+    action: str
+    delay: str | None
+    reason: str
+    sqlstate: str | None
+    detail: str | None
+    worker: str
+    duration: str | None
+    function: str
 
 
 class Policy(NamedTuple):
@@ -53,6 +68,7 @@ class Subscription:
     """A subscription that this process serves, as the database describes it."""
 
     name: str
+    worker: str  # "host:pid" as in the heartbeat, also in a child process
     lease: float | None  # in seconds; None with row locks
     lease_column: str | None
     max_attempts: int | None
@@ -248,6 +264,7 @@ async def load(
     """Read and check these subscriptions, by default all that the code defines."""
     query = "SELECT to_regnamespace('ruststream') IS NOT NULL"
     [(is_installed,)] = await adapter.run(connection, query)
+    worker = f"{socket.gethostname()}:{os.getpid()}"
     found = []
     for name in names or [*definitions.queues, *tasks.handlers]:
         if name not in definitions.queues and name not in tasks.handlers:
@@ -257,7 +274,7 @@ async def load(
         rows = is_installed and await adapter.run(connection, _DESCRIBE + quote(name))
         if not rows:
             raise LookupError(await _explain_missing(adapter, connection, name))
-        subscription = Subscription(name, *rows[0])
+        subscription = Subscription(name, worker, *rows[0])
         for handler in subscription.handlers():
             if handler.timeout and not subscription.lease:
                 raise ValueError(f"{name}: timeout needs a queue with leases")
@@ -294,11 +311,13 @@ def _literal(text: str | None) -> str:
     return f"'{text}'" if text and _NEEDS_NO_ESCAPE.fullmatch(text) else quote(text)
 
 
-def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
-    """Return the statement that applies an outcome.  It says whether the task has ended."""
-    call = f"ruststream.{outcome}({', '.join(map(quote, values))})"
+def settlement(delivery: Delivery, outcome: Outcome | None = None) -> str:
+    """Return the statement that applies an outcome, by default an ack.
+
+    Its result says whether the task has ended.
+    """
     name, id = _literal(delivery.subscription), _literal(delivery.id)
-    answer = _ACK if outcome == "ack" else call
+    answer = f"ROW({', '.join(map(quote, outcome))})" if outcome else _ACK
     return (
         f"SELECT ruststream.settle({name}, {id}, {answer}, {_literal(delivery.lease)})"
     )

@@ -21,6 +21,7 @@ from .deliveries import (
     CONFLICTS,
     LEASE_LOST,
     READ_ONLY,
+    Outcome,
     Policy,
     Subscription,
     label,
@@ -29,7 +30,9 @@ from .deliveries import (
 )
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_MAX_DETAIL = 8000  # characters; the server stores no more
+_MAX_DETAIL = 8000  # bytes; the server stores no more
+_MAX_MESSAGE = 1000  # characters
+_RAISED = "P0001"  # the SQLSTATE of an exception that has none
 
 _STORED_LIMIT = """SELECT max_attempts FROM ruststream.subscriptions
     WHERE name OPERATOR(pg_catalog.=) """
@@ -75,7 +78,6 @@ class Failure:
     is_final: bool = False  # A retry would not help.
     is_unknown: bool = False  # The process lacks the task's function.
     is_transient: bool = False  # The task may start again within its attempt.
-    has_cause: bool = False  # Another exception has led to a Retry or DeadLetter.
 
     @classmethod
     def of(cls, error: BaseException) -> Self:
@@ -86,18 +88,15 @@ class Failure:
             text = f"{error}"
             detail = "".join(traceback.format_exception(*_exc_info(error)))
             detail = detail[-_MAX_DETAIL:]
-            has_cause = error.__cause__ is not None or error.__context__ is not None
             if isinstance(error, Snooze):
                 return cls("snooze", text, path, detail, _interval(error.delay))
             if isinstance(error, Retry):
                 delay = _interval(error.delay)
-                return cls(
-                    "retry_after", text, path, detail, delay, has_cause=has_cause
-                )
+                return cls("retry_after", text, path, detail, delay)
             if isinstance(error, Discard):
                 return cls("discard", text, path, detail)
             if isinstance(error, DeadLetter):
-                return cls("dead_letter", text, path, detail, has_cause=has_cause)
+                return cls("dead_letter", text, path, detail)
             if isinstance(error, UnknownTask):
                 return cls("failed", text, path, detail, is_unknown=True)
             code = sqlstate(error)
@@ -111,27 +110,39 @@ class Failure:
 
 
 def _outcome(
-    subscription: Subscription, delivery: Delivery, policy: Policy, failure: Failure
-) -> tuple[Any, ...]:
-    """Return the name and the arguments of the outcome in SQL."""
-    reason = subscription.storable(failure.reason)
-    detail = subscription.storable(failure.detail)
-    delay = failure.delay or subscription.delay(delivery, policy)
+    subscription: Subscription,
+    delivery: Delivery,
+    policy: Policy,
+    failure: Failure,
+    seconds: float,
+) -> Outcome:
+    """Return the outcome for the server."""
+    action, reason, code = failure.outcome, failure.reason, None
+    delay = failure.delay
+    if action != "snooze":
+        delay = delay or subscription.delay(delivery, policy)
     is_last = delivery.attempt >= policy.max_attempts
     is_last |= failure.is_final and subscription.has_dead_letters
-    if failure.outcome == "snooze":
-        return "snooze", failure.delay
-    if failure.outcome == "discard":
-        return "discard", reason
-    if failure.outcome == "retry_after" and not is_last:
-        return "retry_after", delay, reason
-    # The server takes the further lines of a dead task's reason as its detail.
-    if failure.outcome in ("retry_after", "dead_letter"):
-        return "dead_letter", f"{reason}\n{detail}" if failure.has_cause else reason
-    if is_last and delivery.attempt != subscription.max_attempts:
-        # The server would retry.
-        return "dead_letter", f"{reason}\n{detail}"
-    return "failed", reason, failure.sqlstate, detail, delay
+    if action == "failed":
+        code = subscription.storable(failure.sqlstate or _RAISED)
+        if is_last and delivery.attempt != subscription.max_attempts:
+            action = "dead_letter"  # The server would retry.
+    elif action == "retry_after" and is_last:
+        action = "dead_letter"
+    if failure.detail and action != "discard":
+        # The traceback repeats the exception's text.
+        reason = reason.lstrip().partition("\n")[0][:_MAX_MESSAGE]
+    detail = subscription.storable(failure.detail).encode()[-_MAX_DETAIL:]
+    return Outcome(
+        action,
+        delay,
+        subscription.storable(reason),
+        code,
+        detail.decode(errors="ignore") or None,
+        subscription.storable(subscription.worker),
+        _interval(timedelta(seconds=seconds)),
+        subscription.storable(task_name(delivery)),
+    )
 
 
 async def fail(
@@ -141,10 +152,12 @@ async def fail(
     delivery: Delivery,
     policy: Policy,
     failure: Failure,
+    seconds: float,
     on_settled: Callable[[], None] = lambda: None,
 ) -> bool:
     """Settle a delivery whose writes were rolled back.  Return true if the task has ended.
 
+    The attempt has run for that many seconds.
     on_settled can log the failure, which then precedes the line about a dead task.
     """
 
@@ -156,8 +169,8 @@ async def fail(
                 query = _STORED_LIMIT + quote(subscription.name)
                 for (limit,) in await adapter.run(connection, query):
                     stored = replace(subscription, max_attempts=limit)
-            outcome = _outcome(stored, delivery, policy, failure)
-            statement = settlement(delivery, *outcome)
+            outcome = _outcome(stored, delivery, policy, failure, seconds)
+            statement = settlement(delivery, outcome)
             [(has_ended,)] = await adapter.run(connection, statement)
             detail = subscription.storable(failure.detail or failure.reason)
             records = results.fail(delivery, failure.class_path, detail, has_ended)
@@ -166,7 +179,7 @@ async def fail(
             if not has_ended and (saving := unknown.save_first_due(delivery)):
                 await adapter.run(connection, *saving)
         on_settled()
-        action = subscription.on_error if outcome[0] == "failed" else outcome[0]
+        action = subscription.on_error if outcome.action == "failed" else outcome.action
         if has_ended and action != "discard":
             log.error("%s is dead: fix the cause, and redrive it", label(delivery))
         return has_ended

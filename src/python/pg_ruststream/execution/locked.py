@@ -104,6 +104,7 @@ class LockedQueue:
             delivery,
             attempt.policy,
             Failure.of(error),
+            attempt.seconds(),
         )
         del self.unreported[delivery.id]
         return has_ended

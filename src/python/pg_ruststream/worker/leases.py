@@ -339,7 +339,9 @@ class Leases:
         adapter = Blocking(self.session)
         task = job.subscription, job.delivery, job.policy
         with self.session.connection() as connection:
-            run_blocking(fail(adapter, connection, *task, failure, log_error))
+            run_blocking(
+                fail(adapter, connection, *task, failure, job.seconds, log_error)
+            )
 
     def on_settle_error(self, lease: Lease, error: Exception) -> None:
         if sqlstate(error) in CONFLICTS:
