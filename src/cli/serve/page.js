@@ -446,7 +446,8 @@ function subject(row) {
 /* Show a subscription in the overview.  The explanation of a problem is long, so it gets a line of its own. */
 function subscriptionRow(row) {
 	const hasProblem = ['ill', 'late'].includes(health(row));
-	const problem = row.state === 'failing' && row.last_error ? `last error: ${row.last_error}` : row.explanation;
+	// The explanation of failing keys does not quote their error.
+	const problem = hasKeys(row) && row.state === 'failing' && row.last_error ? `last error: ${row.last_error}` : row.explanation;
 	return h('a', {class: 'row ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time || hasProblem ? subject(row) : row.explanation ?? subject(row))),
 		chart(row), row.schedule ? scheduleMetrics(row) : metrics(row), hasProblem && h('p', {class: 'problem'}, problem), progressPart(row));
