@@ -85,9 +85,9 @@ answer_overview(tables *me)
 		const char *name = text_of(row, "subscription");
 
 		json_object_set_new(row, "oldest", seconds_since(me, text_of(row, "since")));
-		json_object_update(row, find_member(counters, "subscription", name));
-		json_object_update(row, find_member(settings, "subscription", name));
-		json_object_update(row, find_member(failures, "subscription", name));
+		json_object_update_missing(row, find_member(counters, "subscription", name));
+		json_object_update_missing(row, find_member(settings, "subscription", name));
+		json_object_update_missing(row, find_member(failures, "subscription", name));
 	}
 	return json_pack("{s:s, s:s, s:o}", "database", me->db->url.database, "server",
 					 me->db->driver->dialect == RS_DIALECT_SQLITE ? "SQLite" : "MySQL or MariaDB",
