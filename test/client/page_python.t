@@ -105,7 +105,10 @@ shows(
 	qr{next run.*Europe/Berlin\)\s+0 3 1 1 \*.*last run (just now|\N+ ago)\s+failed}s,
 	'.. and has the times and the last run of a schedule');
 shows('[data-key^=Workers] li:has(.ill)', qr/5 failed in 5 min.*process $pid\b/s, 'a worker with failures is marked');
-shows('[data-key^=Workers] li:not(:has(.ill))', qr/process (?!$pid\b)/, '.. and the other one is not');
+shows(
+	'[data-key^=Workers] li:has([href="#default"]):not(:has(.ill))',
+	qr/process (?!$pid\b)/,
+	'.. and the other one is not');
 app(q{SELECT ruststream.publish('ruststream_tasks.task', '{}', 'defualt')});
 shows('.notice', qr/^ruststream_tasks\.task .*without a subscription: defualt/, 'a misspelled group gets a warning');
 inspect('overview');
