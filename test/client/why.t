@@ -120,6 +120,7 @@ sub check_tasks
 	execute(remedy('mail', add('mail'), qr/^no_workers: /));
 	has_started($id);
 	is(remedy('mail', $id, qr/^completed: .* at 20.*, after 1 attempt\.$/), undef, "$engine: .. which needs no remedy");
+	remedy('mail', "${id}abc", qr/^gone: There is no task ${id}abc/);
 	is_cured('mail', add('mail', due => $later), qr/^not_due: .* until 2100/);
 	is_cured('mail', add('mail', due => 1700000000), qr/^broken: .* '1700000000' is unreadable/) if !$server;
 	is_cured('mail', add('mail', lease => $later), qr/^leased: .* until 2100/);

@@ -43,6 +43,7 @@ typedef struct inquiry
 	int cause;
 	const char *sentence;
 	const char *remedy;
+	bool has_invalid_id; /* the database takes the given text for the id of another task */
 } inquiry;
 
 #define PRINT(...) rs_print(&why->me->arena, __VA_ARGS__)
@@ -82,13 +83,19 @@ read_task(inquiry *why, const char *id)
 		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after", "due") ", "
 		IF_LATER("locked_until", "locked_until") ", " COLUMN("attempt")
 		", [processed_at:CASE WHEN {processed_at} IS NOT NULL THEN " OUTCOME " END][!processed_at:NULL]"
-		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL]"
+		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL], {id}"
 		" FROM {table} AS ruststream_row WHERE {id} = :id";
 	/* clang-format on */
 
 	why->id = id;
 	why->task = find_row(
-		why, "id,group,partition_key,headers,ended,due,lease,attempt,state,lock_key", template);
+		why, "id,group,partition_key,headers,ended,due,lease,attempt,state,lock_key,stored_id",
+		template);
+	/* For MySQL, the text "12x" equals the number 12. */
+	why->has_invalid_id = json_is_integer(json_object_get(why->task, "stored_id")) &&
+						  !is_equal(text_of(why->task, "id"), id);
+	if (why->has_invalid_id)
+		why->task = NULL;
 	if (text_of(why->task, "id") != NULL)
 		why->id = text_of(why->task, "id");
 }
@@ -146,7 +153,7 @@ is_uncommitted(inquiry *why)
 {
 	const char *who;
 
-	if (why->task != NULL)
+	if (why->task != NULL || why->has_invalid_id)
 		return false;
 	who = tables_inserter(why->me, why->plan, why->id).who;
 	if (who == NULL)
