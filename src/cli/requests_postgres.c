@@ -206,14 +206,15 @@ is_due(void *arg, int *socket)
 static bool
 extend_together(worker *me, rs_slot **slots, int count)
 {
-	if (!run_for_slots(me, "SELECT ruststream.extend($1, id, lease)" HELD, slots, count))
+	static const char sql[] =
+		"SELECT token," REMAINING_LEASE
+		" FROM (SELECT ruststream.extend($1, id, lease) AS token" HELD ") AS extended";
+
+	if (!run_for_slots(me, sql, slots, count))
 		return false;
 	for (int i = 0; i < count; i++)
-	{
-		task *one = task_of(slots[i]);
-
-		(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, i, 0));
-	}
+		read_lease(me, task_of(slots[i]), i, 0);
+	me->slots.lease = me->lease;
 	return true;
 }
 

@@ -15,6 +15,19 @@ is_leased(const task *one)
 	return one->lease[0] != '\0';
 }
 
+/*
+ * Read a task's token from a column of the last result, and REMAINING_LEASE from the next column.
+ * A user may have shortened the lease since we loaded the settings, but not below a second.
+ */
+void
+read_lease(worker *me, task *one, int row, int column)
+{
+	int64_t remaining = atoll(PQgetvalue(me->result, row, column + 1));
+
+	(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, row, column));
+	me->lease = MIN(me->lease, MAX(remaining, RS_SECOND));
+}
+
 /* Begin a transaction, which may stay open as long as a program runs. */
 static bool
 begin(worker *me)
@@ -54,7 +67,8 @@ claim_tasks(worker *me, int most)
 	if (!begin(me) ||
 		!run_sql(me,
 				 "SELECT id, attempt, coalesce(payload, \"row\"), coalesce(headers, '{}'),"
-				 " lease, payload IS NULL FROM ruststream.claim($1, $2)",
+				 " token," REMAINING_LEASE ", payload IS NULL"
+				 " FROM (SELECT *, lease AS token FROM ruststream.claim($1, $2)) AS claimed",
 				 PARAMETERS(me->thread->name, limit)))
 		return false;
 	me->claimed_at = me->extended_at = rs_monotonic();
@@ -77,8 +91,8 @@ claim_tasks(worker *me, int most)
 			.payload_length = (size_t) PQgetlength(me->result, i, 2),
 			.headers = rs_copy(&me->arena, PQgetvalue(me->result, i, 3)),
 		};
-		(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, i, 4));
-		one->is_whole_row = PQgetvalue(me->result, i, 5)[0] == 't';
+		read_lease(me, one, i, 4);
+		one->is_whole_row = PQgetvalue(me->result, i, 6)[0] == 't';
 		/* A NULL payload must not reveal the row's other columns to a receiver. */
 		if (one->is_whole_row && me->has_payload_column && rs_is_http(me->program))
 		{

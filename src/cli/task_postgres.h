@@ -13,6 +13,12 @@
 /* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
 #define SETTLE_TRIES 30
 
+/* The microseconds until the lease "token" expires.  A token is that time, counted from 1970. */
+#define REMAINING_LEASE                                                                            \
+	" token::pg_catalog.int8 OPERATOR(pg_catalog.-)"                                               \
+	" (extract(epoch FROM pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1000000)"
+
+extern void read_lease(worker *me, task *one, int row, int column);
 extern bool is_leased(const task *one);
 extern bool is_throttled(worker *me);
 extern bool await_task(worker *me, const char *name);

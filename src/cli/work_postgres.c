@@ -29,10 +29,11 @@ extend_leases(worker *me, int first)
 	{
 		/* Do not wait long for a locked row, because this thread also watches the handler. */
 		if (run_for_task(me, one,
-						 "SELECT ruststream.extend($1, $2, $3)"
-						 " FROM pg_catalog.set_config('lock_timeout', '1s', true)",
+						 "SELECT token," REMAINING_LEASE
+						 " FROM (SELECT ruststream.extend($1, $2, $3) AS token"
+						 " FROM pg_catalog.set_config('lock_timeout', '1s', true)) AS extended",
 						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
-			(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, 0, 0));
+			read_lease(me, one, 0, 0);
 		else if (me->error.code == RUSTSTREAM_UNAVAILABLE)
 			break;
 	}

@@ -219,6 +219,19 @@ is(stop($worker), 0, '.. until SIGTERM');
 
 # ------------------------------------------------------------------- programs
 
+# The trigger shortens the lease after the worker has read its settings, and before the second claim.
+fresh('lease', 'NULL', "lease => '1 h'");
+publish(1, 2);
+app(q{CREATE FUNCTION shorten() RETURNS trigger LANGUAGE plpgsql
+		AS $$BEGIN PERFORM ruststream.alter_subscription('s', lease => '1 s'); RETURN NULL; END$$},
+	'CREATE TRIGGER shorten AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION shorten()');
+$worker = start({}, 'work', $url, qw(s --drain --exec), "[ \$RUSTSTREAM_ID = 1 ] && exit; $WAITS");
+appears("$place/2");
+my $expiry = app('SELECT locked_until FROM jobs');
+shows("SELECT locked_until > '$expiry' FROM jobs", 't', 'a shortened lease is renewed earlier');
+let_finish();
+finish($worker);
+
 for my $form (qw(row_lock lease))
 {
 	fresh($form, 'NULL');

@@ -31,9 +31,9 @@ type Task struct {
 
 	subscription       string
 	lease              atomic.Pointer[string]
-	seconds            int    // the length of the lease
-	exhausted, suspect bool   // it has had max_attempts; this is its last attempt, and follows a crash
-	tx                 pgx.Tx // nil until Begin
+	seconds            atomic.Int32 // the length of the lease
+	exhausted, suspect bool         // it has had max_attempts; this is its last attempt, and follows a crash
+	tx                 pgx.Tx       // nil until Begin
 	acked              chan bool
 }
 
@@ -74,6 +74,9 @@ const (
 	beginSQL = "BEGIN; DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
 	// A locked row must not occupy a connection that all tasks share.
 	noWait = " FROM set_config('lock_timeout', '10 ms', true)"
+	// A user may have changed the length of leases. The token is the lease's expiry, in microseconds since 1970.
+	extendSQL = `SELECT lease, greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int
+		FROM (SELECT ruststream.extend($1, $2, $3) AS lease` + noWait + ") AS extended"
 )
 
 // own is the context of the worker's statements. No signal interrupts them, and the guard ignores them.
@@ -266,7 +269,10 @@ func (w *Worker) claim(name string, limit int) (tasks []*Task, err error) {
 		tasks, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*Task, error) {
 			t := &Task{subscription: name, acked: make(chan bool)}
 			t.lease.Store(new(string))
-			return t, row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), t.lease.Load(), &t.seconds, &t.exhausted, &t.suspect)
+			var seconds int32
+			err := row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), t.lease.Load(), &seconds, &t.exhausted, &t.suspect)
+			t.seconds.Store(seconds)
+			return t, err
 		})
 		for _, task := range tasks {
 			if task.suspect && len(tasks) > 1 {
@@ -338,7 +344,7 @@ func (w *Worker) attempt(ctx context.Context, task *Task) error {
 func (w *Worker) commit(task *Task, extended chan bool) error {
 	select {
 	case <-extended:
-	case <-time.After(time.Duration(task.seconds) * time.Second / 10):
+	case <-time.After(time.Duration(task.seconds.Load()) * time.Second / 10):
 		// In a full pooler, the extension waits for our connection, so the old lease is valid. If not, the ack fails.
 	}
 	var batch pgx.Batch
@@ -383,14 +389,16 @@ func (w *Worker) extend(ctx context.Context, task *Task) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(time.Duration(task.seconds) * time.Second / 3):
+		case <-time.After(time.Duration(task.seconds.Load()) * time.Second / 3):
 		}
 		var lease string
+		var seconds int32
 		limit, cancel := context.WithTimeout(own, 10*time.Second)
-		err := w.control.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)"+noWait, task.subscription, task.ID, *task.lease.Load()).Scan(&lease)
+		err := w.control.QueryRow(limit, extendSQL, task.subscription, task.ID, *task.lease.Load()).Scan(&lease, &seconds)
 		cancel()
 		if err == nil {
 			task.lease.Store(&lease)
+			task.seconds.Store(seconds)
 		} else if sqlstate(err) == "55R01" {
 			return err
 		} else {

@@ -46,6 +46,12 @@ const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const BEGIN = `BEGIN; SET LOCAL client_connection_check_interval = '1 s';
   DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')`;
+// A locked row raises 55P03, to free the shared connection.
+const NO_WAIT = "FROM set_config('lock_timeout', '10 ms', true)";
+// A user may have changed the length of leases. The token is the expiry, in microseconds since 1970.
+const EXTEND = `SELECT lease,
+  greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int AS seconds
+  FROM (SELECT ruststream.extend($1, $2, $3) AS lease ${NO_WAIT}) AS extended`;
 const ACK = "SELECT ruststream.settle($1, $2, lease => $3)";
 const WAIT = "CALL ruststream.wait($1::text[], '1 s', NULL)";
 const HEARTBEAT = "SELECT ruststream.heartbeat($1, $2, $3, $4)";
@@ -286,7 +292,8 @@ export class Worker {
     const { subscription, id } = delivery;
     while (await sleep((delivery.seconds * 1000) / 3, true, { signal }).catch(ignore)) {
       try {
-        delivery.lease = await this.call("extend($1, $2, $3)", subscription, id, delivery.lease);
+        const { rows } = await this.control.query(EXTEND, [subscription, id, delivery.lease]);
+        Object.assign(delivery, rows[0]);
       } catch (error) {
         if (sqlstate(error) === "55R01") throw error;
         console.warn(`cannot extend the lease of task ${id} of ${subscription}:`, error);
@@ -332,9 +339,9 @@ export class Worker {
     }
   }
 
-  /** Call a function of ruststream. A locked row raises 55P03, to free the shared connection. */
+  /** Call a function of ruststream, without waiting for a locked row. */
   private async call(call: string, ...values: unknown[]) {
-    const text = `SELECT ruststream.${call} AS result FROM set_config('lock_timeout', '10 ms', true)`;
+    const text = `SELECT ruststream.${call} AS result ${NO_WAIT}`;
     return (await this.control.query(text, values)).rows[0].result;
   }
 }
