@@ -106,6 +106,15 @@ on_each_engine
 
 	must('resume', $url, 'hook');
 	is($status->('hook'), 'running', 'resume ends failing');
+	$sql->("UPDATE jobs SET due = $now WHERE kind = 'hook'");
+	answer(503) for 1 .. 3;
+	eventually { $counter->('hook', 'failed') == 6 };
+	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
+	like($status->('hook'), qr/^failing: /, 'an outage that goes on after resume is failing again');
+	must('cancel', $url, 'jobs', $_) for 1, 2;
+	like($status->('hook'), qr/^failing: /, '.. while a failed task remains');
+	must('cancel', $url, 'jobs', 3);
+	is($status->('hook'), 'running', '.. but not after all of them were cancelled');
 	$subscribe->(qw(nightly --schedule @yearly --exec true));
 	$start_run->('nightly');
 	ok(eventually { $status->('nightly') eq 'running' }, 'so does the success of a later run');

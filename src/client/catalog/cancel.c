@@ -86,6 +86,60 @@ wait_for_new_tokens(rs_session *session, const rs_value *task)
 	return true;
 }
 
+/* Read the group of the locked row.  It is NULL if the queue has no groups. */
+static bool
+read_group(rs_session *session, cancelling *work, rs_value *group)
+{
+	rs_rows found = {.arena = &work->plan.arena};
+	const char *query;
+
+	*group = RS_VALUE_NULL;
+	if (work->plan.queue.group_column == NULL)
+		return true;
+	query = rs_render(session->driver->dialect, &work->plan,
+					  "SELECT {group} FROM {table} WHERE {id} = ?");
+	if (!rs_check_memory(session, found.arena) || !rs_query(session, &found, query, &work->id, 1))
+		return false;
+	if (found.count > 0)
+		*group = rs_text(found.row[0][0].text);
+	return true;
+}
+
+/*
+ * Clear the score of each subscription of a cancelled task's group that has no unfinished task
+ * left.  No completion could lower that score, so the subscription would stay "failing".
+ */
+static bool
+clear_scores(rs_session *session, rs_plan *plan, rs_value group)
+{
+	static const char with_score[] =
+		"SELECT name, COALESCE(group_name, name) FROM ruststream_subscription"
+		" JOIN ruststream_counter ON subscription = name WHERE queue = ? AND score > 0"
+		" AND (? = 0 OR COALESCE(group_name, name) = ? OR dead_letter = ?)";
+	static const char clear[] = "UPDATE ruststream_counter SET score = 0 WHERE subscription = ?";
+	const char *unfinished = rs_render(session->driver->dialect, plan,
+									   "SELECT 1 FROM {table} WHERE 1 = 1[group: AND {group} = ?]"
+									   "[processed_at: AND {processed_at} IS NULL] LIMIT 1");
+	bool has_groups = plan->queue.group_column != NULL;
+	rs_rows found = {.arena = &plan->arena};
+
+	if (!rs_check_memory(session, &plan->arena) ||
+		!rs_query(session, &found, with_score,
+				  RS_VALUES(rs_text(plan->table.name), rs_integer(has_groups), group, group)))
+		return false;
+	for (int i = 0; i < found.count; i++)
+	{
+		rs_value name = rs_text(found.row[i][0].text);
+		rs_value own_group = rs_text(found.row[i][1].text);
+
+		if (!rs_query(session, NULL, unfinished, &own_group, has_groups ? 1 : 0))
+			return false;
+		if (session->found == 0 && !rs_query(session, NULL, clear, &name, 1))
+			return false;
+	}
+	return true;
+}
+
 /* Lock the row and end it, in the open transaction. */
 static bool
 end_task(rs_session *session, void *arg)
@@ -93,6 +147,7 @@ end_task(rs_session *session, void *arg)
 	cancelling *work = arg;
 	rs_binding with = rs_binding_of(session, &work->plan);
 	rs_rows task = {.arena = &work->plan.arena};
+	rs_value group;
 
 	with.value[RS_PARAM_ID] = work->id;
 	if (!rs_run_one(&with, RS_OP_CANCEL, 0, &task))
@@ -102,7 +157,7 @@ end_task(rs_session *session, void *arg)
 		return true;
 	if (!wait_for_new_tokens(session, task.row[0]))
 		return false;
-	if (!write_end(&with, work->reason))
+	if (!read_group(session, work, &group) || !write_end(&with, work->reason))
 		return false;
 	if (!rs_run_one(&with, RS_OP_CANCEL, 0, NULL))
 		return false;
@@ -110,6 +165,8 @@ end_task(rs_session *session, void *arg)
 		return rs_raise(session, RUSTSTREAM_DATABASE, "55000",
 						"Change the trigger of the queue that keeps the row.",
 						"the cancellation of row %s was undone", work->id_text);
+	if (!clear_scores(session, &work->plan, group))
+		return false;
 	/* With row locks, no handler runs any more. */
 	if (rs_table_keeps_ended(&work->plan.table) || work->plan.form == RS_FORM_ROW_LOCK)
 		return true;
