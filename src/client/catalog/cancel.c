@@ -114,9 +114,9 @@ clear_scores(rs_session *session, rs_plan *plan, rs_value group)
 {
 	static const char with_score[] =
 		"SELECT name, COALESCE(group_name, name) FROM ruststream_subscription"
-		" JOIN ruststream_counter ON subscription = name WHERE queue = ? AND score > 0"
+		" JOIN ruststream_counter ON subscription = name WHERE queue = ?"
+		" AND (score > 0 OR counts_all <> 0)"
 		" AND (? = 0 OR COALESCE(group_name, name) = ? OR dead_letter = ?)";
-	static const char clear[] = "UPDATE ruststream_counter SET score = 0 WHERE subscription = ?";
 	const char *unfinished = rs_render(session->driver->dialect, plan,
 									   "SELECT 1 FROM {table} WHERE 1 = 1[group: AND {group} = ?]"
 									   "[processed_at: AND {processed_at} IS NULL] LIMIT 1");
@@ -129,12 +129,15 @@ clear_scores(rs_session *session, rs_plan *plan, rs_value group)
 		return false;
 	for (int i = 0; i < found.count; i++)
 	{
-		rs_value name = rs_text(found.row[i][0].text);
 		rs_value own_group = rs_text(found.row[i][1].text);
+		rs_health cleared = {0};
 
 		if (!rs_query(session, NULL, unfinished, &own_group, has_groups ? 1 : 0))
 			return false;
-		if (session->found == 0 && !rs_query(session, NULL, clear, &name, 1))
+		if (session->found > 0)
+			continue;
+		if (!session->driver->now(session, &cleared.progress_at) ||
+			!rs_write_health(session, found.row[i][0].text, cleared))
 			return false;
 	}
 	return true;

@@ -79,6 +79,8 @@ extern bool rs_bind_headers(rs_binding *with, rs_arena *arena, struct json_t *he
 
 /* status.c: read the score of a subscription, which is all zeros before its first delivery. */
 extern bool rs_read_health(rs_session *session, const char *name, rs_health *health);
+/* Replace the score.  The subscription must have its row in ruststream_counter. */
+extern bool rs_write_health(rs_session *session, const char *name, rs_health health);
 /*
  * Store the state for the view ruststream_status, unless a worker has just done so.  Call this
  * outside of a transaction.  It ignores errors, because the next heartbeat tries again.

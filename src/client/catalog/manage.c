@@ -359,14 +359,19 @@ static bool
 resume_subscription(rs_session *session, void *plan)
 {
 	static const char update[] =
-		"UPDATE ruststream_counter SET score = 0, progress_at = ? WHERE subscription = ?";
+		"UPDATE ruststream_counter SET progress_at = ? WHERE subscription = ?";
 	static const char insert[] =
 		"INSERT INTO ruststream_counter (progress_at, subscription) VALUES (?, ?)";
 	rs_value name = rs_text(((rs_plan *) plan)->subscription.name);
+	rs_health health;
 	int64_t now;
 
+	/* Create or lock the counter's row first, because workers also change the score. */
 	if (!session->driver->now(session, &now) ||
 		!rs_put(session, update, insert, RS_VALUES(rs_integer(now), name)))
+		return false;
+	if (!rs_read_health(session, name.text, &health) ||
+		!rs_write_health(session, name.text, rs_health_after_resume(health, now)))
 		return false;
 	return change_subscription(
 		session, plan,

@@ -74,7 +74,7 @@ check_served(rs_session *session, const rs_plan *plan, ruststream_status *status
 bool
 rs_read_health(rs_session *session, const char *name, rs_health *health)
 {
-	static const char query[] = "SELECT score, reached_at, failed_at, progress_at"
+	static const char query[] = "SELECT score, reached_at, failed_at, progress_at, counts_all"
 								" FROM ruststream_counter WHERE subscription = ?";
 	rs_arena arena = {0};
 	rs_rows stored = {.arena = &arena};
@@ -85,9 +85,23 @@ rs_read_health(rs_session *session, const char *name, rs_health *health)
 		*health = (rs_health){.score = (int) stored.row[0][0].integer,
 							  .reached_at = stored.row[0][1].integer,
 							  .failed_at = stored.row[0][2].integer,
-							  .progress_at = stored.row[0][3].integer};
+							  .progress_at = stored.row[0][3].integer,
+							  .counts_all = stored.row[0][4].integer != 0};
 	rs_arena_free(&arena);
 	return done;
+}
+
+bool
+rs_write_health(rs_session *session, const char *name, rs_health health)
+{
+	static const char update[] =
+		"UPDATE ruststream_counter SET score = ?, reached_at = ?, failed_at = ?, progress_at = ?,"
+		" counts_all = ? WHERE subscription = ?";
+
+	return rs_execute(session, NULL, update,
+					  RS_VALUES(rs_integer(health.score), rs_integer(health.reached_at),
+								rs_integer(health.failed_at), rs_integer(health.progress_at),
+								rs_integer(health.counts_all), rs_text(name)));
 }
 
 /* Find the longest wait of a due task.  While a schedule runs, its next time counts as one. */

@@ -59,8 +59,7 @@ static bool
 update_health(const ruststream_worker *worker, const rs_health_event *events, int count)
 {
 	static const char update[] =
-		"UPDATE ruststream_counter SET score = ?, reached_at = ?, failed_at = ?, progress_at = ?,"
-		" counted_at = ? WHERE subscription = ?";
+		"UPDATE ruststream_counter SET counted_at = ? WHERE subscription = ?";
 	rs_session *session = worker->handle->session;
 	bool is_schedule = worker->plan.subscription.schedule != NULL;
 	rs_health health;
@@ -72,10 +71,8 @@ update_health(const ruststream_worker *worker, const rs_health_event *events, in
 		return false;
 	for (int i = 0; i < count; i++)
 		health = rs_health_after(health, events[i], is_schedule, now);
-	return rs_execute(session, NULL, update,
-					  RS_VALUES(rs_integer(health.score), rs_integer(health.reached_at),
-								rs_integer(health.failed_at), rs_integer(health.progress_at),
-								rs_integer(now), rs_text(worker->name)));
+	return rs_write_health(session, worker->name, health) &&
+		   rs_execute(session, NULL, update, RS_VALUES(rs_integer(now), rs_text(worker->name)));
 }
 
 /* Add to the subscription's counters, and delete all but the newest 1,000 failures. */

@@ -126,6 +126,7 @@ CREATE TABLE ruststream_counter (
 	reached_at INTEGER NOT NULL DEFAULT 0,
 	failed_at INTEGER NOT NULL DEFAULT 0,
 	progress_at INTEGER NOT NULL DEFAULT 0,
+	counts_all INTEGER NOT NULL DEFAULT 0,
 	counted_at INTEGER NOT NULL DEFAULT 0
 );
 
