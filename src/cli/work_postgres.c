@@ -63,6 +63,7 @@ call_handler(worker *me)
 		.program = me->program,
 		.tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
 		.answers = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
+		.arena = &me->arena,
 		.is_batch = me->batch_size > 0,
 		.has_json = true,
 		.is_cancelled = watch_handler,

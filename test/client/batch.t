@@ -130,9 +130,9 @@ sub answers
 	my $attempt = $form eq 'row_lock' ? 1 : 2;
 	is(dead(), "dead $attempt, unreadable $attempt", '.. including dead letters');
 	is( one('SELECT message FROM ruststream_failure ORDER BY number'),
-		'not now this one is bad the handler could not decode the payload',
+		'not now the handler returned dead_letter this one is bad the handler could not decode the payload',
 		'.. the reasons are recorded');
-	is(one('SELECT failed FROM ruststream_counter'), 2, '.. the failures are counted');
+	is(one('SELECT failed FROM ruststream_counter'), 4, '.. the failures are counted');
 	is(scalar(grep({ /^! .*row 5 failed .*this one is bad/ } @said)), 1, '.. and reported');
 	return;
 }

@@ -277,7 +277,7 @@ for my $case (
 		'printf "\\377\\303" >&2; head -c 60000 /dev/zero | tr "\\0" x >&2; printf "\\nat \\377last\\n" >&2; exit 3',
 		'2 waits', 'at ?last: the program ended with status 3'
 	],
-	[ 'printf "\\377why\\303"; exit 12', '', '?why' ],
+	[ 'printf "\\377why\\303"; exit 11', '2 waits', '?why' ],
 	[ 'kill -9 $$', '2 waits', 'the program was ended by signal 9' ],
 	[ 'exit 14', '2 waits', 'the program ended with status 14' ],
 	[

@@ -285,7 +285,7 @@ test_outcomes(void)
 	must(db, ruststream_worker_open(db, "s", by_payload, NULL, &worker));
 	must(db, ruststream_worker_run(worker, RUSTSTREAM_DRAIN));
 	ruststream_worker_counts(worker, &delivered, &failed);
-	ok(delivered == 8 && failed == 1, "a published row is delivered in the same drain");
+	ok(delivered == 8 && failed == 2, "a published row is delivered in the same drain");
 	ruststream_worker_close(worker);
 	is(sql("SELECT group_concat(what) FROM (SELECT what FROM effect ORDER BY number)"),
 	   "ack,publish,commit,published", "acked writes are kept, and no others");
@@ -296,7 +296,7 @@ test_outcomes(void)
 	   "not now/1/3,it broke/1/4", "failures and reasons are recorded");
 	is(sql("SELECT acked || '/' || delayed || '/' || discarded || '/' || failed FROM"
 		   " ruststream_counter"),
-	   "4/2/2/1", "and counted");
+	   "4/2/2/2", "and counted");
 	ruststream_close(db);
 }
 

@@ -259,16 +259,17 @@ work();
 is(left(), '02', 'SET TRANSACTION in a handler does not affect the settlement');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
-must('subscribe', $url, 's', 'jobs', '--exec', q{printf '\377why'; exit 12});
+must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf '\377why'; exit 11});
 sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
 is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'),
-	'0 ?why', 'a reason that is not UTF-8 is repaired');
-subscribe("SET \@ruststream_outcome = 'discard', \@ruststream_reason = REPEAT('é', 600)");
-sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
+	'1 ?why', 'a reason that is not UTF-8 is repaired');
+subscribe("SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 3600, \@ruststream_reason = REPEAT('é', 600)");
+sql("DELETE FROM jobs; DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
 is(sql("SELECT COUNT(*), (SELECT message = REPEAT('é', 511) FROM ruststream_failure) FROM jobs"),
-	'0 1', '.. and a reason that is cut inside a character');
+	'1 1', '.. and a reason that is cut inside a character');
+sql('DELETE FROM jobs');
 
 # A statement with an implicit commit would separate the handler's writes in the same way.
 for my $form (long_run() ? sort keys %FORM : 'row_lock')

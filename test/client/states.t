@@ -71,7 +71,27 @@ on_each_engine
 		qr/\A9.1.*lease.*expired.*\n9.2.*lease.*expired.*\z/,
 		'each expired lease is a failure');
 	is($counter->('crash', 'score'), 1, '.. and the task counts once, although no worker has survived it');
+	is($sql->('SELECT COUNT(worker) FROM ruststream_failure'), 0, '.. and the worker that finds it is not blamed');
 	must('unsubscribe', $url, 'crash');
+
+	# The id is the exit status of the first attempt.  Task 111 asks for a delay with a reason.
+	$subscribe->(
+		qw(kinds jobs --dead-letter bin --retry-delay 1h --exec),
+		q{case $RUSTSTREAM_ID/$RUSTSTREAM_ATTEMPT in */2) exit;; 111/1) echo busy; exit 11;; 1[25]/1) echo fine;;
+			3/1) printf 'Traceback\n  line 7\nValueError\n' >&2;; esac; exit $RUSTSTREAM_ID});
+	$add->('kinds', 3, 10 .. 13, 15, 111);
+	my $drain = start({}, 'work', $url, '--drain');
+	my $log = (finish($drain))[2];
+	is( $sql->("SELECT id FROM ruststream_failure WHERE worker LIKE '%:$drain->{pid}:%' AND duration_ms >= 0 ORDER BY id + 0"),
+		"3\n10\n13\n111",
+		'an error, retry, dead_letter and a delay with a reason are failures, with a worker and a duration');
+	is($counter->('kinds', 'failed'), 4, '.. and the counter agrees');
+	is_deeply([ sort { $a <=> $b } $log =~ /row (\d+) failed/g ], [ 3, 10, 13, 111 ], '.. as does the log');
+	is( $sql->(q{SELECT message FROM ruststream_failure WHERE detail LIKE 'Traceback%line 7%'}),
+		'ValueError: the program ended with status 3',
+		'a traceback is separate from its message');
+	must('unsubscribe', $url, 'kinds');
+	$sql->(q{DELETE FROM jobs WHERE kind IN ('kinds', 'bin')});
 
 	$subscribe->(qw(hook jobs --retry-delay 1h --url), 'http://127.0.0.1:' . $listener->sockport);
 	$subscribe->(qw(poison jobs --retry-delay 20ms --max-wait 1d --exec false));

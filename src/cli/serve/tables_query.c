@@ -237,7 +237,9 @@ tables_workers(tables *me, const char *queue)
 						queue, since.text);
 }
 
-#define FAILURES "SELECT 1, at, id, attempt, `sqlstate`, message, hint FROM ruststream_failure"
+#define FAILURES                                                                                   \
+	"SELECT 1, at, id, attempt, `sqlstate`, message, detail, hint, worker, duration_ms / 1e3"      \
+	" FROM ruststream_failure"
 
 json_t *
 tables_failures(tables *me, const char *name, const char *id)
@@ -246,7 +248,8 @@ tables_failures(tables *me, const char *name, const char *id)
 
 	if (id != NULL)
 		text = FAILURES " WHERE subscription = ? AND id = ? ORDER BY number DESC LIMIT 50";
-	return tables_query(me, "count,at,id,attempt,sqlstate,message,hint", text, name, id);
+	return tables_query(me, "count,at,id,attempt,sqlstate,message,detail,hint,worker,duration",
+						text, name, id);
 }
 
 /* The column has the number of the next attempt, unless a delivery with a row lock has ended the

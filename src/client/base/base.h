@@ -114,7 +114,13 @@ typedef struct rs_answer
 	bool has_delay;
 	int64_t delay; /* microseconds */
 	char reason[1024];
+	char *detail;     /* the end of a program's standard error, or NULL */
+	int64_t duration; /* of the handler's call, in microseconds; 0: it was not called */
 } rs_answer;
+
+/* error.c describes these. */
+extern bool rs_answer_is_failure(const rs_answer *answer, bool is_last_attempt);
+extern rs_error rs_answer_as_error(const rs_answer *answer);
 
 /* ---------------------------------------------------------------- arena.c */
 

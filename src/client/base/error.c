@@ -42,6 +42,32 @@ rs_format_error(const rs_error *error)
 	return line;
 }
 
+/* Return true if an answer makes its attempt a failure, which is counted, recorded and logged. */
+bool
+rs_answer_is_failure(const rs_answer *answer, bool is_last_attempt)
+{
+	if (answer->failed)
+		return true;
+	/* A handler that gives no reason for a delay may only be polling. */
+	if (answer->outcome == RS_OUTCOME_RETRY_AFTER)
+		return answer->reason[0] != '\0' || is_last_attempt;
+	return answer->outcome == RS_OUTCOME_RETRY || answer->outcome == RS_OUTCOME_DEAD_LETTER;
+}
+
+/* Describe an answer that is a failure.  The SQLSTATE is 00000, because no statement has failed. */
+rs_error
+rs_answer_as_error(const rs_answer *answer)
+{
+	rs_error error;
+
+	if (answer->failed || answer->reason[0] != '\0')
+		rs_error_set(&error, RUSTSTREAM_DATABASE, "00000", NULL, "%s", answer->reason);
+	else
+		rs_error_set(&error, RUSTSTREAM_DATABASE, "00000", NULL, "the handler returned %s",
+					 rs_outcome_word(answer->outcome));
+	return error;
+}
+
 void
 rs_notice(const rs_listener *listener, const char *format, ...)
 {

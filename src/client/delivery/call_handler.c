@@ -180,6 +180,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	rs_call call = {
 		.program = worker->program,
 		.tasks = claim->given,
+		.arena = &worker->arena,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
@@ -345,6 +346,8 @@ rs_handle(rs_claim *claim)
 {
 	rs_session *session = claim->worker->handle->session;
 	rs_answer common = {0};
+	int64_t started_at = rs_monotonic();
+	int64_t duration;
 	bool done;
 
 	assert(claim->given_count > 0);
@@ -360,6 +363,9 @@ rs_handle(rs_claim *claim)
 		row->delivery.connection = session->native;
 	}
 	done = call_watched(claim, session, claim->is_batch ? &common : &claim->rows->answer);
+	duration = MAX(rs_monotonic() - started_at, 1);
+	for (int i = 0; i < claim->given_count; i++)
+		((rs_row *) claim->given[i])->answer.duration = duration;
 	if (claim->is_interrupted || claim->is_withdrawn ||
 		(!done && session->error->kind != RS_FAILED))
 		return false;

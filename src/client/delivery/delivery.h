@@ -37,7 +37,7 @@ typedef struct rs_row
 	rs_answer answer;
 	bool is_answered; /* a row of a batch with an answer of its own */
 	bool is_refused;  /* it did not decode, so the handler does not get it */
-	bool is_released; /* its HTTP request was interrupted: hand it back */
+	bool is_released; /* it is released without an answer, which is no failure */
 	bool is_gone; /* it ended or was deleted during its HTTP request, which counts as a cancel */
 	bool has_error;
 	bool is_reported;  /* the error was already reported for the whole batch */
@@ -262,6 +262,8 @@ extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
 	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
 extern const char *rs_reason_of(const rs_row *row);
+extern bool rs_has_failed(const rs_row *row);
+extern rs_error rs_failure_of(const rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
 extern bool rs_write_counts(rs_session *session, void *arg);
 extern bool rs_record_expiry(ruststream_worker *worker, const rs_value *claimed);

@@ -25,33 +25,51 @@ rs_reason_of(const rs_row *row)
 	return row->answer.reason;
 }
 
-/* Record the row's error, or its reason unless it acks or snoozes, in the open transaction. */
+/* Return true if the row's attempt is a failure, which is counted, recorded and logged. */
+bool
+rs_has_failed(const rs_row *row)
+{
+	if (row->has_error)
+		return true;
+	return !row->is_released && rs_answer_is_failure(&row->answer, row->settlement.capped);
+}
+
+/* Return the error of a failed attempt, or describe its handler's outcome as one. */
+rs_error
+rs_failure_of(const rs_row *row)
+{
+	return row->has_error ? row->error : rs_answer_as_error(&row->answer);
+}
+
+/* Add a row to ruststream_failure.  worker_id is NULL if the attempt's worker is unknown. */
+static bool
+insert_failure(const rs_row *row, const char *worker_id)
+{
+	static const char insert[] =
+		"INSERT INTO ruststream_failure (at, subscription, queue, id, attempt, `sqlstate`, message,"
+		" detail, hint, worker, duration_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)";
+	rs_binding with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
+	rs_error failure = rs_failure_of(row);
+	const char *hint = failure.hint[0] != '\0' ? failure.hint : NULL;
+	rs_value duration = RS_VALUE_NULL;
+
+	if (row->answer.duration > 0)
+		duration = rs_integer(row->answer.duration / RS_MILLISECOND);
+	if (!rs_bind_now(&with))
+		return false;
+	return rs_execute(with.session, NULL, insert,
+					  RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
+								rs_text(row->delivery.queue), rs_text(row->delivery.id),
+								rs_integer(row->attempt), rs_text(failure.state),
+								rs_text(failure.message), rs_text(row->answer.detail),
+								rs_text(hint), rs_text(worker_id), duration));
+}
+
+/* Record the row's attempt in the open transaction, if it is a failure. */
 bool
 rs_record_failure(const rs_row *row)
 {
-	const char *state = "00000";
-	const char *hint = NULL;
-	rs_binding with;
-
-	if (row->has_error)
-	{
-		state = row->error.state;
-		if (row->error.hint[0] != '\0')
-			hint = row->error.hint;
-	}
-	else if (row->answer.outcome == RS_OUTCOME_ACK ||
-			 row->settlement.outcome == RS_OUTCOME_SNOOZE || row->answer.reason[0] == '\0')
-		return true;
-	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
-	if (!rs_bind_now(&with))
-		return false;
-	return rs_execute(with.session, NULL,
-					  "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
-					  " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-					  RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
-								rs_text(row->delivery.queue), rs_text(row->delivery.id),
-								rs_integer(row->attempt), rs_text(state),
-								rs_text(rs_reason_of(row)), rs_text(hint)));
+	return !rs_has_failed(row) || insert_failure(row, row->worker->id);
 }
 
 /* Apply events to the score in the counter's row, which the transaction has locked. */
@@ -144,5 +162,5 @@ rs_record_expiry(ruststream_worker *worker, const rs_value *claimed)
 
 	rs_fail_row(&lost, "55R01", "Check whether its worker has crashed, or needs a longer lease.",
 				"the lease expired before the task was settled");
-	return rs_record_failure(&lost) && count_expiry(worker, lost.attempt);
+	return insert_failure(&lost, NULL) && count_expiry(worker, lost.attempt);
 }

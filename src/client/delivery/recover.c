@@ -191,6 +191,7 @@ release_rows(rs_claim *claim)
 
 		if (!row->is_over && must_write)
 		{
+			row->is_released = true;
 			row->has_error = false;
 			row->answer.reason[0] = '\0';
 			if (claim->is_interrupted)

@@ -305,6 +305,7 @@ void
 rs_conclude(rs_row *row, bool is_settled)
 {
 	ruststream_worker *worker = row->worker;
+	rs_error failure;
 
 	rs_unlock_keys(row);
 	row->is_over = true;
@@ -321,12 +322,13 @@ rs_conclude(rs_row *row, bool is_settled)
 		rs_notice(&worker->handle->notices,
 				  "row %s is retried immediately: queue \"%s\" has no column for retry_after",
 				  row->delivery.id, worker->plan.table.name);
-	if (!row->has_error)
+	if (!rs_has_failed(row))
 		return;
+	failure = rs_failure_of(row);
 	worker->counts[RS_COUNT_FAILED]++;
 	worker->failed++;
 	if (!row->is_reported && may_log(worker))
 		rs_notice(&worker->handle->notices,
 				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s", worker->name,
-				  row->delivery.id, (long long) row->attempt, rs_format_error(&row->error).text);
+				  row->delivery.id, (long long) row->attempt, rs_format_error(&failure).text);
 }

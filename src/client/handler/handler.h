@@ -20,6 +20,7 @@ typedef struct rs_call
 	const char *program;
 	ruststream_delivery **tasks;
 	rs_answer **answers; /* receive the result of each task; the reason describes a failure */
+	rs_arena *arena;     /* for the detail of the answers */
 	int count;
 	bool is_batch;
 	bool has_json; /* all payloads are JSON */

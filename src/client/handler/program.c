@@ -395,6 +395,7 @@ rs_program_run(const rs_call *call, rs_error *error)
 	bool done;
 	int problem = ENOMEM;
 	pid_t pid = 0;
+	int64_t started_at = rs_monotonic();
 
 	if (input < 0 || pipe2(output.pipe, O_CLOEXEC) != 0 || pipe2(errors.pipe, O_CLOEXEC) != 0)
 		problem = errno;
@@ -413,6 +414,10 @@ rs_program_run(const rs_call *call, rs_error *error)
 		int status = await(pid, &output, &errors, call);
 
 		done = read_answer(status, output.text, errors.text, &answer, error);
+		answer.duration = rs_monotonic() - started_at;
+		rs_make_utf8(errors.text);
+		if (errors.text[0] != '\0')
+			answer.detail = rs_copy(call->arena, errors.text);
 	}
 	close_file(&output.pipe[0]);
 	close_file(&errors.pipe[0]);

@@ -78,6 +78,7 @@ finish_request(const rs_slots *slots, rs_slot *slot, int64_t now)
 			return false;
 		rs_http_end(slots->connections, slot->request);
 		slot->request = NULL;
+		slot->answer->duration = now - slot->claimed_at;
 		/* The task stays leased, so no worker repeats it early, and its key's other tasks wait. */
 		if (slot->answer->is_busy && slot->keeps_place)
 			slot->settle_at = now + slot->answer->delay;

@@ -98,7 +98,10 @@ CREATE TABLE IF NOT EXISTS ruststream_failure (
 	attempt BIGINT,
 	`sqlstate` VARCHAR(24),
 	message TEXT NOT NULL,
+	detail TEXT COMMENT 'the end of the standard error of a program',
 	hint TEXT,
+	worker VARCHAR(190) COMMENT 'as in ruststream_worker',
+	duration_ms BIGINT,
 	KEY ruststream_failure_subscription (subscription, number)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 

@@ -105,7 +105,10 @@ CREATE TABLE ruststream_failure (
 	attempt INTEGER,
 	sqlstate TEXT,
 	message TEXT NOT NULL,
-	hint TEXT
+	detail TEXT, -- the end of the standard error of a program
+	hint TEXT,
+	worker TEXT, -- as in ruststream_worker
+	duration_ms INTEGER
 );
 
 CREATE INDEX ruststream_failure_subscription ON ruststream_failure (subscription, number);
