@@ -24,6 +24,7 @@
 #define DEADLOCK "40P01"
 #define LOCK_NOT_AVAILABLE "55P03"
 #define UNDEFINED_TABLE "42P01"
+#define RAISE_EXCEPTION "P0001"
 #define QUERY_CANCELED "57014"
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})

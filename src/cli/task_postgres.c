@@ -192,29 +192,64 @@ is_transient(const worker *me, const task *one)
 		   has_state(me, LOCK_NOT_AVAILABLE) || has_state(me, QUERY_CANCELED);
 }
 
+/* Return true if a task's attempt is a failure.  The server applies the same rule. */
+static bool
+has_failed(const worker *me, const task *one)
+{
+	return rs_answer_is_failure(&one->answer,
+								me->max_attempts > 0 && one->delivery.attempt >= me->max_attempts);
+}
+
+/* Replace the characters of an answer's texts that are not ASCII.  Return false if it has none. */
+static bool
+make_ascii(rs_answer *answer)
+{
+	bool has_changed = rs_make_ascii(answer->reason);
+
+	if (answer->detail != NULL && rs_make_ascii(answer->detail))
+		has_changed = true;
+	return has_changed;
+}
+
+/* A parameter of the type text, for which an empty string means NULL. */
+#define OPTIONAL(parameter)                                                                        \
+	" CASE WHEN " parameter " OPERATOR(pg_catalog.<>) '' THEN " parameter " END"
+
 /* Try once to write a task's answer. */
 bool
 try_answer(worker *me, task *one)
 {
+	/* clang-format off */
+	static const char sql[] =
+		"SELECT ruststream.settle($1, $2, ROW($3," OPTIONAL("$4") "::interval," OPTIONAL("$5") ","
+		OPTIONAL("$6") "," OPTIONAL("$7") ", $8," OPTIONAL("$9") "::interval, NULL)"
+		"::ruststream.outcome," OPTIONAL("$10") ")";
+	/* clang-format on */
 	rs_answer *answer = &one->answer;
-	const char *action = action_of(me, answer);
-	char delay[32];
+	/* A SQLSTATE makes the attempt a failure even if on_decode_error discards the task. */
+	const char *state = answer->failed ? RAISE_EXCEPTION : "";
+	const char *detail = answer->detail != NULL && has_failed(me, one) ? answer->detail : "";
+	char host[256] = "";
+	char process[sizeof(host) + 24];
+	char delay[32] = "";
+	char duration[32] = "";
 
-	(void) snprintf(delay, sizeof(delay), "%lld us", (long long) answer->delay);
+	(void) gethostname(host, sizeof(host) - 1);
+	(void) snprintf(process, sizeof(process), "%s:%d", host, (int) getpid());
+	if (answer->has_delay)
+		(void) snprintf(delay, sizeof(delay), "%lld us", (long long) answer->delay);
+	if (answer->duration > 0)
+		(void) snprintf(duration, sizeof(duration), "%lld us", (long long) answer->duration);
 	rs_make_utf8(answer->reason);
 	for (;;)
 	{
-		if (run_for_task(
-				me, one,
-				"SELECT ruststream.settle($1, $2, ROW($3, CASE WHEN $4 THEN $5::interval END,"
-				" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END,"
-				" NULL, NULL, NULL, NULL, NULL)::ruststream.outcome,"
-				" CASE WHEN $7 OPERATOR(pg_catalog.<>) '' THEN $7 END)",
-				PARAMETERS(me->thread->name, one->delivery.id, action,
-						   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))
+		if (run_for_task(me, one, sql,
+						 PARAMETERS(me->thread->name, one->delivery.id, action_of(me, answer),
+									delay, answer->reason, state, detail, process, duration,
+									one->lease)))
 			return true;
-		/* The database's encoding may lack a character of the reason. */
-		if (!has_state(me, UNTRANSLATABLE) || !rs_make_ascii(answer->reason))
+		/* The database's encoding may lack a character. */
+		if (!has_state(me, UNTRANSLATABLE) || !make_ascii(answer))
 			return false;
 	}
 }
@@ -252,7 +287,7 @@ conclude_task(worker *me, task *one, bool is_settled)
 	/* If the server refuses the settlement (say, because of a foreign key), fail this task. */
 	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE && !has_state(me, RS_STATE_LEASE_LOST))
 	{
-		one->answer = (rs_answer){.failed = true};
+		one->answer = (rs_answer){.failed = true, .duration = one->answer.duration};
 		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));
 		is_settled = write_answer(me, one);
 	}
@@ -262,11 +297,11 @@ conclude_task(worker *me, task *one, bool is_settled)
 		rs_delay_cycle_count(&me->delays, one->delivery.id,
 							 one->answer.failed ? RS_OUTCOME_RETRY_AFTER : one->answer.outcome);
 	me->thread->delivered++;
-	me->thread->failed += !is_settled || one->answer.failed;
+	me->thread->failed += !is_settled || has_failed(me, one);
 	if (!is_settled && rs_may_log(me->log_limit, &notices))
 		report_task(me, one, "could not be settled", me->error.message);
-	else if (is_settled && one->answer.failed && rs_may_log(me->log_limit, &notices))
-		report_task(me, one, "failed", one->answer.reason);
+	else if (is_settled && has_failed(me, one) && rs_may_log(me->log_limit, &notices))
+		report_task(me, one, "failed", rs_answer_as_error(&one->answer).message);
 	return is_settled || (is_leased(one) && me->error.code == RUSTSTREAM_DATABASE);
 }
 

@@ -169,6 +169,9 @@ sub responses
 	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"),
 		'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
 	is(ask($count_failed) - $failed_before, 8, '.. and count as failures');
+	my $duration = $name eq 'postgres' ? 'duration' : 'duration_ms';
+	is(ask("SELECT COUNT($duration) FROM $engine->{failures} WHERE worker LIKE '%:$worker->{pid}%'"),
+		8, 'each failure has its worker and its duration');
 	is(failure('error'), 'HTTP status 500: out of ?ink', 'an error is recorded with its body');
 	like(failure('redirect'), qr/307 \(redirects are not followed\)/, 'a redirect is a failure');
 	like(failure($_), qr/the request failed/, "so is a response that is $_") for qw(reset truncated);

@@ -264,7 +264,8 @@ sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
 is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'),
 	'1 ?why', 'a reason that is not UTF-8 is repaired');
-subscribe("SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 3600, \@ruststream_reason = REPEAT('é', 600)");
+subscribe(
+	"SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 3600, \@ruststream_reason = REPEAT('é', 600)");
 sql("DELETE FROM jobs; DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
 is(sql("SELECT COUNT(*), (SELECT message = REPEAT('é', 511) FROM ruststream_failure) FROM jobs"),

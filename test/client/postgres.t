@@ -237,7 +237,7 @@ for my $form (qw(row_lock lease))
 	fresh($form, 'NULL');
 	publish(0, 3, 10, 11, 12, 13, 14, 0, 15);
 	app('DROP TABLE IF EXISTS keeps', 'CREATE TABLE keeps (id bigint REFERENCES jobs)', 'INSERT INTO keeps VALUES (8)');
-	exits(0, qr/delivered 10, of which 3 failed/, 'work', $url, 's', '--drain', '--exec',
+	exits(0, qr/delivered 10, of which 6 failed/, 'work', $url, 's', '--drain', '--exec',
 		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; echo 9000 later; printf 'w\377hy' >&2; exit $(cat)}
 	);
 	is( app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs WHERE processed_at IS NULL ORDER BY id"),
@@ -248,6 +248,10 @@ for my $form (qw(row_lock lease))
 		failures(),
 		qr/^w\?hy: the program ended with status 3\n.*foreign key/s,
 		'.. and failures are recorded, also of an ack');
+	is( app(q{SELECT count(*), count(duration), count(*) FILTER (WHERE detail = 'w?hy') FROM ruststream.failure WHERE worker ~ ':\d+$'}
+		),
+		'6|6|5',
+		'.. with their worker, duration and standard error');
 
 	fresh($form, 'NULL');
 	publish(1);
@@ -418,10 +422,9 @@ server()->sql(
 	'CREATE SCHEMA app',
 	"SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), NULL)",
 	"INSERT INTO jobs (payload) VALUES ('1')");
-run('work', $latin, qw(s --drain --exec), q{printf '5 \342\202\254'; exit 12});
-is( join('', server()->sql($latin, 'SELECT message, (SELECT outcome FROM jobs) FROM ruststream.failure')),
-	'5 ?|discarded',
-	"a reason that the database's encoding lacks does not change the outcome");
+run('work', $latin, qw(s --drain --exec), q{printf '5 \342\202\254' | tee /dev/stderr; exit 13});
+is(join('', server()->sql($latin, 'SELECT message, (SELECT outcome FROM jobs) FROM ruststream.failure')),
+	'5 ?|dead', "a reason that the database's encoding lacks does not change the outcome");
 
 # ------------------------------------------------------------------- failover
 

@@ -82,7 +82,9 @@ on_each_engine
 	$add->('kinds', 3, 10 .. 13, 15, 111);
 	my $drain = start({}, 'work', $url, '--drain');
 	my $log = (finish($drain))[2];
-	is( $sql->("SELECT id FROM ruststream_failure WHERE worker LIKE '%:$drain->{pid}:%' AND duration_ms >= 0 ORDER BY id + 0"),
+	is( $sql->(
+			"SELECT id FROM ruststream_failure WHERE worker LIKE '%:$drain->{pid}:%' AND duration_ms >= 0 ORDER BY id + 0"
+		),
 		"3\n10\n13\n111",
 		'an error, retry, dead_letter and a delay with a reason are failures, with a worker and a duration');
 	is($counter->('kinds', 'failed'), 4, '.. and the counter agrees');

@@ -9,7 +9,8 @@ import (
 	"log"
 	"os"
 	"os/signal"
-	"strconv"
+	"regexp"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -77,6 +78,9 @@ const (
 	// A user may have changed the length of leases. The token is the lease's expiry, in microseconds since 1970.
 	extendSQL = `SELECT lease, greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int
 		FROM (SELECT ruststream.extend($1, $2, $3) AS lease` + noWait + ") AS extended"
+	// The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
+	outcomeSQL = "ROW($4, nullif($5, '')::interval, nullif($6, ''), NULL, NULL, $7, $8::text::interval, NULL)"
+	failedSQL  = "ruststream.failed($4, $5, $6, worker => $7, duration => $8::text::interval)"
 )
 
 // own is the context of the worker's statements. No signal interrupts them, and the guard ignores them.
@@ -293,6 +297,7 @@ func (w *Worker) claim(name string, limit int) (tasks []*Task, err error) {
 func (w *Worker) deliver(ctx context.Context, task *Task) {
 	w.running.Store(task, true)
 	defer w.running.Delete(task)
+	started := time.Now()
 	err := errors.New("the last attempt has not ended, probably because its worker crashed")
 	// Repeat the handler after a serialization failure or a deadlock. The tenth fails the task.
 	for tries := 0; tries < 10 && !task.exhausted; tries++ {
@@ -300,12 +305,18 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 			break
 		}
 	}
+	var worker, duration any // NULL, unless the attempt ran here
+	if !task.exhausted {
+		host, _ := os.Hostname()
+		worker, duration = fmt.Sprintf("%s:%d", host, os.Getpid()), fmt.Sprintf("%d us", time.Since(started).Microseconds())
+	}
 	if o := (Outcome{}); errors.As(err, &o) { // an invalid outcome is a failure of the task
-		err = w.settle(task, "ROW($5, nullif($6, '')::interval, nullif($4, ''), NULL, NULL, NULL, NULL, NULL)", o.Reason, o.Action, o.Delay)
+		err = w.settle(task, outcomeSQL, o.Action, o.Delay, o.Reason, worker, duration)
 	}
 	if err != nil && sqlstate(err) != "55R01" { // without its lease, the task is no longer ours
 		log.Printf("task %s of %s failed: %v", task.ID, task.subscription, err)
-		err = w.settle(task, "ruststream.failed($4, $5)", describe(err), sqlstate(err))
+		message, detail, _ := strings.Cut(describe(err), "\n")
+		err = w.settle(task, failedSQL, message, sqlstate(err), detail, worker, duration)
 	}
 	if err != nil {
 		log.Printf("cannot settle task %s of %s: %v", task.ID, task.subscription, err)
@@ -370,7 +381,7 @@ func (w *Worker) call(ctx context.Context, cancel func(), task *Task) (err error
 	}
 	defer func() {
 		if reason := recover(); reason != nil {
-			err = fmt.Errorf("panic: %v", reason)
+			err = fmt.Errorf("panic: %v\n%s", reason, debug.Stack())
 		}
 		if !timer.Stop() {
 			err = errors.New("the handler timed out")
@@ -426,14 +437,19 @@ func (w *Worker) ackSets(name string, finished chan *Task) {
 	}
 }
 
-// settle applies an outcome to a task that has no transaction. The first value is the outcome's reason.
+// settle applies an outcome to a task that has no transaction. The values are its parameters, from $4 on.
 func (w *Worker) settle(task *Task, outcome string, values ...any) error {
 	for escaped := false; ; {
 		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{task.subscription, task.ID, *task.lease.Load()}, values...)...)
 		if code := sqlstate(err); code == "55P03" {
 			time.Sleep(time.Second) // the row is locked
-		} else if (code == "22021" || code == "22P05") && len(values) > 0 && !escaped {
-			values[0], escaped = strconv.QuoteToASCII(values[0].(string)), true // the database cannot store a character
+		} else if (code == "22021" || code == "22P05") && !escaped {
+			escaped = true // the database cannot store a character
+			for i, value := range values {
+				if text, ok := value.(string); ok {
+					values[i] = regexp.MustCompile(`[^\t\n -~]`).ReplaceAllString(text, "?")
+				}
+			}
 		} else {
 			return err
 		}

@@ -53,6 +53,9 @@ const EXTEND = `SELECT lease,
   greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int AS seconds
   FROM (SELECT ruststream.extend($1, $2, $3) AS lease ${NO_WAIT}) AS extended`;
 const ACK = "SELECT ruststream.settle($1, $2, lease => $3)";
+// The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
+const OUTCOME = "ROW($4, $5, $6, NULL, NULL, $7, $8, NULL)";
+const FAILED = "ruststream.failed($4, $5, $6, worker => $7, duration => $8)";
 const WAIT = "CALL ruststream.wait($1::text[], '1 s', NULL)";
 const HEARTBEAT = "SELECT ruststream.heartbeat($1, $2, $3, $4)";
 
@@ -216,14 +219,19 @@ export class Worker {
 
   /** Handle a task and settle it. */
   async deliver(delivery: Delivery, tries = 1): Promise<void> {
+    const started = performance.now();
+    // The worker and the duration of an attempt are known only if it ran here.
+    const ran = () =>
+      delivery.exhausted
+        ? [null, null]
+        : [`${hostname()}:${process.pid}`, `${(performance.now() - started).toFixed(3)} ms`];
     try {
       if (delivery.exhausted)
         throw new Error("the worker of the last attempt has probably crashed");
       if (this.signals > 1) throw new Error("the worker was stopped");
       await this.attempt(delivery).catch((error) => {
         if (!(error instanceof Outcome)) throw error;
-        const outcome = "ROW($4, $5, $6, NULL, NULL, NULL, NULL, NULL)";
-        return this.settle(delivery, outcome, [error.action, error.delay, error.reason]);
+        return this.settle(delivery, OUTCOME, [error.action, error.delay, error.reason, ...ran()]);
       });
     } catch (error) {
       // An ORM wraps the server's error in its own.
@@ -233,7 +241,8 @@ export class Worker {
       if (tries < 10 && /^40(001|P01)$/.test(code)) return this.deliver(delivery, tries + 1);
       console.error(`task ${delivery.id} of ${delivery.subscription} failed:`, error);
       if (code === "55R01") return; // without its lease, the task is no longer ours
-      await this.settle(delivery, "ruststream.failed($4, $5)", [describe(error), code]);
+      const stack = error instanceof Error && !delivery.exhausted ? error.stack : null;
+      await this.settle(delivery, FAILED, [describe(error), code, stack, ...ran()]);
     }
   }
 
@@ -331,7 +340,7 @@ export class Worker {
       } catch (error) {
         if (!escaped && /^22(021|P05)$/.test(sqlstate(error))) {
           // A reason contains NUL, or a character that the database's encoding lacks.
-          values = values.map((v) => (typeof v === "string" ? v.replace(/[^ -~]/gu, "?") : v));
+          values = values.map((v) => (typeof v === "string" ? v.replace(/[^\n -~]/gu, "?") : v));
           escaped = true;
         } else if (sqlstate(error) === "55P03") await sleep(1000);
         else throw error;

@@ -255,6 +255,15 @@ sub test_cases
 	$becomes->(
 		"SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'",
 		'00000', 'a reason that cannot be stored keeps its outcome');
+	my $panic = $publish->('panic');
+	my $failures = "FROM ruststream.failure WHERE subscription = 'cases'";
+	$becomes->(
+		"SELECT message LIKE '%: no stock' AND detail LIKE '%/cases.%' $failures AND id = '$panic'",
+		't', 'a stack trace is separate from its message');
+	$becomes->(
+		"SELECT count(duration) $failures AND id IN ('$id', '$panic') AND worker LIKE '%:$worker->{KIDS}[0]{PID}'",
+		'2', 'a failure names its worker and its duration');
+
 	if ($language eq 'TypeScript')
 	{
 		$id = $publish->('late');

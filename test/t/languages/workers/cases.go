@@ -28,7 +28,9 @@ func handle(ctx context.Context, task *Task) error {
 	case "crash":
 		os.Exit(9)
 	case "odd":
-		return Outcome{Action: "discard", Reason: "odd\x00"}
+		return Outcome{Action: "dead_letter", Reason: "odd\x00"}
+	case "panic":
+		panic("no stock")
 	case "cause":
 		return terse{fmt.Errorf("no address: %w", syscall.ECONNREFUSED)}
 	case "hang":

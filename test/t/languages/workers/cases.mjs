@@ -9,7 +9,8 @@ const awake = once(process, "SIGUSR2");
 async function handle({ id, payload: word, signal, begin }) {
   console.log("started", id);
   if (word === "crash") process.exit(9);
-  if (word === "odd") throw new Outcome("discard", undefined, "odd\0");
+  if (word === "panic") throw new Error("no stock");
+  if (word === "odd") throw new Outcome("dead_letter", undefined, "odd\0");
   if (word === "cause")
     throw new Error("fetch failed", { cause: new AggregateError([new Error("connection refused")], "no address") });
   if (word === "hang") return once(signal, "abort").then(() => console.log("cancelled", id));
