@@ -138,7 +138,11 @@ on_each_engine
 	must('cancel', $url, 'jobs', 3);
 	is($status->('hook'), 'running', '.. but not after all of them were cancelled');
 	$subscribe->(qw(nightly --schedule @yearly --exec true));
+	# A claim that waits for SQLite's lock may still have the old program, so use a new worker.
+	kill 'KILL', $worker->{pid};
+	finish($worker);
 	$start_run->('nightly');
+	$worker = start({}, 'work', $url, 'nightly');
 	ok(eventually { $status->('nightly') eq 'running' }, 'so does the success of a later run');
 	kill 'KILL', $worker->{pid};
 	finish($worker);
