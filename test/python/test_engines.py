@@ -253,7 +253,8 @@ def test_a_task_cannot_cancel_itself(db, work, stack):
     task.enqueue(db.connection)
     db.until(db.dead)
     [message] = db.failures()
-    assert "cannot cancel its own task" in message and "discard" in message
+    assert "cannot cancel its own task" in message
+    assert "discard" in db.failures("detail")[0]
 
 
 def test_apply_reports_a_failed_connection_without_a_traceback(monkeypatch, caplog):

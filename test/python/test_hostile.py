@@ -168,6 +168,9 @@ def test_a_reason_that_the_database_lacks_keeps_its_outcome(db, edition):
         with psycopg.connect(url, client_encoding=encoding) as connection:
             discard.enqueue(connection)
             pg_ruststream.run_pending(connection, raise_errors=False)
-            found = connection.execute("SELECT message FROM ruststream.failure")
+            found = connection.execute(
+                "SELECT headers ->> 'ruststream-reason' FROM ruststream_tasks.task"
+                " WHERE outcome = 'discarded'"
+            )
             assert found.fetchall() == [(first + r" \u20ac \udc80 \0",)]
             connection.rollback()
