@@ -128,9 +128,13 @@ on_each_engine
 
 	must('resume', $url, 'hook');
 	is($status->('hook'), 'running', 'resume ends failing');
-	$sql->("UPDATE jobs SET due = $now WHERE kind = 'hook'");
-	answer(503) for 1 .. 3;
-	eventually { $counter->('hook', 'failed') == 6 };
+	# When the worker notices the resume, it drops its unwritten score, which may include one of these two rounds.
+	for my $failed (6, 9)
+	{
+		$sql->("UPDATE jobs SET due = $now WHERE kind = 'hook'");
+		answer(503) for 1 .. 3;
+		eventually { $counter->('hook', 'failed') == $failed };
+	}
 	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
 	like($status->('hook'), qr/^failing: /, 'an outage that goes on after resume is failing again');
 	must('cancel', $url, 'jobs', $_) for 1, 2;
