@@ -32,7 +32,7 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
     assert run("cancel", "1", "--reason", "it's spam") == "true\n"
     assert run("cancel", "1") == "false\n"
     assert "it's spam" in run("why", "1")
-    assert run("redrive", "2") == "1\n"
+    assert run("redrive", "2-d9d63e") == "1\n"
     assert run("redrive", "--queue", "other") == "0\n"
     assert run("redrive") == "2\n"
     with pytest.raises(SystemExit, match="why failed: .*done"):

@@ -84,6 +84,9 @@ def add_commands(commands: Any, common: ArgumentParser) -> None:
 
 def _run(options: Namespace) -> None:
     """Connect and run a command.  Raise SystemExit if that fails."""
+    if "id" in options and options.table == TABLE:
+        # The id of a Django result has a random part after the task's id.
+        options.id = options.id.partition("-")[0]
     try:
         check_url(options.database)
         with psycopg.connect(options.database, autocommit=True) as connection:
