@@ -109,6 +109,26 @@ def test_each_failure_says_what_has_failed_and_where(db, work, caplog):
     assert "Traceback" not in db.why(1)
 
 
+@pytest.mark.parametrize(
+    "error, message",
+    [
+        (OSError("503\n" + "<p>busy</p>\n" * 1000), "OSError: 503"),
+        (OSError("\n  no route"), "OSError: no route"),
+        (pg_ruststream.Retry(), "the task raised Retry in its last attempt"),
+    ],
+)
+def test_an_unusual_text_hides_neither_cause_nor_place(db, url, error, message):
+    @pg_ruststream.task(max_attempts=1)
+    def fetch():
+        raise error
+
+    pg_ruststream.apply(url)
+    fetch.enqueue(db.connection)
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert db.failures("message") == [message]
+    assert db.failures("detail ~ 'in fetch'") == [True]
+
+
 @pytest.mark.parametrize("delay", ["30 s", -1, float("nan")])
 def test_a_bad_retry_delay_is_refused(delay):
     with pytest.raises((TypeError, ValueError), match="retry_delay (takes|must)"):

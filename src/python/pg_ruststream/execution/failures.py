@@ -46,6 +46,19 @@ def _exc_info(error: BaseException) -> tuple[Any, BaseException, TracebackType |
     return type(error), error, entry or error.__traceback__
 
 
+def _traceback(error: BaseException) -> str:
+    """Return the end of an error's traceback."""
+    parts = traceback.format_exception(*_exc_info(error))
+    if len("".join(parts).encode(errors="backslashreplace")) > _MAX_DETAIL:
+        # A long text, such as the body of a response, would displace all frames.
+        half = _MAX_MESSAGE // 2
+        parts = [
+            f"{part[:half]} [...] {part[-half:]}" if len(part) > _MAX_MESSAGE else part
+            for part in parts
+        ]
+    return "".join(parts)[-_MAX_DETAIL:]
+
+
 def log_failure(delivery: Delivery, error: BaseException, seconds: float) -> None:
     """Log the end of an attempt.  An outcome that the handler chose needs no traceback."""
     text = "%s failed in attempt %s after %.3f s"
@@ -86,8 +99,7 @@ class Failure:
         is_final = isinstance(error, TransactionEnded)
         try:
             text = f"{error}"
-            detail = "".join(traceback.format_exception(*_exc_info(error)))
-            detail = detail[-_MAX_DETAIL:]
+            detail = _traceback(error)
             if isinstance(error, Snooze):
                 return cls("snooze", text, path, detail, _interval(error.delay))
             if isinstance(error, Retry):
@@ -100,7 +112,7 @@ class Failure:
             if isinstance(error, UnknownTask):
                 return cls("failed", text, path, detail, is_unknown=True)
             code = sqlstate(error)
-            reason = f"{type(error).__name__}: {text}"
+            reason = f"{type(error).__name__}: {text.lstrip()}"
             return cls(
                 "failed", reason, path, detail, None, code and str(code), is_final
             )
@@ -129,6 +141,7 @@ def _outcome(
             action = "dead_letter"  # The server would retry.
     elif action == "retry_after" and is_last:
         action = "dead_letter"
+        reason = reason or "the task raised Retry in its last attempt"
     if failure.detail and action != "discard":
         # The traceback repeats the exception's text.
         reason = reason.lstrip().partition("\n")[0][:_MAX_MESSAGE]
