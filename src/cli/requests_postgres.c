@@ -99,7 +99,7 @@ start_request(worker *me, task *claimed)
 	rs_arena arena = {0};
 	task *one;
 
-	(void) decode_task(me, claimed);
+	(void) may_start(me, claimed);
 	/* Do not blame a task for a lost connection. */
 	if (PQstatus(me->connection) != CONNECTION_OK)
 		return false;
@@ -292,6 +292,7 @@ settle_separately(worker *me, rs_slot *slot)
 	task *one = task_of(slot);
 
 	slot->is_over = true;
+	give_up_if_interrupted(me, one);
 	if (one->is_lost)
 		report_task(me, one, "was abandoned", "it was cancelled, or its lease was lost");
 	else if (one->answer.is_cancelled)

@@ -278,6 +278,7 @@ load_settings(worker *me, const char *name)
 	me->settings = keep_result(me);
 	me->loaded_at = rs_monotonic();
 	me->queue = PQgetvalue(me->settings, 0, QUEUE);
+	me->locked_until_column = PQgetvalue(me->settings, 0, LOCKED_UNTIL_COLUMN);
 	me->max_attempts = atoll(PQgetvalue(me->settings, 0, MAX_ATTEMPTS));
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_DECODE_ERROR), &me->on_decode_error);
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_ERROR), &me->on_error);

@@ -41,6 +41,7 @@ typedef struct task
 	rs_answer answer;
 	char lease[64];    /* the lease's token; empty in the row lock form */
 	bool is_whole_row; /* it has no payload, so the handler gets the row */
+	bool has_expired;  /* the claim has replaced the lease of an earlier attempt */
 	int failed_tries;  /* URL: the settlements that have not reached the server */
 	bool is_lost;      /* URL: it was cancelled, or its lease was lost */
 } task;
@@ -66,6 +67,7 @@ typedef struct worker
 	PGresult *settings;
 	int64_t loaded_at;
 	const char *queue;
+	const char *locked_until_column; /* empty without leases */
 	bool has_payload_column;
 	rs_outcome on_error; /* as on a queue with retry_after, which a URL needs */
 	rs_outcome on_decode_error;

@@ -67,9 +67,10 @@ claim_tasks(worker *me, int most)
 	if (!begin(me) ||
 		!run_sql(me,
 				 "SELECT id, attempt, coalesce(payload, \"row\"), coalesce(headers, '{}'),"
-				 " token," REMAINING_LEASE ", payload IS NULL"
+				 " token," REMAINING_LEASE ", payload IS NULL,"
+				 " \"row\" OPERATOR(pg_catalog.->>) $3::pg_catalog.text"
 				 " FROM (SELECT *, lease AS token FROM ruststream.claim($1, $2)) AS claimed",
-				 PARAMETERS(me->thread->name, limit)))
+				 PARAMETERS(me->thread->name, limit, me->locked_until_column)))
 		return false;
 	me->claimed_at = me->extended_at = rs_monotonic();
 	me->count = PQntuples(me->result);
@@ -93,6 +94,7 @@ claim_tasks(worker *me, int most)
 		};
 		read_lease(me, one, i, 4);
 		one->is_whole_row = PQgetvalue(me->result, i, 6)[0] == 't';
+		one->has_expired = !PQgetisnull(me->result, i, 7);
 		/* A NULL payload must not reveal the row's other columns to a receiver. */
 		if (one->is_whole_row && me->has_payload_column && rs_is_http(me->program))
 		{
@@ -177,6 +179,8 @@ action_of(const worker *me, const rs_answer *answer)
 {
 	if (answer->undecodable)
 		return rs_outcome_word(me->on_decode_error);
+	if (answer->is_given_up)
+		return rs_outcome_word(RS_OUTCOME_DEAD_LETTER);
 	if (answer->failed && !(answer->is_busy && rs_outcome_ends(me->on_error)))
 		return "failed";
 	return rs_outcome_word(answer->outcome);
@@ -356,7 +360,7 @@ is_refused_json(worker *me, const task *one, const char *value)
 }
 
 /* Return true if the handler would get the task as stored.  Otherwise make it undecodable. */
-bool
+static bool
 decode_task(worker *me, task *one)
 {
 	const char *reason = NULL;
@@ -371,4 +375,38 @@ decode_task(worker *me, task *one)
 		(void) snprintf(one->answer.reason, sizeof(one->answer.reason),
 						"jsonb cannot hold the task: %.200s", reason);
 	return reason == NULL;
+}
+
+/* Return true if even a shutdown must not repeat the task's handler. */
+static bool
+starts_once(const worker *me, const task *one)
+{
+	return me->max_attempts == 1 && is_leased(one);
+}
+
+/*
+ * Return true if the handler may get a claimed task.  Otherwise set the task's answer.
+ *
+ * A worker that crashes cannot apply max_attempts, so the next one does.  The rule is that of
+ * check_lost_attempt in the client library.
+ */
+bool
+may_start(worker *me, task *one)
+{
+	bool is_over_limit = me->max_attempts > 0 && one->delivery.attempt > me->max_attempts;
+
+	if (is_over_limit && (one->has_expired || starts_once(me, one)))
+	{
+		rs_give_up(&one->answer, RS_LAST_ATTEMPT_LOST);
+		return false;
+	}
+	return decode_task(me, one);
+}
+
+/* Fail a task if a shutdown has interrupted its only start, so that it is not handed back. */
+void
+give_up_if_interrupted(const worker *me, task *one)
+{
+	if (one->answer.is_cancelled && starts_once(me, one))
+		rs_give_up(&one->answer, RS_SHUT_DOWN);
 }

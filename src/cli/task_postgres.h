@@ -23,7 +23,8 @@ extern bool is_leased(const task *one);
 extern bool is_throttled(worker *me);
 extern bool await_task(worker *me, const char *name);
 extern bool claim_tasks(worker *me, int most);
-extern bool decode_task(worker *me, task *one);
+extern bool may_start(worker *me, task *one);
+extern void give_up_if_interrupted(const worker *me, task *one);
 extern bool run_for_task(worker *me, const task *one, const char *sql,
 						 const char *const *parameters);
 extern bool is_transient(const worker *me, const task *one);

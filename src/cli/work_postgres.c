@@ -75,12 +75,12 @@ call_handler(worker *me)
 		return rs_out_of_memory(&me->error);
 	for (int i = 0; i < me->count; i++)
 	{
-		bool is_decoded = decode_task(me, &me->tasks[i]);
+		bool starts = may_start(me, &me->tasks[i]);
 
 		/* Do not blame a task for a lost connection. */
 		if (PQstatus(me->connection) != CONNECTION_OK)
 			return false;
-		if (!is_decoded)
+		if (!starts)
 			continue;
 		call.tasks[call.count] = &me->tasks[i].delivery;
 		call.answers[call.count++] = &me->tasks[i].answer;
@@ -119,6 +119,7 @@ deliver(worker *me)
 		task *one = &me->tasks[i];
 
 		extend_leases(me, i);
+		give_up_if_interrupted(me, one);
 		must_undo |= one->answer.is_cancelled;
 		if (one->answer.is_cancelled)
 			release_task(me, one);
@@ -203,6 +204,16 @@ read_options(worker *me, const request *asked)
 		me->thread->slots = 1;
 }
 
+/* Check that the requests of all workers fit into the limit for open files. */
+static bool
+check_file_limit(worker *me)
+{
+	const request *asked = me->thread->asked;
+	int64_t workers = asked->word_count * option_number(asked, "workers", 1, MAX_WORKERS, 1);
+
+	return !rs_is_http(me->program) || rs_check_file_limit(workers, me->thread->slots, &me->error);
+}
+
 /* Deliver the tasks of a subscription to a program or a URL. */
 static bool
 serve(worker *me, const char *name)
@@ -224,7 +235,7 @@ work_postgres(work_thread *thread, const char *name, bool only_checks)
 	bool is_done;
 
 	read_options(&me, thread->asked);
-	is_done = open_session(&me);
+	is_done = check_file_limit(&me) && open_session(&me);
 	if (is_done && name != NULL)
 		is_done = load_settings(&me, name);
 	if (is_done && !only_checks)

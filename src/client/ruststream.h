@@ -557,7 +557,8 @@ RUSTSTREAM_API void ruststream_worker_stop(ruststream_worker *worker);
  *
  * A rollback does not undo the work of programs, and of callbacks that are not transactional.  If
  * such a handler finishes anyway, its outcome counts.  To give up, a callback should return
- * RUSTSTREAM_FAIL, which releases its row.
+ * RUSTSTREAM_FAIL, which releases its row.  But with max_attempts 1, and leases or advisory locks,
+ * the task of such a handler becomes dead, so that it does not start twice.
  */
 RUSTSTREAM_API void ruststream_worker_interrupt(ruststream_worker *worker);
 

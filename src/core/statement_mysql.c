@@ -493,11 +493,11 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 										"[attempt:, " TAKE_BACK_ATTEMPT "]" THIS_ROW OWNS_ROW},
 						 .needs = RS_ROLE_LOCKED_UNTIL},
 
-	/* The same for the advisory lock form, in which a claim has only counted the attempt. */
+	/* Only subtract that attempt.  In the advisory lock form, this undoes the whole claim. */
 	[RS_OP_UNCOUNT] = {.statements = {"UPDATE {table} SET " TAKE_BACK_ATTEMPT THIS_ROW OWNS_ROW
 										  NOT_CANCELLED},
 					   .needs = RS_ROLE_ATTEMPT,
-					   .forms = RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
+					   .forms = RS_IN_FORM(RS_FORM_LEASE) | RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
 
 	/*
 	 * UPDATE `db`.`table`

@@ -465,8 +465,12 @@ sub policies
 	ok(is_closed($request), 'a cancel ends the request of a row that is kept');
 	stop($worker);
 
+	my $counters = $name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter';
+	my $count_failed = "SELECT SUM(failed) FROM $counters";
+	my $failed_before = ask($count_failed);
 	$worker = work_in_order('discard');
 	answer_in_turn(([429]) x 4);
+	becomes(sub { ask($count_failed) - $failed_before }, 4, 'each 429 counts as a failure');
 	becomes($outcomes, 'dead,dead', '429 is retried up to max_attempts, whatever on_error says');
 	stop($worker);
 	return;

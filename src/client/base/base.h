@@ -109,6 +109,7 @@ typedef struct rs_answer
 	bool failed;       /* an error: ignore the outcome and see the session's error */
 	bool is_cancelled; /* it failed because the worker ended the HTTP request or the program */
 	bool is_busy;      /* it failed with HTTP 429 or 503, so it is retried whatever on_error says */
+	bool is_given_up;  /* it failed and must not start again, whatever on_error says */
 	bool undecodable;
 	rs_outcome outcome;
 	bool has_delay;
@@ -118,7 +119,13 @@ typedef struct rs_answer
 	int64_t duration; /* of the handler's call, in microseconds; 0: it was not called */
 } rs_answer;
 
+/* The reasons for rs_give_up that all databases share. */
+#define RS_ONLY_ONE_ATTEMPT ", and the task has only one attempt"
+#define RS_SHUT_DOWN "the worker shut down" RS_ONLY_ONE_ATTEMPT
+#define RS_LAST_ATTEMPT_LOST "the last attempt was not settled, probably because its worker crashed"
+
 /* error.c describes these. */
+extern void rs_give_up(rs_answer *answer, const char *reason);
 extern bool rs_answer_is_failure(const rs_answer *answer, bool is_last_attempt);
 extern rs_error rs_answer_as_error(const rs_answer *answer);
 

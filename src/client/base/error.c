@@ -54,6 +54,18 @@ rs_answer_is_failure(const rs_answer *answer, bool is_last_attempt)
 	return answer->outcome == RS_OUTCOME_RETRY || answer->outcome == RS_OUTCOME_DEAD_LETTER;
 }
 
+/* Turn an answer into a failure that makes its task dead.  Keep its detail and its duration. */
+void
+rs_give_up(rs_answer *answer, const char *reason)
+{
+	*answer = (rs_answer){.failed = true,
+						  .is_given_up = true,
+						  .outcome = RS_OUTCOME_DEAD_LETTER,
+						  .detail = answer->detail,
+						  .duration = answer->duration};
+	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", reason);
+}
+
 /* Describe an answer that is a failure.  The SQLSTATE is 00000, because no statement has failed. */
 rs_error
 rs_answer_as_error(const rs_answer *answer)

@@ -111,7 +111,7 @@ extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena
 							 rs_schedule_event event);
 /*
  * Call rs_move_schedule after a change or after a claim.  rs_begin_run also rereads the row, and
- * sets the policy's max_attempts for this run.  It leaves no row if the run must not start.
+ * sets the policy's max_attempts for this run.
  */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);

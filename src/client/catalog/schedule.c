@@ -287,21 +287,17 @@ rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed)
 {
 	static const char find_extra[] =
 		"SELECT 1 FROM ruststream_schedule WHERE id = ? AND planned_by = '" RS_EXTRA_RUN "'";
-	static const char release[] = "UPDATE ruststream_schedule SET locked_until = NULL WHERE id = ?";
+	static const char read_run[] =
+		"SELECT id, attempt - 1, NULL, run_at, ? <> 0 FROM ruststream_schedule WHERE id = ?";
 	rs_value name = rs_text(plan->subscription.name);
 	rs_rows extra = {.arena = claimed->arena};
-	bool has_lost_worker = claimed->row[0][RS_CLAIMED_HAD_LEASE].integer != 0;
+	rs_value had_lease = claimed->row[0][RS_CLAIMED_HAD_LEASE];
 
 	assert(plan->subscription.schedule != NULL);
 	claimed->count = 0;
 	if (!rs_move_schedule(session, plan, claimed->arena, RS_RUN_CLAIMED) ||
 		!rs_execute(session, &extra, find_extra, &name, 1))
 		return false;
-	if (extra.count > 0 && has_lost_worker)
-		return rs_execute(session, NULL, release, &name, 1) &&
-			   rs_move_schedule(session, plan, claimed->arena, RS_RUN_ENDED);
 	plan->policy.max_attempts = extra.count > 0 ? 1 : plan->subscription.max_attempts;
-	return rs_execute(session, claimed,
-					  "SELECT id, attempt - 1, NULL, run_at FROM ruststream_schedule WHERE id = ?",
-					  &name, 1);
+	return rs_execute(session, claimed, read_run, RS_VALUES(had_lease, name));
 }

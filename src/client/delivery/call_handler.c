@@ -30,6 +30,8 @@ rs_decode(rs_claim *claim)
 {
 	rs_each_row (row, claim)
 	{
+		if (row->answer.is_given_up)
+			continue;
 		decode_row(row, claim->worker->plan.subscription.decode);
 		row->is_refused = row->answer.undecodable = row->has_error;
 		if (!row->is_refused)
@@ -204,20 +206,6 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 
 /* ---------------------------------------------------------------- calling */
 
-/* Return true if the worker's handlers run in a transaction of ours. */
-static bool
-in_transaction(const ruststream_worker *worker)
-{
-	return worker->plan.policy.transactional || worker->plan.form == RS_FORM_ROW_LOCK;
-}
-
-/* Return true if a rollback cannot undo the handler's work, so a second call would repeat it. */
-bool
-rs_is_beyond_rollback(const ruststream_worker *worker)
-{
-	return worker->program != NULL || !in_transaction(worker);
-}
-
 /*
  * Fail a handler that has left a transaction of its own open.  Its writes would be lost, and our
  * next transaction could not start.  done is the result of the call so far.
@@ -250,7 +238,7 @@ start_watch(rs_claim *claim, rs_session *session, int64_t timeout, rs_value *che
 
 	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
 	if (worker->is_registered &&
-		(session->driver->dialect != RS_DIALECT_SQLITE || !in_transaction(worker)))
+		(session->driver->dialect != RS_DIALECT_SQLITE || !rs_handles_in_transaction(worker)))
 		reported_id = claim->given[0]->id;
 	/* One cancelled task must not interrupt the others of a batch. */
 	if (claim->count == 1 && rs_count_statements(&with, RS_OP_IS_CANCELLED) > 0)
@@ -281,14 +269,15 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	if (!start_watch(claim, session, timeout, check_values))
 		return false;
 	worker->has_handled = session->in_handler = true;
-	session->forbids_commit = in_transaction(worker);
+	session->forbids_commit = rs_handles_in_transaction(worker);
 	if (worker->plan.policy.transactional)
 		session->own_task = claim->given[0];
+	claim->is_started = true;
 	done = call_handler(claim, session, answer);
 	session->own_task = NULL;
 	session->in_handler = session->forbids_commit = false;
 	rs_unwatch_handler(&worker->watch);
-	if (!in_transaction(worker))
+	if (!rs_handles_in_transaction(worker))
 		done = check_left_open(session, done);
 	RS_FAILPOINT("after_handler");
 

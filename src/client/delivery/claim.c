@@ -130,6 +130,38 @@ create_rows(rs_claim *claim, const rs_rows *found)
 	return true;
 }
 
+/*
+ * Give up a row whose last attempt was lost, in the transaction of its claim.  has_expired says
+ * that the claim has replaced a lease.  Return false on error.
+ *
+ * A worker that crashes cannot apply max_attempts.  So this delivery takes the place of the lost
+ * one, and makes the task dead without a call of the handler.
+ *
+ * A row can also exceed max_attempts because a user has lowered that setting.  Such a row gets one
+ * more attempt, unless it may start only once.
+ */
+static bool
+check_lost_attempt(rs_row *row, bool has_expired)
+{
+	int max_attempts = row->worker->plan.policy.max_attempts;
+	rs_binding with;
+
+	if (max_attempts == 0 || row->attempt <= max_attempts)
+		return true;
+	if (!has_expired && !rs_starts_once(row))
+		return true;
+
+	/* No handler starts, so take back the attempt that this claim has counted. */
+	with = rs_binding_of_row(row);
+	if (!rs_run(&with, RS_OP_UNCOUNT, NULL))
+		return false;
+	row->attempt--;
+	rs_give_up_row(row, RS_STATE_LEASE_LOST, RS_LAST_ATTEMPT_LOST);
+	row->is_refused = true;
+	row->is_recorded = has_expired;
+	return true;
+}
+
 /* --------------------------------------------------- row locks and leases */
 
 /* Create the token of a lease that begins now. */
@@ -214,8 +246,14 @@ claim_directly(rs_claim *claim)
 	RS_FAILPOINT("after_claim");
 	if (!leases)
 		return true;
-	rs_each_row (row, claim)
+	for (int i = 0; i < claim->count; i++)
+	{
+		rs_row *row = &claim->rows[i];
+
 		row->token = row->announced = token;
+		if (!check_lost_attempt(row, found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0))
+			return false;
+	}
 	if (!rs_commit(worker))
 		return false;
 	RS_FAILPOINT("after_claim_commit");
@@ -423,6 +461,8 @@ take_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *ne
 		else if (tried[i].is_locked)
 			unlock(worker, tried[i].keys);
 	}
+	for (int i = 0; done && i < claim->count; i++)
+		done = check_lost_attempt(&claim->rows[i], false);
 	return done && rs_commit(worker);
 }
 

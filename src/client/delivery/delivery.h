@@ -36,11 +36,12 @@ typedef struct rs_row
 
 	rs_answer answer;
 	bool is_answered; /* a row of a batch with an answer of its own */
-	bool is_refused;  /* it did not decode, so the handler does not get it */
+	bool is_refused;  /* the handler does not get it: it did not decode, or has no attempt left */
 	bool is_released; /* it is released without an answer, which is no failure */
 	bool is_gone; /* it ended or was deleted during its HTTP request, which counts as a cancel */
 	bool has_error;
 	bool is_reported;  /* the error was already reported for the whole batch */
+	bool is_recorded;  /* the claim has already recorded and counted it as an expired lease */
 	bool is_still_due; /* its backoff has not delayed it, for example because of a trigger */
 	bool is_lost;      /* its settlement found that this delivery no longer owns the row */
 	bool is_over;      /* its delivery has ended */
@@ -71,6 +72,7 @@ typedef struct rs_claim
 	rs_stage stage;
 	rs_purpose purpose;  /* of the handler's transaction */
 	rs_row *settling;    /* the row that a failure concerns, if it is known */
+	bool is_started;     /* the handler was called */
 	bool is_handled;     /* the handler has returned */
 	bool may_undo;       /* a settlement may roll back to the savepoint */
 	bool is_interrupted; /* the worker was interrupted, so the rows are released */
@@ -222,6 +224,7 @@ extern rs_progress rs_deliver(ruststream_worker *worker);
 
 /* requests.c */
 typedef int64_t (*rs_refill)(ruststream_worker *worker);
+extern bool rs_check_requests(const ruststream_subscription *subscription, rs_error *error);
 extern int rs_request_limit(const ruststream_worker *worker);
 extern bool rs_start_requests(const rs_claim *claim);
 extern void rs_finish_requests(ruststream_worker *worker, rs_refill refill);
@@ -231,6 +234,9 @@ extern void rs_trace(const ruststream_worker *worker, rs_step step, const char *
 extern bool rs_begin(ruststream_worker *worker, rs_purpose purpose);
 extern bool rs_commit(ruststream_worker *worker);
 extern bool rs_undo(ruststream_worker *worker);
+extern bool rs_handles_in_transaction(const ruststream_worker *worker);
+extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
+extern bool rs_starts_once(const rs_row *row);
 
 /* coalesce.c */
 extern bool rs_coalesce(rs_binding *with, rs_rows *found);
@@ -248,7 +254,6 @@ extern void rs_unlock_keys(rs_row *row);
 /* call_handler.c */
 extern void rs_decode(rs_claim *claim);
 extern bool rs_handle(rs_claim *claim);
-extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 
 /* settle.c */
 extern void rs_decide(rs_row *row);
@@ -261,6 +266,7 @@ extern void rs_conclude(rs_row *row, bool is_settled);
 extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
 	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
+extern void rs_give_up_row(rs_row *row, const char *state, const char *reason);
 extern const char *rs_reason_of(const rs_row *row);
 extern bool rs_has_failed(const rs_row *row);
 extern rs_error rs_failure_of(const rs_row *row);

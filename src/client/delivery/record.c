@@ -12,8 +12,17 @@ rs_error *
 rs_error_of(rs_row *row)
 {
 	row->has_error = true;
-	row->is_reported = false;
+	row->is_reported = row->is_recorded = false;
 	return &row->error;
+}
+
+/* Fail a row, so that its settlement makes it dead. */
+void
+rs_give_up_row(rs_row *row, const char *state, const char *reason)
+{
+	rs_give_up(&row->answer, reason);
+	rs_fail_row(row, state, "Check what the handler has done before you run the task again.", "%s",
+				reason);
 }
 
 /* Return the row's error message, or else its handler's reason, which may be empty. */
@@ -69,7 +78,7 @@ insert_failure(const rs_row *row, const char *worker_id)
 bool
 rs_record_failure(const rs_row *row)
 {
-	return !rs_has_failed(row) || insert_failure(row, row->worker->id);
+	return !rs_has_failed(row) || row->is_recorded || insert_failure(row, row->worker->id);
 }
 
 /* Apply events to the score in the counter's row, which the transaction has locked. */

@@ -7,6 +7,8 @@
  * runs again.  But if it has finished and its work cannot be undone, only the settlements are
  * repeated.  After any other failure, the rows are settled as failed in new transactions.
  *
+ * If a task may start only once (rs_starts_once), any interruption of its handler makes it dead.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
@@ -162,8 +164,11 @@ settle_by_policy(rs_claim *claim, rs_row *row, rs_attempt_status status)
 	const rs_plan *plan = &claim->worker->plan;
 	settle_result result;
 
-	row->settlement =
-		rs_settle(&plan->table, &plan->policy, status, RS_OUTCOME_ACK, false, row->attempt);
+	if (row->answer.is_given_up)
+		rs_decide(row);
+	else
+		row->settlement =
+			rs_settle(&plan->table, &plan->policy, status, RS_OUTCOME_ACK, false, row->attempt);
 	result = settle_separately(claim, row, true);
 	if (result == FAILED)
 	{
@@ -177,24 +182,29 @@ settle_by_policy(rs_claim *claim, rs_row *row, rs_attempt_status status)
 		rs_conclude(row, result == SETTLED);
 }
 
-/* Release the remaining rows, without recording a failure.  An interrupt costs them no attempt. */
+/*
+ * Release the remaining rows, without recording a failure.  An interrupt costs them no attempt, and
+ * a task that may start only once keeps its attempt if it has not started.
+ */
 static void
 release_rows(rs_claim *claim)
 {
 	const rs_plan *plan = &claim->worker->plan;
-	bool must_write = plan->form == RS_FORM_LEASE ||
-					  (plan->form == RS_FORM_ADVISORY_LOCK && claim->is_interrupted);
 
 	for (int i = 0; i < claim->count; i++)
 	{
 		rs_row *row = &claim->rows[i];
+		bool hands_back = claim->is_interrupted || (rs_starts_once(row) && !claim->is_started);
+		bool must_write =
+			plan->form == RS_FORM_LEASE || (plan->form == RS_FORM_ADVISORY_LOCK && hands_back);
 
-		if (!row->is_over && must_write)
+		/* Leave a row without attempts as it is, so that the next claim gives it up again. */
+		if (!row->is_over && !row->answer.is_given_up && must_write)
 		{
 			row->is_released = true;
 			row->has_error = false;
 			row->answer.reason[0] = '\0';
-			if (claim->is_interrupted)
+			if (hands_back)
 				row->settlement = rs_hand_back(&plan->table, &plan->policy);
 			else
 				decide_to_release(row, RS_OUTCOME_RETRY);
@@ -397,6 +407,27 @@ fail_rows(rs_claim *claim, const rs_error *error)
 	return RS_PROGRESS_DELIVERED;
 }
 
+/* Return true if the claim's handler has started, and must not start again. */
+static bool
+has_used_only_start(const rs_claim *claim)
+{
+	return claim->is_started && rs_starts_once(claim->rows);
+}
+
+/* Make all remaining rows dead, because their only start was interrupted. */
+static rs_progress
+give_up_rows(rs_claim *claim, const char *state, const char *reason)
+{
+	rs_each_row (row, claim)
+	{
+		if (row->is_over)
+			continue;
+		rs_give_up_row(row, state, reason);
+		settle_by_policy(claim, row, RS_ATTEMPT_ERROR);
+	}
+	return RS_PROGRESS_DELIVERED;
+}
+
 /* Repeat a delivery after a transient failure or a lost connection.  Otherwise fail its rows. */
 static rs_progress
 repeat_or_fail(rs_claim *claim, const rs_error *error)
@@ -405,6 +436,13 @@ repeat_or_fail(rs_claim *claim, const rs_error *error)
 
 	if (error->kind == RS_LOST)
 		has_session = reconnect(claim, 0);
+	if (has_session && error->kind != RS_FAILED && has_used_only_start(claim))
+	{
+		char reason[sizeof(error->message)];
+
+		(void) snprintf(reason, sizeof(reason), "%.900s" RS_ONLY_ONE_ATTEMPT, error->message);
+		return give_up_rows(claim, error->state, reason);
+	}
 	if (has_session && error->kind != RS_FAILED && count_transient(claim))
 		return try_again(claim);
 	claim->worker->handle->error = *error;
@@ -461,6 +499,8 @@ rs_recover(rs_claim *claim)
 	bool is_connected = undo_on_primary(claim->worker);
 	rs_error error = handle->error;
 
+	if (claim->is_interrupted && has_used_only_start(claim))
+		return give_up_rows(claim, "57014", RS_SHUT_DOWN);
 	if (claim->is_interrupted)
 		return release_interrupted(claim);
 	if (claim->is_withdrawn)

@@ -29,14 +29,26 @@ row_of(const rs_slot *slot)
 
 /* --------------------------------------------------------------- claiming */
 
+static int
+concurrency_of(const ruststream_subscription *subscription)
+{
+	return subscription->concurrency > 0 ? subscription->concurrency : RS_DEFAULT_CONCURRENCY;
+}
+
+/* Check that this process can send the requests of a subscription. */
+bool
+rs_check_requests(const ruststream_subscription *subscription, rs_error *error)
+{
+	return rs_http_check_headers(subscription->http_headers, true, error) &&
+		   rs_check_file_limit(MAX(subscription->workers, 1), concurrency_of(subscription), error);
+}
+
 /* Return the number of rows for the next claim. */
 int
 rs_request_limit(const ruststream_worker *worker)
 {
 	const ruststream_subscription *subscription = &worker->plan.subscription;
-	int concurrency =
-		subscription->concurrency > 0 ? subscription->concurrency : RS_DEFAULT_CONCURRENCY;
-	int limit = rs_claim_size(&worker->slots, concurrency);
+	int limit = rs_claim_size(&worker->slots, concurrency_of(subscription));
 
 	if (subscription->schedule != NULL)
 		return rs_claim_size(&worker->slots, 1);
@@ -59,7 +71,7 @@ rs_start_requests(const rs_claim *claim)
 		.timeout = plan->subscription.timeout,
 		.max_delay = plan->policy.max_retry_delay,
 		.keeps_place = plan->policy.on_error == RS_OUTCOME_RETRY,
-		.max_attempts = plan->subscription.max_attempts,
+		.max_attempts = plan->policy.max_attempts,
 	};
 
 	worker->slots.lease = plan->lease;
@@ -230,8 +242,11 @@ static void
 read_answer(rs_row *row)
 {
 	ruststream_worker *worker = row->worker;
+	bool is_shut_down = row->answer.is_cancelled && atomic_load(&worker->interrupts);
 
-	if (row->answer.is_cancelled && atomic_load(&worker->interrupts))
+	if (is_shut_down && !row->is_released && rs_starts_once(row))
+		rs_give_up_row(row, "57014", RS_SHUT_DOWN);
+	else if (is_shut_down)
 	{
 		row->is_released = true;
 		rs_notice(&worker->handle->notices, "subscription \"%s\": released row %s", worker->name,
@@ -240,7 +255,7 @@ read_answer(rs_row *row)
 	rs_make_utf8(row->answer.reason);
 	if (row->is_released)
 		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
-	else if (row->answer.failed)
+	else if (row->answer.failed && !row->answer.is_given_up)
 		rs_fail_row(row, "", NULL, "%s", row->answer.reason);
 }
 

@@ -12,7 +12,7 @@
 static rs_attempt_status
 status_of(const rs_row *row)
 {
-	if (!row->has_error)
+	if (!row->has_error || row->answer.is_given_up)
 		return RS_ATTEMPT_ANSWERED;
 	if (row->answer.undecodable)
 		return RS_ATTEMPT_DECODE_ERROR;
@@ -313,7 +313,8 @@ rs_conclude(rs_row *row, bool is_settled)
 	rs_skip_after_delivery(row);
 	worker->transient_count = 0;
 	assert(row->settlement.outcome < RS_OUTCOME_COUNT);
-	note_health(row);
+	if (!row->is_recorded)
+		note_health(row);
 	if (is_settled && row->settlement.outcome == RS_OUTCOME_SNOOZE)
 		worker->counts[RS_OUTCOME_RETRY_AFTER]++;
 	else if (is_settled)
@@ -325,7 +326,8 @@ rs_conclude(rs_row *row, bool is_settled)
 	if (!rs_has_failed(row))
 		return;
 	failure = rs_failure_of(row);
-	worker->counts[RS_COUNT_FAILED]++;
+	if (!row->is_recorded)
+		worker->counts[RS_COUNT_FAILED]++;
 	worker->failed++;
 	if (!row->is_reported && may_log(worker))
 		rs_notice(&worker->handle->notices,

@@ -48,3 +48,27 @@ rs_undo(ruststream_worker *worker)
 	worker->handle->error.kind = RS_LOST;
 	return false;
 }
+
+/* Return true if the worker's handlers run in a transaction of ours. */
+bool
+rs_handles_in_transaction(const ruststream_worker *worker)
+{
+	return worker->plan.policy.transactional || worker->plan.form == RS_FORM_ROW_LOCK;
+}
+
+/* Return true if a rollback cannot undo the handler's work, so a second call would repeat it. */
+bool
+rs_is_beyond_rollback(const ruststream_worker *worker)
+{
+	return worker->program != NULL || !rs_handles_in_transaction(worker);
+}
+
+/* Return true if even a shutdown or a transient failure must not repeat the row's handler. */
+bool
+rs_starts_once(const rs_row *row)
+{
+	const rs_plan *plan = &row->worker->plan;
+
+	return plan->policy.max_attempts == 1 && plan->form != RS_FORM_ROW_LOCK &&
+		   rs_is_beyond_rollback(row->worker);
+}

@@ -106,6 +106,9 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	if (plan->subscription.schedule != NULL &&
 		!rs_transact(session, RS_TRIES, rs_update_schedule, plan))
 		return false;
+	/* A running request keeps the limit of its run, because an extra run has only one attempt. */
+	if (plan->subscription.schedule != NULL && worker->slots.count > 0)
+		plan->policy.max_attempts = previous.policy.max_attempts;
 	if (plan->is_paused && !previous.is_paused)
 		rs_notice(&worker->handle->notices, "subscription \"%s\" is paused", worker->name);
 	/* Earlier failures must not bring back the state that resume has ended. */
@@ -144,8 +147,10 @@ load(ruststream_worker *worker)
 	worker->next_reload = rs_monotonic() + RELOAD_INTERVAL;
 	if (worker->program == NULL)
 		return true;
-	return rs_program_check(worker->program, &handle->error) &&
-		   rs_http_check_headers(worker->plan.subscription.http_headers, true, &handle->error);
+	if (!rs_program_check(worker->program, &handle->error))
+		return false;
+	return !rs_is_http(worker->program) ||
+		   rs_check_requests(&worker->plan.subscription, &handle->error);
 }
 
 /* -------------------------------------------------------------- reporting */

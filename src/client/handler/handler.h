@@ -69,6 +69,7 @@ typedef struct rs_receiver
 
 struct transfer;
 
+extern bool rs_is_last_request(const rs_receiver *receiver, const ruststream_delivery *task);
 extern bool rs_is_http(const char *program);
 extern bool rs_http_check(const char *url, bool sends, rs_error *error);
 extern struct transfer *rs_http_start(void **connections, const rs_receiver *receiver,
@@ -119,6 +120,7 @@ typedef struct rs_engine
 	bool (*is_interrupted)(void *arg);
 } rs_engine;
 
+extern bool rs_check_file_limit(int64_t workers, int concurrency, rs_error *error);
 extern int rs_claim_size(const rs_slots *slots, int concurrency);
 extern bool rs_occupy_slot(rs_slots *slots, rs_arena *arena, ruststream_delivery *task,
 						   rs_answer *answer, const rs_receiver *receiver);

@@ -35,6 +35,7 @@ typedef struct transfer
 	int64_t waited;     /* the microseconds that count against it */
 	int64_t checked_at; /* monotonic */
 	bool has_custom_headers;
+	bool is_sent;
 	bool is_answered;
 	rs_answer *answer;
 	char body[200];  /* the beginning of the response, terminated */
@@ -259,6 +260,34 @@ keep_snooze(char *line, size_t size, size_t count, void *arg)
 	return size * count;
 }
 
+/* Return true if the task has no further attempt after this request. */
+bool
+rs_is_last_request(const rs_receiver *receiver, const ruststream_delivery *task)
+{
+	return receiver->max_attempts > 0 && task->attempt >= receiver->max_attempts;
+}
+
+#if CURL_AT_LEAST_VERSION(7, 80, 0)
+/*
+ * Let libcurl send a request only once.  If a reused connection closes without a response, libcurl
+ * would silently send it again, although the receiver may have acted already.
+ */
+static int
+send_once(void *arg, char *address, char *local_address, int port, int local_port)
+{
+	transfer *one = arg;
+
+	(void) address;
+	(void) local_address;
+	(void) port;
+	(void) local_port;
+	if (one->is_sent)
+		return CURL_PREREQFUNC_ABORT;
+	one->is_sent = true;
+	return CURL_PREREQFUNC_OK;
+}
+#endif
+
 /* Start a request.  Return false if memory is exhausted. */
 static bool
 start(const rs_receiver *receiver, CURLM *connections, transfer *one,
@@ -282,6 +311,16 @@ start(const rs_receiver *receiver, CURLM *connections, transfer *one,
 	curl_easy_setopt(one->easy, CURLOPT_HEADERDATA, one);
 	curl_easy_setopt(one->easy, CURLOPT_ERRORBUFFER, one->error);
 	curl_easy_setopt(one->easy, CURLOPT_PRIVATE, one);
+#if CURL_AT_LEAST_VERSION(7, 80, 0)
+	curl_easy_setopt(one->easy, CURLOPT_PREREQFUNCTION, send_once);
+	curl_easy_setopt(one->easy, CURLOPT_PREREQDATA, one);
+#endif
+	/* The receiver may be closing an idle connection right now, which must not make a task dead. */
+	if (rs_is_last_request(receiver, task))
+	{
+		curl_easy_setopt(one->easy, CURLOPT_FRESH_CONNECT, 1L);
+		curl_easy_setopt(one->easy, CURLOPT_FORBID_REUSE, 1L);
+	}
 	return !one->is_exhausted && curl_multi_add_handle(connections, one->easy) == CURLM_OK;
 }
 
@@ -303,6 +342,8 @@ read_response(CURL *easy, CURLcode result)
 	one->is_answered = true;
 	answer = one->answer;
 	*answer = (rs_answer){.outcome = RS_OUTCOME_ACK, .failed = result != CURLE_OK};
+	if (result == CURLE_ABORTED_BY_CALLBACK)
+		strcpy(one->error, "the receiver closed the connection without a response");
 	/* The status of an incomplete response does not count, because the receiver may have died. */
 	if (answer->failed)
 		(void) snprintf(answer->reason, sizeof(answer->reason), "the request failed: %s",

@@ -13,11 +13,34 @@
  */
 #include "client/handler/handler.h"
 
+#include <sys/resource.h>
+
 /* The first task of a claim waits for the last one, so fill many slots in several claims. */
 #define MAX_CLAIM 50
 
 /* The longest wait.  Interrupts and SQLite's commits have no event that could end it. */
 #define WAIT_MS 20
+
+/* A request needs one socket, but three while libcurl resolves the name of its host. */
+#define FILES_PER_SLOT 3
+/* For the database, pipes and the standard streams. */
+#define FILES_PER_WORKER 16
+
+/* Check that this process may open enough files for all slots.  Otherwise requests would fail. */
+bool
+rs_check_file_limit(int64_t workers, int concurrency, rs_error *error)
+{
+	int64_t needed = workers * (FILES_PER_WORKER + FILES_PER_SLOT * concurrency);
+	struct rlimit limit;
+
+	if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= (rlim_t) needed)
+		return true;
+	return rs_error_set(error, RUSTSTREAM_REFUSED, "53000",
+						"Lower --concurrency, or raise the limit with ulimit -n or LimitNOFILE.",
+						"%lld parallel requests need %lld open files, but the limit is %lld",
+						(long long) (workers * concurrency), (long long) needed,
+						(long long) limit.rlim_cur);
+}
 
 /* Return the number of tasks that the next claim should ask for. */
 int
@@ -29,7 +52,7 @@ rs_claim_size(const rs_slots *slots, int concurrency)
 }
 
 /*
- * Put a task into a slot, and start its request unless it is undecodable.  The slot takes over the
+ * Put a task into a slot, and start its request unless it has failed.  The slot takes over the
  * arena, which contains the task and its answer, and copies the task's texts into it.  If memory
  * is exhausted, free the arena and return false.  The lease then expires.
  */
@@ -38,7 +61,7 @@ rs_occupy_slot(rs_slots *slots, rs_arena *arena, ruststream_delivery *task, rs_a
 			   const rs_receiver *receiver)
 {
 	rs_slot *slot = rs_alloc(arena, sizeof(rs_slot));
-	bool is_last = receiver->max_attempts > 0 && task->attempt >= receiver->max_attempts;
+	bool is_last = rs_is_last_request(receiver, task);
 
 	assert(slots->count < RS_MAX_CONCURRENCY);
 	task->id = rs_copy(arena, task->id);
@@ -57,7 +80,7 @@ rs_occupy_slot(rs_slots *slots, rs_arena *arena, ruststream_delivery *task, rs_a
 					  .keeps_place = receiver->keeps_place && !is_last,
 					  .claimed_at = rs_monotonic()};
 	slots->slot[slots->count++] = slot;
-	if (answer->undecodable)
+	if (answer->undecodable || answer->is_given_up)
 		return true;
 	slot->request = rs_http_start(&slots->connections, receiver, task, answer);
 	if (slot->request == NULL)
