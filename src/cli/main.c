@@ -176,7 +176,8 @@ run_subscribe(const request *asked, ruststream *db)
 
 static const option_text subscribe_options[] = {
 	{"handler", "SQL", "SQL for each row; MySQL: or a procedure; PostgreSQL: only a function"},
-	{"exec", "COMMAND", "a program that gets the payload as input and returns an exit status"},
+	{"exec", "COMMAND",
+	 "a program that gets the payload as input; it fails unless it exits with 0"},
 	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},
 	{"http-headers", "LIST", "headers and their variables: Authorization=RUSTSTREAM_HEADER_X,.."},
 	{"group", "NAME", "the group to read; by default the subscription's name"},
@@ -442,11 +443,11 @@ print_command_help(const command *one)
 			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a\n"
 			"  procedure's OUT parameters outcome, delay and reason.\n"
 			"With --batch-size, :payload is a JSON array of the rows' id, attempt, headers and\n"
-			"  payload. A program gets one line per row, and may print one outcome per row.\n"
-			"A program answers by its exit status: 0 ack, 10 retry, 11 retry_after (a first line\n"
-			"  such as \"30\" on its output is the delay in seconds), 12 discard, 13 dead_letter,\n"
-			"  14 the payload does not decode, 15 snooze (as 11, but no attempt).\n"
-			"  Anything else is a failure.\n"
+			"  payload. A program gets one line per row, and may write one outcome per row.\n"
+			"A program fails unless it exits with 0. For another outcome than ack, it writes a "
+			"line\n"
+			"  to the file $RUSTSTREAM_OUTCOME: retry, retry_after SECONDS, snooze SECONDS,\n"
+			"  discard, dead_letter, undecodable or fail. A reason may follow.\n"
 			"On PostgreSQL, omit --handler to run a program, and give --exec or --url to work.\n");
 }
 

@@ -291,7 +291,8 @@ conclude_task(worker *me, task *one, bool is_settled)
 	/* If the server refuses the settlement (say, because of a foreign key), fail this task. */
 	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE && !has_state(me, RS_STATE_LEASE_LOST))
 	{
-		one->answer = (rs_answer){.failed = true, .duration = one->answer.duration};
+		one->answer = (rs_answer){
+			.failed = true, .detail = one->answer.detail, .duration = one->answer.duration};
 		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));
 		is_settled = write_answer(me, one);
 	}

@@ -64,6 +64,7 @@ call_handler(worker *me)
 		.tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
 		.answers = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
 		.arena = &me->arena,
+		.log = &notices,
 		.is_batch = me->batch_size > 0,
 		.has_json = true,
 		.is_cancelled = watch_handler,

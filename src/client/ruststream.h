@@ -139,7 +139,10 @@ RUSTSTREAM_API const char *ruststream_message(const ruststream *handle);
 RUSTSTREAM_API const char *ruststream_hint(const ruststream *handle);
 RUSTSTREAM_API const char *ruststream_state(const ruststream *handle);
 
-/* Receives a notice, for example about a missing index, a failed delivery or a released row. */
+/*
+ * Receives a notice, for example about a missing index, a failed delivery or a released row.  Each
+ * line that a handler program prints is a notice too.
+ */
 typedef void (*ruststream_notice_callback)(void *arg, const char *text);
 
 /*

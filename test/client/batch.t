@@ -280,7 +280,7 @@ sub programs
 	};
 	my $answer = sub {
 		my ($command, @rows) = @_;
-		fresh([ '--exec', $command ]);
+		fresh([ '--exec', "exec >\$RUSTSTREAM_OUTCOME; $command" ]);
 		unlink $log;
 		insert(@rows);
 		return run('work', $engine->url, '--drain');
@@ -295,26 +295,26 @@ sub programs
 		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\tc"}',
 		"$form: a program gets one line of JSON per row");
 	is(rows(), '', '.. and acknowledges all of them by its exit status');
-	$answer->("$read; echo not all; exit 11", qw(a b));
-	is(rows(), 'a 2 waiting, b 2 waiting', '.. or returns another outcome for all');
+	$answer->("$read; echo ack; echo ack; exit 12", qw(a b));
+	is(rows(), 'a 2 waiting, b 2 waiting', '.. or fails all of them, whatever it has written');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo; echo dead_letter", qw(a b));
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. an empty line is not an outcome');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo 'fail so it is'; echo undecodable", qw(a b c));
 	is( rows() . ' / ' . dead(),
 		'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2),
-		'.. it can print one outcome per row');
+		'.. it can write one outcome per row');
 	is( one('SELECT message FROM ruststream_failure ORDER BY number'),
 		'busy so it is the handler could not decode the payload',
 		'.. with a reason');
 	$answer->(q{printf 'discard \0\ndiscard %09000d\nack\n'}, qw(a b c));
 	is(rows(), '', '.. which may be long, or contain a zero byte');
 	my (undef, undef, $err) = $answer->("$read; echo ack", qw(a b));
-	like($err, qr/the program printed 1 outcomes for 2 rows/, '.. one line for two rows is an error');
+	like($err, qr/lines for only 1 of 2 rows/, '.. one line for two rows is an error');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');
 	(undef, undef, $err) = $answer->("$read; echo ack; echo done", qw(a b));
-	like($err, qr/output for row 2 is not an outcome: "done"/, '.. an unknown word is an error');
+	like($err, qr/line 2 of RUSTSTREAM_OUTCOME is not an outcome: "done"/, '.. an unknown word is an error');
 	(undef, undef, $err) = $answer->("$read; yes ack | head -n 100000", qw(a b));
-	like($err, qr/more than the outcomes of 2 rows/, '.. too much output is an error');
+	like($err, qr/more than one line per row/, '.. too many lines are an error');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');
 	(undef, undef, $err) = $answer->('echo broken >&2; exit 3', qw(a b));
 	like($err, qr/batch of 2 rows.*broken/, '.. the reason for a failure is reported');

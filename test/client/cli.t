@@ -269,15 +269,15 @@ sql('DELETE FROM leased');
 # Each result of a program, with the resulting row and failure.
 for my $case (
 	[ 'cat >/dev/null; exit 0', '', '' ],
-	[ '[ $RUSTSTREAM_ATTEMPT = 2 ] && exit; echo again; exit 10', '', 'again' ],
-	[ 'echo 3600 not now; exit 11', '2 waits', 'not now' ],
-	[ 'exit 12', '', '' ],
+	[ '[ $RUSTSTREAM_ATTEMPT = 2 ] && exit; echo retry again >$RUSTSTREAM_OUTCOME', '', 'again' ],
+	[ 'echo retry_after 3600 not now >$RUSTSTREAM_OUTCOME', '2 waits', 'not now' ],
+	[ 'echo discard >$RUSTSTREAM_OUTCOME', '', '' ],
 	[ 'echo bad >&2; echo worse >&2; exit 3', '2 waits', 'worse: the program ended with status 3' ],
 	[
 		'printf "\\377\\303" >&2; head -c 60000 /dev/zero | tr "\\0" x >&2; printf "\\nat \\377last\\n" >&2; exit 3',
 		'2 waits', 'at ?last: the program ended with status 3'
 	],
-	[ 'printf "\\377why\\303"; exit 11', '2 waits', '?why' ],
+	[ 'printf "retry_after \\377why\\303" >$RUSTSTREAM_OUTCOME', '2 waits', '?why' ],
 	[ 'kill -9 $$', '2 waits', 'the program was ended by signal 9' ],
 	[ 'exit 14', '2 waits', 'the program ended with status 14' ],
 	[
@@ -434,7 +434,7 @@ SKIP:
 	new_database();
 	my $left = "$file-left";
 	run('subscribe', $url, 's', 'leased', '--exec', qq{if [ ! -e $left ]; then sh -c 'echo \$\$ >$left' & exit 0; fi
-		for n in \$(seq 600); do pid=\$(cat $left); [ -z "\$pid" ] || [ -e /proc/\$pid ] || exit 0; sleep 0.1; done; exit 12}
+		for n in \$(seq 600); do pid=\$(cat $left); [ -z "\$pid" ] || [ -e /proc/\$pid ] || exit 0; sleep 0.1; done; echo discard >\$RUSTSTREAM_OUTCOME}
 	);
 	sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
 	is(system('sh', '-c', 'exec "$@" 2>/dev/null', 'sh', @contained, program(), 'work', $url, '--drain'),
@@ -514,13 +514,13 @@ for my $case (
 		"a program that finishes after $why is not run again: @$options") or diag($err);
 }
 
-run('subscribe', $url, 's', 'leased', '--exec', '[ ! -e /proc/self/fd/9 ] && exit 12');
+run('subscribe', $url, 's', 'leased', '--exec', '[ ! -e /proc/self/fd/9 ] && echo discard >$RUSTSTREAM_OUTCOME');
 sql("INSERT INTO leased (payload) VALUES ('a')");
 system("exec 9</dev/null; exec @{[program()]} work '$url' --drain 2>/dev/null");
 is(sql('SELECT discarded FROM ruststream_counter'), 1, 'a program inherits only the standard files');
 
 # Some supervisors start their children with SIGCHLD ignored.  The system then discards the exit codes of programs.
-run('subscribe', $url, 's', 'leased', '--exec', 'exit 12');
+run('subscribe', $url, 's', 'leased', '--exec', 'echo discard >$RUSTSTREAM_OUTCOME');
 sql("INSERT INTO leased (payload) VALUES ('a')");
 {
 	local $SIG{CHLD} = 'IGNORE';

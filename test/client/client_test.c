@@ -883,7 +883,7 @@ test_ignored_children(void)
 {
 	ruststream *db = begin();
 	const ruststream_subscription subscription = {
-		.name = "s", .queue = "leased", .program = "exit 12"};
+		.name = "s", .queue = "leased", .program = "echo discard >$RUSTSTREAM_OUTCOME"};
 	ruststream_worker *worker;
 	void (*before)(int) = signal(SIGCHLD, SIG_IGN);
 

@@ -54,7 +54,8 @@ sub check_narrow_columns
 			"DELETE FROM jobs; DELETE FROM ruststream_failure; ALTER TABLE jobs MODIFY headers TEXT CHARACTER SET $set"
 		);
 		$sql->('DELETE FROM ruststream_subscription');
-		must('subscribe', $url, qw(s jobs), @settings, '--exec', q{printf 'bad \360\237\230\200 %0900d'; exit 13});
+		must('subscribe', $url, qw(s jobs), @settings, '--exec',
+			q{printf 'dead_letter bad \360\237\230\200 %0900d' >$RUSTSTREAM_OUTCOME});
 		$sql->(
 			"INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))"
 		);

@@ -144,7 +144,7 @@ work(void)
 													   "SELECT ruststream_retry_after(0, 'again')"
 													   " WHERE :attempt = 1"};
 	const ruststream_subscription by_program = {
-		.name = "program", .queue = "keyed", .program = "exit 12"};
+		.name = "program", .queue = "keyed", .program = "echo discard >$RUSTSTREAM_OUTCOME"};
 	const ruststream_queue batched = {.table = "batched",
 									  .id_column = "id",
 									  .attempt_column = "attempt",
@@ -152,10 +152,11 @@ work(void)
 									  .locked_until_column = "locked_until",
 									  .payload_column = "payload",
 									  .create_index = true};
-	const ruststream_subscription by_batch = {.name = "batch",
-											  .queue = "batched",
-											  .program = "while read -r row; do echo ack; done",
-											  .batch_size = 10};
+	const ruststream_subscription by_batch = {
+		.name = "batch",
+		.queue = "batched",
+		.program = "while read -r row; do echo ack; done >$RUSTSTREAM_OUTCOME",
+		.batch_size = 10};
 	const ruststream_task task = {.table = "leased", .payload = "x", .payload_length = 1};
 	static const char *const names[] = {"sql", "program", "batch"};
 	ruststream *db = NULL;

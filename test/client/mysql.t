@@ -259,7 +259,7 @@ work();
 is(left(), '02', 'SET TRANSACTION in a handler does not affect the settlement');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
-must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf '\377why'; exit 11});
+must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf 'retry_after \377why' >$RUSTSTREAM_OUTCOME});
 sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
 is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'),

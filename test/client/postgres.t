@@ -235,22 +235,24 @@ finish($worker);
 for my $form (qw(row_lock lease))
 {
 	fresh($form, 'NULL');
-	publish(0, 3, 10, 11, 12, 13, 14, 0, 15);
+	publish(map { qq{"$_"} } qw(ack error retry retry_after discard dead_letter undecodable ack snooze));
 	app('DROP TABLE IF EXISTS keeps', 'CREATE TABLE keeps (id bigint REFERENCES jobs)', 'INSERT INTO keeps VALUES (8)');
-	exits(0, qr/delivered 10, of which 6 failed/, 'work', $url, 's', '--drain', '--exec',
-		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; echo 9000 later; printf 'w\377hy' >&2; exit $(cat)}
+	exits(
+		0, qr/delivered 10, of which 6 failed/, 'work', $url, 's', '--drain', '--exec',
+		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; printf 'w\377hy' >&2; word=$(tr -d '"')
+			[ $word != error ] || exit 3; echo $word 9000 later >$RUSTSTREAM_OUTCOME}
 	);
 	is( app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs WHERE processed_at IS NULL ORDER BY id"),
-		"3|2|f\n11|2|t\n0|2|f\n15|1|t",
-		"$form: exit statuses are outcomes");
-	is(app("SELECT payload $DEAD ORDER BY id"), "13\n14", '.. including dead letters');
+		qq{"error"|2|f\n"retry_after"|2|t\n"ack"|2|f\n"snooze"|1|t},
+		"$form: a program chooses its outcome");
+	is(app("SELECT payload $DEAD ORDER BY id"), qq{"dead_letter"\n"undecodable"}, '.. including dead letters');
 	like(
 		failures(),
 		qr/^w\?hy: the program ended with status 3\n.*foreign key/s,
 		'.. and failures are recorded, also of an ack');
 	is( app(q{SELECT count(*), count(duration), count(*) FILTER (WHERE detail = 'w?hy') FROM ruststream.failure WHERE worker ~ ':\d+$'}
 		),
-		'6|6|5',
+		'6|6|6',
 		'.. with their worker, duration and standard error');
 
 	fresh($form, 'NULL');
@@ -266,7 +268,7 @@ for my $form (qw(row_lock lease))
 	publish('"ack"', '"retry_after"', '"dead_letter"');
 	exits(0, qr/delivered 3/,
 		'work', $url, 's', '--drain', '--batch-size', 5, '--exec',
-		q{[ $RUSTSTREAM_ROWS = 3 ] && sed 's/.*"\(.*\)".$/\1/'});
+		q{[ $RUSTSTREAM_ROWS = 3 ] && sed 's/.*"\(.*\)".$/\1/' >$RUSTSTREAM_OUTCOME});
 	is(app('SELECT id, outcome FROM jobs ORDER BY id'), "2|\n3|dead", 'a batch has an outcome per row');
 	publish(1);
 	exits(0, qr/cancelled after its timeout of 50 ms/,
@@ -344,7 +346,7 @@ publish(1, 2);
 $worker = start(
 	{}, 'work', $url,
 	qw(s --batch-size 2 --grace 0 --exec),
-	"RUSTSTREAM_ID=1; trap 'echo ack; echo fail; exit 0' TERM; $WAITS");
+	"RUSTSTREAM_ID=1; trap '(echo ack; echo fail) >\$RUSTSTREAM_OUTCOME; exit 0' TERM; $WAITS");
 appears("$place/1");
 stop($worker);
 is(app('SELECT id, attempt FROM jobs'), '2|2',
@@ -422,7 +424,7 @@ server()->sql(
 	'CREATE SCHEMA app',
 	"SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), NULL)",
 	"INSERT INTO jobs (payload) VALUES ('1')");
-run('work', $latin, qw(s --drain --exec), q{printf '5 \342\202\254' | tee /dev/stderr; exit 13});
+run('work', $latin, qw(s --drain --exec), q{printf 'dead_letter 5 \342\202\254' | tee $RUSTSTREAM_OUTCOME});
 is(join('', server()->sql($latin, 'SELECT message, (SELECT outcome FROM jobs) FROM ruststream.failure')),
 	'5 ?|dead', "a reason that the database's encoding lacks does not change the outcome");
 

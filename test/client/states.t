@@ -74,11 +74,12 @@ on_each_engine
 	is($sql->('SELECT COUNT(worker) FROM ruststream_failure'), 0, '.. and the worker that finds it is not blamed');
 	must('unsubscribe', $url, 'crash');
 
-	# The id is the exit status of the first attempt.  Task 111 asks for a delay with a reason.
+	# The id chooses the outcome of the first attempt.
 	$subscribe->(
 		qw(kinds jobs --dead-letter bin --retry-delay 1h --exec),
-		q{case $RUSTSTREAM_ID/$RUSTSTREAM_ATTEMPT in */2) exit;; 111/1) echo busy; exit 11;; 1[25]/1) echo fine;;
-			3/1) printf 'Traceback\n  line 7\nValueError\n' >&2;; esac; exit $RUSTSTREAM_ID});
+		q{case $RUSTSTREAM_ID/$RUSTSTREAM_ATTEMPT in 10/1) echo retry;; 11/1) echo retry_after;; 12/1) echo discard fine;;
+			13/1) echo dead_letter;; 15/1) echo snooze 3600 fine;; 111/1) echo retry_after busy;;
+			3/1) printf 'Traceback\n  line 7\nValueError\n' >&2; exit 3;; esac >$RUSTSTREAM_OUTCOME});
 	$add->('kinds', 3, 10 .. 13, 15, 111);
 	my $drain = start({}, 'work', $url, '--drain');
 	my $log = (finish($drain))[2];

@@ -120,7 +120,7 @@ sub redrives
 	for my $moves ([], [qw(--dead-letter lost)])
 	{
 		queue('lease', @KEEPS, qw(--group kind));
-		must('subscribe', $url, $_, qw(jobs --exec), 'echo no; exit 13', @$moves) for qw(s t);
+		must('subscribe', $url, $_, qw(jobs --exec), 'echo dead_letter no >$RUSTSTREAM_OUTCOME', @$moves) for qw(s t);
 		ask(q{INSERT INTO jobs (kind, headers, attempt) VALUES ('s', '{"key":"a"}', 3), ('s', NULL, 3), ('s', NULL, 3), ('t', NULL, 3)}
 		);
 		drain();
@@ -289,7 +289,7 @@ sub replaced_outcome
 	};
 
 	queue('lease', @KEEPS, qw(--retention 1ms));
-	subscribe('--exec', 'exit 13');
+	subscribe('--exec', 'echo dead_letter >$RUSTSTREAM_OUTCOME');
 	my $worker = warm_worker();
 	ask($server
 		? 'ALTER TABLE jobs RENAME COLUMN outcome TO result, ADD outcome VARCHAR(9)'
@@ -395,7 +395,10 @@ sub interrupts
 	return if $form eq 'row_lock';
 
 	queue($form, @KEEPS);
-	subscribe('--exec', program() . " cancel '$url' jobs 1 >&2; echo fail; echo ack", qw(--batch-size 2));
+	subscribe(
+		'--exec',
+		program() . " cancel '$url' jobs 1 >&2; (echo fail; echo ack) >\$RUSTSTREAM_OUTCOME",
+		qw(--batch-size 2));
 	add(1, 2);
 	drain();
 	is(ends() . failures(), '1 cancelled,2 completed', 'the rest of a batch is not affected');
@@ -593,7 +596,7 @@ sub coalesced
 sub snoozed_schedule
 {
 	queue('lease', @KEEPS);
-	must('subscribe', $url, qw(t --schedule @yearly --catch-up --exec), 'echo 3000000000; exit 15');
+	must('subscribe', $url, qw(t --schedule @yearly --catch-up --exec), 'echo snooze 3000000000 >$RUSTSTREAM_OUTCOME');
 	ask(q{UPDATE ruststream_schedule SET run_at = '2001-01-01 00:00:00', due = '2001-01-01 00:00:00'});
 	like(drain() . drain(), qr/delivered 1,.*delivered 0,/s, 'the run of a schedule can snooze, also beyond a restart');
 	like(ask('SELECT attempt, run_at FROM ruststream_schedule'), qr/^1 2001/, '.. and keeps its attempt and its time');

@@ -141,7 +141,7 @@ sub check_tasks
 	command('work', 'mail', '--drain');
 	sql("UPDATE mail SET headers = NULL WHERE id = $id");
 	remedy('mail', $id, qr/^dead: .* died at 20.*Last error.*status 1/);
-	add('mail', payload => "'exit 12'");
+	add('mail', payload => "'echo discard >\$RUSTSTREAM_OUTCOME'");
 	command('work', 'mail', '--drain');
 	sql(remedy('mail', $id, qr/^discarded: .* at 20.*, after 1 attempt\./));
 	is(sql("SELECT attempt FROM mail WHERE id = $id AND outcome IS NULL"), 1, "$engine: the remedy starts it anew");

@@ -97,8 +97,8 @@ failure_of(const rs_answer *answer)
 	if (answer->reason[0] != '\0')
 		return answer->reason;
 	if (answer->undecodable)
-		return "the handler could not decode the payload";
-	return "the handler failed";
+		return RS_CANNOT_DECODE;
+	return RS_HANDLER_FAILED;
 }
 
 /* ------------------------------------------------------ kinds of handlers */
@@ -170,9 +170,10 @@ call_program(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answe
 		call->answers[i] = &((rs_row *) call->tasks[i])->answer;
 		((rs_row *) call->tasks[i])->is_answered = true;
 	}
-	answer->failed = !rs_program_run(call, error);
-	answer->undecodable = call->answers[0]->undecodable;
-	return !answer->failed;
+	if (rs_program_run(call, error))
+		return true;
+	answer->failed = true;
+	return false;
 }
 
 static bool
@@ -183,6 +184,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.program = worker->program,
 		.tasks = claim->given,
 		.arena = &worker->arena,
+		.log = &worker->handle->notices,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,

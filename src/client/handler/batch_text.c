@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * batch_text.c
- *	  The text that a program or SQL gets for a batch, and the outcomes that a program prints.
+ *	  The text that a program or SQL gets for a batch.
  *
  * A program gets a JSON object for each row, on a line of its standard input.  SQL gets an array of
  * these as :payload, and returns one outcome for all:
@@ -9,11 +9,7 @@
  *		{"id":"17","attempt":1,"headers":{"trace":"a"},"payload":"..."}
  *
  * The payload is a string, unless the subscription decodes it as JSON.  If it is not UTF-8, the
- * object has "payload_base64" instead.  A program that exits with status 0 either prints nothing,
- * which acknowledges all rows, or prints one line per row, in the order of the rows:
- *
- *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
- *		dead_letter [reason] | undecodable [reason] | fail [reason] | snooze [seconds]
+ * object has "payload_base64" instead.
  *
  *-------------------------------------------------------------------------
  */
@@ -21,8 +17,6 @@
 
 #include <jansson.h>
 #include <openssl/evp.h>
-
-/* ----------------------------------------------------------- rows as JSON */
 
 /* Write a text as a string in UTF-8.  Return false if memory is exhausted. */
 static bool
@@ -126,80 +120,4 @@ rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 		return text;
 	free(text);
 	return NULL;
-}
-
-/* --------------------------------------------------------------- outcomes */
-
-/* Split off the next line, and return it without surrounding spaces.  Return NULL at the end. */
-char *
-rs_next_line(char **text)
-{
-	char *line = *text + strspn(*text, " \t");
-	char *end = line + strcspn(line, "\n");
-
-	if (*line == '\0')
-		return NULL;
-	*text = end;
-	if (*end == '\n')
-		++*text;
-	while (end > line && strchr(" \t\r\n", end[-1]) != NULL)
-		end--;
-	*end = '\0';
-	return line;
-}
-
-/* Read "word", "word reason" or "retry_after seconds reason".  Return false for unknown words. */
-static bool
-read_line(char *line, rs_answer *answer)
-{
-	char *rest = line + strcspn(line, " \t");
-	bool is_fail;
-
-	if (*rest != '\0')
-		*rest++ = '\0';
-	rest += strspn(rest, " \t");
-	is_fail = strcmp(line, "fail") == 0;
-	answer->undecodable = strcmp(line, "undecodable") == 0;
-	answer->failed = is_fail || answer->undecodable;
-	if (!answer->failed && !rs_outcome_find(line, &answer->outcome))
-		return false;
-	if (!answer->failed && rs_outcome_delays(answer->outcome))
-		rest = rs_program_delay(rest, answer);
-	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", rest);
-	return true;
-}
-
-/* Read the output of a program: nothing, or an outcome for each row. */
-bool
-rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
-{
-	static const char hint[] =
-		"Print one line with an outcome for each row, in the order of the rows, or print nothing.";
-	int count = 0;
-
-	for (char *line; (line = rs_next_line(&output)) != NULL; count++)
-	{
-		if (count < call->count && !read_line(line, call->answers[count]))
-			return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
-								"the program's output for row %.80s is not an outcome: \"%.80s\"",
-								call->tasks[count]->id, line);
-	}
-	if (count == 0 || count == call->count)
-		return true;
-	return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
-						"the program printed %d outcomes for %d rows", count, call->count);
-}
-
-/* Read a delay in seconds, up to a hundred years, and return the text after it. */
-char *
-rs_program_delay(char *text, rs_answer *answer)
-{
-	char *end;
-	double seconds = strtod(text, &end);
-
-	if (end == text || !(seconds >= 0 && seconds < 3.2e9))
-		return text;
-	answer->has_delay = true;
-	answer->delay = (int64_t) (seconds * (double) RS_SECOND);
-	return end + strspn(end, " \t");
 }

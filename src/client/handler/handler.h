@@ -11,6 +11,12 @@
 
 #include "client/base/base.h"
 
+#include <limits.h>
+
+/* The messages for a handler that fails without giving a reason. */
+#define RS_HANDLER_FAILED "the handler failed"
+#define RS_CANNOT_DECODE "the handler could not decode the payload"
+
 /* The longest time between two calls of is_cancelled. */
 #define RS_CANCEL_INTERVAL_MS 50
 
@@ -19,8 +25,9 @@ typedef struct rs_call
 {
 	const char *program;
 	ruststream_delivery **tasks;
-	rs_answer **answers; /* receive the result of each task; the reason describes a failure */
-	rs_arena *arena;     /* for the detail of the answers */
+	rs_answer **answers;    /* receive the result of each task; the reason describes a failure */
+	rs_arena *arena;        /* for the detail of the answers */
+	const rs_listener *log; /* receives each line of the program's output */
 	int count;
 	bool is_batch;
 	bool has_json; /* all payloads are JSON */
@@ -34,9 +41,19 @@ extern bool rs_program_run(const rs_call *call, rs_error *error);
 
 /* batch_text.c */
 extern char *rs_rows_as_json(const rs_call *call, bool as_array, size_t *length);
+
+/* outcome_file.c */
+typedef struct rs_outcome_file
+{
+	char directory[PATH_MAX];
+	char path[PATH_MAX + sizeof("/outcome")];
+} rs_outcome_file;
+
+extern bool rs_outcome_file_check(rs_error *error);
+extern bool rs_outcome_file_create(rs_outcome_file *file, rs_error *error);
+extern bool rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, rs_error *error);
+extern void rs_outcome_file_remove(const rs_outcome_file *file);
 extern char *rs_program_delay(char *text, rs_answer *answer);
-extern char *rs_next_line(char **text);
-extern bool rs_read_outcomes(const rs_call *call, char *output, rs_error *error);
 
 /* http_headers.c */
 typedef struct rs_http_header

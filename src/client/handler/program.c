@@ -1,24 +1,17 @@
 /*-------------------------------------------------------------------------
  *
  * program.c
- *	  A program as the handler.  It reads the payload from standard input, and its exit status is
- *	  the outcome:
+ *	  A program as the handler.  It reads the payload from standard input.
  *
- *		0		ack
- *		10		retry
- *		11		retry_after; a number on the first line of its output is the delay in seconds
- *		12		discard
- *		13		dead_letter
- *		14		the payload does not decode
- *		15		snooze, with a delay as for 11
- *		other	a failure; the last line of its standard error says why
+ * Each exit status but 0 is a failure, because ordinary programs use many numbers for their errors.
+ * After status 0, the file that RUSTSTREAM_OUTCOME names has the outcome (outcome_file.c).  The
+ * program's output goes to the worker's log, and the end of it is the detail of a failure.
  *
- * With 10 to 13, the first line of the output is the reason (with 11, the text after the number).
  * The environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT
  * and RUSTSTREAM_HEADERS.
  *
  * For a batch, the program gets one line of JSON per row (batch_text.c), and RUSTSTREAM_ROWS
- * instead of the variables of a single row.  With status 0, it may print one outcome per row.
+ * instead of the variables of a single row.
  *
  * /bin/sh runs the command in a new process group.  To cancel it, the worker sends SIGTERM to the
  * group, and later SIGKILL if the program is still running.
@@ -33,6 +26,7 @@
 #include <poll.h>
 #include <signal.h>
 #include <spawn.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -40,19 +34,8 @@
 /* The time that a program has after a SIGTERM. */
 #define TERM_TIME (5 * RS_SECOND)
 
-/* The exit statuses that are listed above. */
-enum
-{
-	EXIT_RETRY = 10,
-	EXIT_RETRY_AFTER,
-	EXIT_DISCARD,
-	EXIT_DEAD_LETTER,
-	EXIT_UNDECODABLE,
-	EXIT_SNOOZE
-};
-
 /* The most environment variables that describe a delivery. */
-#define MAX_VARIABLES 5
+#define MAX_VARIABLES 6
 
 /* A status that waitpid never returns. */
 #define STATUS_UNKNOWN (-1)
@@ -60,19 +43,21 @@ enum
 /* The default capacity of a pipe. */
 #define PIPE_SIZE 65536
 
-/* The bytes that are kept of each line of the standard output. */
-#define MAX_LINE 1024
+/* Longer lines are split in the log.  A notice has room for this even if each byte is escaped. */
+#define MAX_LINE 800
+
+/* The bytes that are kept of each stream.  Both fit into the 8,000 bytes that PostgreSQL stores. */
+#define TAIL_SIZE 3990
 
 /* The standard output or standard error of a program. */
 typedef struct stream
 {
-	int pipe[2]; /* -1: closed */
-	char *text;  /* terminated; has room for limit + 1 bytes */
-	size_t length;
-	size_t limit;
-	size_t line_length; /* the bytes that were read since the last line end */
-	bool keeps_end;     /* if the text is too long, keep its end instead of its beginning */
-	bool is_cut;
+	const rs_call *call;
+	int pipe[2];              /* -1: closed */
+	char tail[TAIL_SIZE + 1]; /* the last bytes; terminated */
+	size_t tail_length;
+	char line[MAX_LINE]; /* the bytes that are not logged yet; not terminated */
+	int line_length;
 } stream;
 
 static void
@@ -131,7 +116,7 @@ make_command(rs_arena *arena, const char *program)
 
 /* Create the environment.  The variables of the delivery come first. */
 static char **
-make_environment(rs_arena *arena, const rs_call *call)
+make_environment(rs_arena *arena, const rs_call *call, const char *outcome_path)
 {
 	const ruststream_delivery *delivery = call->tasks[0];
 	size_t count = 0;
@@ -145,6 +130,7 @@ make_environment(rs_arena *arena, const rs_call *call)
 		return NULL;
 	result[n++] = rs_print(arena, "RUSTSTREAM_SUBSCRIPTION=%s", delivery->subscription);
 	result[n++] = rs_print(arena, "RUSTSTREAM_QUEUE=%s", delivery->queue);
+	result[n++] = rs_print(arena, "RUSTSTREAM_OUTCOME=%s", outcome_path);
 	if (call->is_batch)
 		result[n++] = rs_print(arena, "RUSTSTREAM_ROWS=%d", call->count);
 	else
@@ -239,7 +225,48 @@ spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 
 /* ---------------------------------------------------------------- waiting */
 
-/* Read the available bytes from a readable pipe. */
+/* Log the collected line, if there is one.  Name its row, because programs run in parallel. */
+static void
+log_line(stream *from)
+{
+	const rs_call *call = from->call;
+
+	if (from->line_length > 0)
+		rs_notice(call->log, "subscription \"%s\": %s %.100s: %.*s", call->tasks[0]->subscription,
+				  call->is_batch ? "batch of row" : "row", call->tasks[0]->id, from->line_length,
+				  from->line);
+	from->line_length = 0;
+}
+
+/* Add a byte to the line for the log. */
+static void
+log_byte(stream *from, char byte)
+{
+	/* Split a long line between characters.  One that starts here can have four bytes. */
+	int needed = (unsigned char) byte >= 0xC0 ? 4 : 1;
+	bool ends_line = byte == '\n' || byte == '\r';
+
+	if (ends_line || from->line_length + needed > MAX_LINE)
+		log_line(from);
+	/* Stack traces are indented with tabs, which the log would show as escapes. */
+	if (!ends_line)
+		from->line[from->line_length++] = byte != '\t' ? byte : ' ';
+}
+
+/* Append bytes to the tail, and drop the oldest ones if it is full. */
+static void
+extend_tail(stream *from, const char *bytes, size_t length)
+{
+	size_t added = MIN(length, TAIL_SIZE);
+	size_t kept = MIN(from->tail_length, TAIL_SIZE - added);
+
+	memmove(from->tail, from->tail + from->tail_length - kept, kept);
+	memcpy(from->tail + kept, bytes + length - added, added);
+	from->tail_length = kept + added;
+	from->tail[from->tail_length] = '\0';
+}
+
+/* Read up to PIPE_SIZE bytes from a readable pipe. */
 static void
 read_stream(stream *from)
 {
@@ -248,27 +275,35 @@ read_stream(stream *from)
 
 	if (got == 0 || (got < 0 && errno != EINTR))
 		close_file(&from->pipe[0]);
+	if (got <= 0)
+		return;
 	for (ssize_t i = 0; i < got; i++)
 	{
-		/* A long reason must not use up the room for the outcomes of other rows. */
-		from->line_length++;
-		if (buffer[i] == '\n')
-			from->line_length = 0;
-		if (!from->keeps_end && from->line_length >= MAX_LINE)
-			continue;
-		if (from->length == from->limit)
-		{
-			from->is_cut = true;
-			if (!from->keeps_end)
-				break;
-			from->length /= 2;
-			memmove(from->text, from->text + from->limit - from->length, from->length);
-		}
 		/* A zero byte would hide the rest of the text. */
-		from->text[from->length++] = buffer[i] != '\0' ? buffer[i] : '?';
+		if (buffer[i] == '\0')
+			buffer[i] = '?';
+		log_byte(from, buffer[i]);
 	}
-	assert(from->length <= from->limit);
-	from->text[from->length] = '\0';
+	extend_tail(from, buffer, (size_t) got);
+}
+
+/*
+ * Read the bytes that a program has left in a pipe at its exit, and make the tail fit for storing.
+ * Do not wait for more, because processes that the program has left running may write forever.
+ */
+static void
+finish_stream(stream *from)
+{
+	int left = 0;
+
+	if (from->pipe[0] >= 0)
+		(void) ioctl(from->pipe[0], FIONREAD, &left);
+	for (; left > 0; left -= PIPE_SIZE)
+		read_stream(from);
+	log_line(from);
+	while (from->tail_length > 0 && strchr(" \r\n\t", from->tail[from->tail_length - 1]) != NULL)
+		from->tail[--from->tail_length] = '\0';
+	rs_make_utf8(from->tail);
 }
 
 static void
@@ -315,8 +350,8 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 			timeout_ms = 2;
 		read_streams(output, errors, timeout_ms);
 	}
-	/* Read only once more, because processes that it has left running may write forever. */
-	read_streams(output, errors, 0);
+	finish_stream(output);
+	finish_stream(errors);
 	if (ended != pid)
 		return STATUS_UNKNOWN;
 	return status;
@@ -324,30 +359,54 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 
 /* -------------------------------------------------------------- its answer */
 
-static char *
-last_line(char *text)
+/*
+ * Return the line of the standard error that probably describes a failure.  This destroys the text.
+ *
+ * It is usually the last line.  But Node.js, Java and Go print an indented stack trace after the
+ * error, and Rust prints a note or a backtrace.  A wrong guess affects only the message.
+ */
+static const char *
+find_headline(char *text)
 {
-	size_t length = strlen(text);
+	const char *last = "";
+	const char *exception = NULL;
+	bool has_trace = false;
+	char *rest;
 
-	while (length > 0 && strchr(" \r\n\t", text[length - 1]) != NULL)
-		text[--length] = '\0';
-	while (length > 0 && text[length - 1] != '\n')
-		length--;
-	return text + length;
+	for (const char *line = strtok_r(text, "\r\n", &rest); line != NULL;
+		 line = strtok_r(NULL, "\r\n", &rest))
+	{
+		if (strcmp(line, "stack backtrace:") == 0)
+			break;
+		if (strncmp(line, "note: ", 6) == 0)
+			continue;
+		last = line;
+		if (line[0] == ' ' || line[0] == '\t')
+			has_trace = true;
+		else if (strstr(line, "Error") != NULL || strstr(line, "Exception") != NULL ||
+				 strstr(line, "panic: ") != NULL)
+		{
+			exception = line;
+			has_trace = false;
+		}
+	}
+	return exception != NULL && has_trace ? exception : last;
 }
 
-/* Convert the exit status to an answer.  If the program failed, set the error and return false. */
-static bool
-read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error *error)
+/* Return the tails of both streams, or NULL if they are empty or memory is exhausted. */
+static char *
+make_detail(rs_arena *arena, const char *output, const char *errors)
 {
-	static const rs_outcome outcomes[] = {[EXIT_SUCCESS] = RS_OUTCOME_ACK,
-										  [EXIT_RETRY] = RS_OUTCOME_RETRY,
-										  [EXIT_RETRY_AFTER] = RS_OUTCOME_RETRY_AFTER,
-										  [EXIT_DISCARD] = RS_OUTCOME_DISCARD,
-										  [EXIT_DEAD_LETTER] = RS_OUTCOME_DEAD_LETTER,
-										  [EXIT_SNOOZE] = RS_OUTCOME_SNOOZE};
-	int code = WEXITSTATUS(status);
-	const char *why = last_line(errors);
+	if (output[0] == '\0' && errors[0] == '\0')
+		return NULL;
+	return rs_print(arena, "%s%s%s", output, output[0] != '\0' && errors[0] != '\0' ? "\n" : "",
+					errors);
+}
+
+/* Return true if the program has exited with 0.  Otherwise set the error, which quotes "why". */
+static bool
+check_status(int status, const char *why, rs_error *error)
+{
 	const char *colon = why[0] != '\0' ? ": " : "";
 
 	if (status == STATUS_UNKNOWN)
@@ -357,40 +416,24 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 							"other code in this process has collected the program's exit status");
 	if (!WIFEXITED(status))
 		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL,
-							"%s%sthe program was ended by signal %d", why, colon, WTERMSIG(status));
-	if (code != EXIT_SUCCESS && code != EXIT_SNOOZE &&
-		(code < EXIT_RETRY || code > EXIT_DEAD_LETTER))
-	{
-		answer->undecodable = code == EXIT_UNDECODABLE;
+							"%.900s%sthe program was ended by signal %d", why, colon,
+							WTERMSIG(status));
+	if (WEXITSTATUS(status) != 0)
 		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL,
-							"%s%sthe program ended with status %d", why, colon, code);
-	}
-	answer->outcome = outcomes[code];
-	if (code == EXIT_SUCCESS)
-		return true;
-	output += strspn(output, " \t\r\n");
-	output = rs_next_line(&output);
-	if (output == NULL)
-		return true;
-	if (rs_outcome_delays(answer->outcome))
-		output = rs_program_delay(output, answer);
-	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", output);
+							"%.900s%sthe program ended with status %d", why, colon,
+							WEXITSTATUS(status));
 	return true;
 }
 
-/* Run a program.  Return false, and set the error, if it has failed for all tasks. */
-bool
-rs_program_run(const rs_call *call, rs_error *error)
+/* Run a program, and set the answer's duration and detail.  Return true if it has exited with 0. */
+static bool
+execute(const rs_call *call, const char *outcome_path, rs_answer *answer, rs_error *error)
 {
 	rs_arena arena = {0};
 	const char *command = make_command(&arena, call->program);
-	char **environment = make_environment(&arena, call);
-	rs_answer answer = {0};
-	size_t limit = (size_t) (call->count + 1) * MAX_LINE;
-	char last_errors[2048] = "";
-	stream output = {.pipe = {-1, -1}, .text = calloc(1, limit + 1), .limit = limit};
-	stream errors = {
-		.pipe = {-1, -1}, .text = last_errors, .limit = sizeof(last_errors) - 1, .keeps_end = true};
+	char **environment = make_environment(&arena, call, outcome_path);
+	stream output = {.call = call, .pipe = {-1, -1}};
+	stream errors = {.call = call, .pipe = {-1, -1}};
 	int input = make_input(call);
 	bool done;
 	int problem = ENOMEM;
@@ -399,7 +442,7 @@ rs_program_run(const rs_call *call, rs_error *error)
 
 	if (input < 0 || pipe2(output.pipe, O_CLOEXEC) != 0 || pipe2(errors.pipe, O_CLOEXEC) != 0)
 		problem = errno;
-	else if (environment != NULL && output.text != NULL)
+	else if (environment != NULL)
 		problem = spawn(command, environment, (int[]){input, output.pipe[1], errors.pipe[1]}, &pid);
 	rs_arena_free(&arena);
 	close_file(&input);
@@ -413,30 +456,41 @@ rs_program_run(const rs_call *call, rs_error *error)
 	{
 		int status = await(pid, &output, &errors, call);
 
-		done = read_answer(status, output.text, errors.text, &answer, error);
-		answer.duration = rs_monotonic() - started_at;
-		rs_make_utf8(errors.text);
-		if (errors.text[0] != '\0')
-			answer.detail = rs_copy(call->arena, errors.text);
+		answer->duration = rs_monotonic() - started_at;
+		answer->detail = make_detail(call->arena, output.tail, errors.tail);
+		done = check_status(status, find_headline(errors.tail), error);
 	}
 	close_file(&output.pipe[0]);
 	close_file(&errors.pipe[0]);
-	for (int i = 0; i < call->count; i++)
-		*call->answers[i] = answer;
+	return done;
+}
 
-	/* The output of a batch may contain an outcome for each row. */
-	if (done && call->is_batch && answer.outcome == RS_OUTCOME_ACK)
+static void
+set_answers(const rs_call *call, const rs_answer *answer)
+{
+	for (int i = 0; i < call->count; i++)
+		*call->answers[i] = *answer;
+}
+
+/* Run a program.  Return false, and set the error, if it has failed for all tasks. */
+bool
+rs_program_run(const rs_call *call, rs_error *error)
+{
+	rs_answer common = {.outcome = RS_OUTCOME_ACK};
+	rs_outcome_file file = {0};
+	bool done = false;
+
+	if (rs_outcome_file_create(&file, error))
 	{
-		if (output.is_cut)
-			done = rs_error_set(
-				error, RUSTSTREAM_DATABASE, "", "Print one outcome for each row, or nothing.",
-				"the program printed more than the outcomes of %d rows", call->count);
-		else
-			done = rs_read_outcomes(call, output.text, error);
-		for (int i = 0; !done && i < call->count; i++)
-			*call->answers[i] = answer;
+		if (execute(call, file.path, &common, error))
+		{
+			set_answers(call, &common);
+			done = rs_outcome_file_read(&file, call, error);
+		}
+		rs_outcome_file_remove(&file);
 	}
-	free(output.text);
+	if (!done)
+		set_answers(call, &common);
 	return done;
 }
 
@@ -475,6 +529,8 @@ rs_program_check(const char *program, rs_error *error)
 		return rs_error_set(error, RUSTSTREAM_REFUSED, "",
 							"Set SIGCHLD to SIG_DFL, or to a handler, without SA_NOCLDWAIT.",
 							"programs cannot run while this process ignores SIGCHLD");
+	if (!rs_outcome_file_check(error))
+		return false;
 	if (!read_first_word(program, path) || is_file(path))
 		return true;
 	if (strchr(path, '/') == NULL)

@@ -1,0 +1,213 @@
+/*-------------------------------------------------------------------------
+ *
+ * outcome_file.c
+ *	  The file to which a program writes its outcomes.
+ *
+ * An empty file acknowledges all rows.  Otherwise it has one line per row, in the order of the
+ *rows:
+ *
+ *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
+ *		dead_letter [reason] | undecodable [reason] | fail [reason] | snooze [seconds [reason]]
+ *
+ * Each attempt has a private directory for the file.  So no other user can replace the file, and a
+ * process that outlives the attempt cannot create it again.  An inherited descriptor would need no
+ * directory, but launchers such as npm do not pass it on.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/handler/handler.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <unistd.h>
+
+/* The bytes that are kept of each line. */
+#define MAX_LINE 1024
+
+static const char outcome_hint[] = "Write one line such as \"ack\" or \"retry_after 30 busy\" for "
+								   "each row, or leave the file empty.";
+
+/* --------------------------------------------------------------- the file */
+
+/* Return the directory for temporary files.  It is absolute, because a program may call chdir. */
+static const char *
+temporary_directory(void)
+{
+	const char *directory = getenv("TMPDIR");
+
+	return directory != NULL && directory[0] == '/' ? directory : "/tmp";
+}
+
+/* Set the error from errno, and return false. */
+static bool
+cannot_create(rs_error *error, ruststream_code code)
+{
+	return rs_error_set(error, code, "", "Set TMPDIR to a directory that the worker can write.",
+						"the file for a program's outcome cannot be created in \"%s\": %s",
+						temporary_directory(), strerror(errno));
+}
+
+/* Check that this process may create outcome files. */
+bool
+rs_outcome_file_check(rs_error *error)
+{
+	return access(temporary_directory(), W_OK | X_OK) == 0 ||
+		   cannot_create(error, RUSTSTREAM_REFUSED);
+}
+
+/* Create an empty file.  After a success, the caller must remove it. */
+bool
+rs_outcome_file_create(rs_outcome_file *file, rs_error *error)
+{
+	int descriptor;
+
+	(void) snprintf(file->directory, sizeof(file->directory), "%s/ruststream.XXXXXX",
+					temporary_directory());
+	if (mkdtemp(file->directory) == NULL)
+		return cannot_create(error, RUSTSTREAM_SYSTEM);
+	(void) snprintf(file->path, sizeof(file->path), "%s/outcome", file->directory);
+	descriptor = open(file->path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
+	if (descriptor < 0)
+	{
+		(void) cannot_create(error, RUSTSTREAM_SYSTEM);
+		rs_outcome_file_remove(file);
+		return false;
+	}
+	(void) close(descriptor);
+	return true;
+}
+
+/* Remove the file, and also the directory unless the program has left other files there. */
+void
+rs_outcome_file_remove(const rs_outcome_file *file)
+{
+	(void) unlink(file->path);
+	(void) rmdir(file->directory);
+}
+
+/* -------------------------------------------------------------- its lines */
+
+/* Read a delay in seconds, up to a hundred years, and return the text after it. */
+char *
+rs_program_delay(char *text, rs_answer *answer)
+{
+	char *end;
+	double seconds = strtod(text, &end);
+
+	if (end == text || !(seconds >= 0 && seconds < 3.2e9))
+		return text;
+	answer->has_delay = true;
+	answer->delay = (int64_t) (seconds * (double) RS_SECOND);
+	return end + strspn(end, " \t");
+}
+
+/* Read the beginning of the next line, without trailing spaces.  Return false at the end. */
+static bool
+read_line(FILE *in, char line[MAX_LINE])
+{
+	size_t length = 0;
+	int byte = getc(in);
+
+	if (byte == EOF)
+		return false;
+	for (; byte != EOF && byte != '\n'; byte = getc(in))
+	{
+		/* A zero byte would hide the rest of the line. */
+		if (length < MAX_LINE - 1)
+			line[length++] = byte != '\0' ? (char) byte : '?';
+	}
+	while (length > 0 && strchr(" \t\r", line[length - 1]) != NULL)
+		length--;
+	line[length] = '\0';
+	return true;
+}
+
+/* Copy the first word of a text, and return the rest without leading spaces. */
+static const char *
+read_word(const char *text, char word[MAX_LINE])
+{
+	size_t length;
+
+	text += strspn(text, " \t");
+	length = strcspn(text, " \t");
+	(void) snprintf(word, MAX_LINE, "%.*s", (int) length, text);
+	return text + length + strspn(text + length, " \t");
+}
+
+/* Convert a line to an answer.  Return false if it is not an outcome. */
+static bool
+parse_line(const char *line, rs_answer *answer)
+{
+	char word[MAX_LINE];
+	const char *rest = read_word(line, word);
+
+	answer->undecodable = strcmp(word, "undecodable") == 0;
+	answer->failed = answer->undecodable || strcmp(word, "fail") == 0;
+	if (answer->failed)
+	{
+		if (*rest == '\0')
+			rest = answer->undecodable ? RS_CANNOT_DECODE : RS_HANDLER_FAILED;
+	}
+	else if (!rs_outcome_find(word, &answer->outcome))
+		return false;
+	else if (rs_outcome_delays(answer->outcome) && *rest != '\0' &&
+			 (answer->outcome == RS_OUTCOME_SNOOZE || strchr("0123456789+-.", *rest) != NULL))
+	{
+		/* The whole word must be a number, so that "5m" is not taken for five seconds. */
+		rest = read_word(rest, word);
+		if (*rs_program_delay(word, answer) != '\0')
+			return false;
+	}
+	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", rest);
+	return true;
+}
+
+/* Set the error from errno, and return false. */
+static bool
+cannot_read(rs_error *error)
+{
+	return rs_error_set(error, RUSTSTREAM_SYSTEM, "", outcome_hint,
+						"RUSTSTREAM_OUTCOME cannot be read: %s", strerror(errno));
+}
+
+static bool
+read_outcomes(FILE *in, const rs_call *call, rs_error *error)
+{
+	char line[MAX_LINE];
+	int count = 0;
+
+	for (; read_line(in, line); count++)
+	{
+		if (count == call->count)
+			return rs_error_set(error, RUSTSTREAM_DATABASE, "", outcome_hint,
+								"RUSTSTREAM_OUTCOME has more than one line per row");
+		if (!parse_line(line, call->answers[count]))
+			return rs_error_set(error, RUSTSTREAM_DATABASE, "", outcome_hint,
+								"line %d of RUSTSTREAM_OUTCOME is not an outcome: \"%.80s\"",
+								count + 1, line);
+	}
+	if (ferror(in))
+		return cannot_read(error);
+	if (count == 0 || count == call->count)
+		return true;
+	return rs_error_set(error, RUSTSTREAM_DATABASE, "", outcome_hint,
+						"RUSTSTREAM_OUTCOME has lines for only %d of %d rows", count, call->count);
+}
+
+/*
+ * Read the outcomes into the call's answers.  An empty file changes none.  After an error, the
+ * caller must reset all answers.
+ */
+bool
+rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, rs_error *error)
+{
+	/* Open the file by its name, because the program may have replaced it. */
+	FILE *in = fopen(file->path, "re");
+	bool done;
+
+	if (in == NULL)
+		return cannot_read(error);
+	done = read_outcomes(in, call, error);
+	(void) fclose(in);
+	return done;
+}

@@ -1,0 +1,120 @@
+# Programs as handlers, on each engine: their exit status, their outcome file and their output.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use File::Temp qw(tempdir);
+use ServeTest;
+use Test::More;
+
+my $place = tempdir(CLEANUP => 1);
+my $FILE = '"$RUSTSTREAM_OUTCOME"';
+
+# Each case has a script and the expected outcome.  A failure also has patterns for LIKE: its message, and its detail.
+my @CASES = (
+	[ 'echo discard; printf unfinished >&2', 'completed' ],
+	[ 'seq 3000; seq 5001 8000 >&2; exit 1', 'dead', '8000: %', '%2300_2301%3000%7300_7301%8000' ],
+	[ 'printf %05000d 0 | tr 0 "~" >&2; exit 1', 'dead', '~%status 1' ],
+	(map { [ "exit $_", 'dead', "%status $_" ] } 10 .. 15, 255),
+	[ "echo discard >$FILE; exit 1", 'dead', '%status 1' ],
+	[ "printf 'discard\\r\\n' >$FILE", 'discarded' ],
+	[ "printf discard >$FILE.new; mv $FILE.new $FILE", 'discarded' ],
+	[ "echo said; echo fail no address >$FILE", 'dead', 'no address', 'said' ],
+	[ "echo fail >$FILE", 'dead', 'the handler failed' ],
+	[ "echo undecodable >$FILE", 'dead', '%could not decode%' ],
+	[ documented('editions/client-reference.md', qr/^(if .*?^fi)$/ms) =~ s/30/3600/r, 'waiting' ],
+	(   map { [ "echo $_ >$FILE", 'dead', qq{%not an outcome: "$_"} ] } '',
+		'done', 'snooze 5m', 'snooze soon', 'retry_after -1'),
+	[ "echo said; (echo discard; echo ack) >$FILE", 'dead', '%more than one line%', 'said' ],
+	[ "rm $FILE", 'dead', '%cannot be read%' ],
+	[ qq{[ \$(stat -c %a.%s $FILE) = 600.0 ] && [ \$(stat -c %a "\$(dirname $FILE)") = 700 ]}, 'completed' ],
+	[ q{perl -e 'die "no route"'}, 'dead', 'no route at %' ],
+	# These are shortened from the output of Go, Java and Rust, whose compilers are too slow for this test.
+	[
+		q{printf 'panic: no route\n\ngoroutine 1 [running]:\nmain.main()\n\t/a.go:2 +0x25\n' >&2; exit 2}, 'dead',
+		'panic: no route: %', '%a.go:2%'
+	],
+	[
+		q{printf 'Exception in thread "main" java.io.IOException: no route\n\tat A.main(A.java:1)\n' >&2; exit 1},
+		'dead', '%IOException: no route: %', '%A.java:1%'
+	],
+	[
+		q{printf 'thread panicked at a.rs:1:11:\nno route\nnote: run with `RUST_BACKTRACE=1`\n' >&2; exit 101},
+		'dead', 'no route: %', '%a.rs:1%'
+	],
+	[ q{printf 'no route\nstack backtrace:\n   0: a::main\n' >&2; exit 101}, 'dead', 'no route: %', '%a::main' ]);
+push @CASES, [ q{python3 -c 'raise OSError("no route")'}, 'dead', 'OSError: no route: %', '%Traceback%line 1%' ]
+  if `sh -c 'command -v python3'`;
+push @CASES, [ q{node -e 'throw new Error("no route")'}, 'dead', 'Error: no route: %', '%no route%    at %' ]
+  if `sh -c 'command -v node'`;
+
+for my $id (1 .. @CASES)
+{
+	open(my $script, '>', "$place/$id") or die "$place/$id: $!";
+	print $script qq{echo $FILE >>$place/files\n$CASES[$id - 1][0]\n};
+}
+mkdir "$place/temporary files" or die "mkdir: $!";
+
+sub check_programs
+{
+	my ($url, $sql) = @_;
+	my $is_postgres = $url =~ /^postgres/;
+	my $failures = $is_postgres ? 'ruststream.failure' : 'ruststream_failure';
+	my @program = ('--exec', ". $place/\$RUSTSTREAM_ID");
+	my @work = ('work', $url, qw(s --drain), $is_postgres ? @program : ());
+
+	unlink "$place/files";
+	must('create-queue', $url, qw(jobs --form lease));
+	must('subscribe', $url, qw(s jobs --max-attempts 1), $is_postgres ? () : @program);
+	$sql->('INSERT INTO jobs (payload) VALUES ' . join ', ', ("('1')") x @CASES);
+
+	my ($code, undef, $log) = finish(start({ TMPDIR => "$place/missing" }, @work));
+	like("$code $log", qr/^4 .*Set TMPDIR/s, 'a worker without a temporary directory refuses to work');
+
+	($code, undef, $log) = finish(start({ TMPDIR => "$place/temporary files" }, @work));
+	is($code, 0, 'the worker runs all programs');
+	my @outcomes = split /\n/, $sql->(q{SELECT COALESCE(outcome, 'waiting') FROM jobs ORDER BY id});
+	my @failing = grep { defined $CASES[ $_ - 1 ][2] } 1 .. @CASES;
+	my $is_expected = join ' OR ', map {
+		my (undef, undef, $message, $detail) = @{ $CASES[ $_ - 1 ] };
+		"id = '$_' AND message LIKE '$message'" . (defined $detail ? " AND detail LIKE '$detail'" : '')
+	} @failing;
+
+	is($outcomes[$_], $CASES[$_][1], $CASES[$_][0] =~ s/\n/ /gr) for 0 .. $#CASES;
+	is_deeply([ sort { $a <=> $b } split /\n/, $sql->("SELECT id FROM $failures WHERE $is_expected") ],
+		\@failing, 'each failure has its message and the end of its output')
+	  or diag($sql->("SELECT id, message FROM $failures"));
+	is( $sql->("SELECT COUNT(*) FROM $failures WHERE COALESCE(LENGTH(detail), 0) <= 8000"),
+		scalar @failing,
+		'.. but no more of it');
+
+	is_deeply([ sort $log =~ /"s": row 1: (.*)/g ], [qw(discard unfinished)], 'the log has both streams of a success');
+	is_deeply(
+		[ sort { $a <=> $b } $log =~ /"s": row 2: (.*)/g ],
+		[ 1 .. 3000, 5001 .. 8000 ],
+		'.. each line of a failure');
+	is(join('', $log =~ /"s": row 3: (.*)/g), '~' x 5000, '.. and all of a long line');
+
+	my %files = map { $_ => 1 } grep { /temporary files/ } split /\n/, ClientTest::contents("$place/files");
+	is(scalar keys %files, scalar @CASES, 'each attempt has a new outcome file');
+	is_deeply([ glob "'$place/temporary files/ruststream*'" ], [], '.. which is removed afterwards');
+	return;
+}
+
+on_each_engine { check_programs(@_) };
+subtest postgres => sub { check_programs(server()->url =~ s/postgres@/app@/r, \&app) };
+
+# The worker logs a line while its program still runs.
+must(
+	'subscribe', url(),
+	qw(s jobs --batch-size 2 --exec),
+	"echo begun; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done");
+sql('INSERT INTO jobs (id, payload) VALUES (101, 1), (102, 1)');
+my $worker = start({}, 'work', url(), '--drain');
+ok(said($worker, qr/batch of row 101: begun/), 'output is logged immediately');
+mkdir "$place/go" or die "mkdir: $!";
+finish($worker);
+is(sql(q{SELECT COUNT(*) FROM jobs WHERE id > 100 AND outcome = 'completed'}), 2, '.. and does not fail a batch');
+
+done_testing();
