@@ -51,7 +51,8 @@ extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
 /* The first step of rs_bind_queue, which sets plan->table but does not read the database. */
 extern bool rs_check_description(rs_session *session, rs_plan *plan);
-/* Set *reason to a text in the arena if a foreign key forbids pruning, and otherwise to NULL. */
+/* Set *reason to a text in the arena if pruning might cascade without consent, otherwise to NULL.
+ */
 extern bool rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena,
 							   const char **reason);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */

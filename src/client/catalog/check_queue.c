@@ -332,10 +332,23 @@ bool
 rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena, const char **reason)
 {
 	rs_rows referring = {.arena = arena};
+	bool sees_all = true;
 
 	*reason = NULL;
 	if (!plan->queue.has_retention || plan->table.deletes_ended || plan->queue.cascade)
 		return true;
+	if (session->driver->sees_foreign_keys != NULL &&
+		!session->driver->sees_foreign_keys(session, &sees_all))
+		return false;
+	if (!sees_all)
+	{
+		/* Do not suggest --cascade, because we cannot tell the user which rows it would delete. */
+		*reason = rs_print(arena,
+						   "ended tasks stay, because this account cannot see all foreign keys"
+						   " (grant it REFERENCES ON `%s`.*)",
+						   plan->table.schema);
+		return rs_check_memory(session, arena);
+	}
 	if (!session->driver->find_cascade(session, &plan->table, &referring))
 		return false;
 	if (referring.count == 0)

@@ -246,6 +246,11 @@ typedef struct rs_driver
 	 * name of its table, and its rule, which is NULL if this account cannot read it.
 	 */
 	bool (*find_cascade)(rs_session *session, const rs_table *table, rs_rows *referring);
+	/*
+	 * Set *sees_all to true if find_cascade searches each table of the session's database.  NULL if
+	 * the database has no privileges.
+	 */
+	bool (*sees_foreign_keys)(rs_session *session, bool *sees_all);
 	/* Check that this server can serve a subscription.  May be NULL. */
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 

@@ -182,9 +182,29 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 }
 
 /*
+ * Find out whether the account has a privilege that applies to each table of our database.
+ *
+ * The server admits that a table is missing only to such an account, and denies access to all
+ * others.  So ask for a missing table.  Unlike the lists of privileges in information_schema, the
+ * answer takes roles, patterns and partial revokes into account.
+ */
+static bool
+sees_foreign_keys(rs_session *base, bool *sees_all)
+{
+	const rs_mysql_session *session = rs_mysql_of(base);
+
+	/* A session notices a GRANT or REVOKE on its database only when it selects that database. */
+	if (mysql_select_db(session->db, session->database) != 0)
+		return rs_mysql_fail(base, NULL);
+	*sees_all = rs_mysql_run(base, "SHOW CREATE TABLE ruststream_privilege_probe") ||
+				session->code == ER_NO_SUCH_TABLE;
+	return *sees_all || session->code == ER_TABLEACCESS_DENIED_ERROR;
+}
+
+/*
  * Search all databases.  The server hides the foreign keys of a table on which we have no
  * privilege.  MariaDB also hides their rules, unless we have more than SELECT on the whole
- * database.
+ * database.  Prefer a key with a hidden rule, so that the user sees all rules before consenting.
  */
 static bool
 find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
@@ -195,7 +215,7 @@ find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
 		" LEFT JOIN information_schema.REFERENTIAL_CONSTRAINTS AS r"
 		" USING (CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME)"
 		" WHERE k.REFERENCED_TABLE_SCHEMA = ? AND k.REFERENCED_TABLE_NAME = ?"
-		" AND (r.DELETE_RULE IS NULL OR r.DELETE_RULE = 'CASCADE') ORDER BY 1 LIMIT 1";
+		" AND (r.DELETE_RULE IS NULL OR r.DELETE_RULE = 'CASCADE') ORDER BY 2, 1 LIMIT 1";
 
 	return rs_query(base, referring, query,
 					RS_VALUES(rs_text(table->schema), rs_text(table->name)));
@@ -298,6 +318,7 @@ const rs_driver rs_mysql_driver = {
 	.key_is_held = rs_mysql_key_is_held,
 	.read_structure = read_structure,
 	.find_cascade = find_cascade,
+	.sees_foreign_keys = sees_foreign_keys,
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,
