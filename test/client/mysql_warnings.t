@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start said eventually);
+use ClientTest qw(run must start said);
 use MysqlTest;
 use Test::More;
 
@@ -72,6 +72,39 @@ subtest 'pruning with hidden foreign keys' => sub {
 	sql("GRANT REFERENCES ON app.* TO $account; UPDATE jobs SET outcome = 'completed'");
 	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), 'after the advised grant, a running worker prunes');
 	stop_worker($worker);
+};
+
+subtest 'a program on row locks' => sub {
+	my $subscribe = sub { join '', run('subscribe', $url, qw(report report), @_) };
+
+	must('create-queue', $url, 'report');
+	is($subscribe->('--handler', 'DO 1'), 0, 'an SQL handler causes no warning');
+	my $warning = $subscribe->(qw(--exec true));
+	like($warning, qr/^0.*warning: .*a dump or a migration .* blocks the application/, 'a program does');
+	my ($column) = $warning =~ /add the column (.*?), .*--form lease/;
+	sql("ALTER TABLE report ADD $column");
+	must('create-queue', $url, qw(report --form lease));
+	is($subscribe->(qw(--exec true)), 0, '.. until the user has followed the advice');
+};
+
+subtest 'Galera' => sub {
+	my $provider = '/usr/lib/galera/libgalera_smm.so';
+
+	plan skip_all => 'this needs MariaDB and Galera' unless $server->is_mariadb && -e $provider;
+	unlike((work())[2], qr/Galera/, 'a single server causes no warning');
+	my $node = MysqlServer->new(
+		binlog_format => 'ROW',
+		wsrep_on => 'ON',
+		wsrep_provider => $provider,
+		wsrep_cluster_address => 'gcomm://',
+		wsrep_node_address => '127.0.0.1',
+		wsrep_provider_options => 'gcache.size=8M;gmcast.listen_addr=tcp://127.0.0.1:' . MysqlServer::free_port());
+	must('install', $node->url);
+	must('create-queue', $node->url, 'jobs');
+	must('subscribe', $node->url, qw(s jobs --handler), 'DO 1');
+	must('publish', $node->url, 'jobs');
+	like((run('work', $node->url, '--drain'))[2], qr/Galera.*all workers to the same node/, 'a worker on a node warns');
+	is($node->sql('SELECT outcome FROM jobs'), 'completed', '.. and delivers');
 };
 
 done_testing();

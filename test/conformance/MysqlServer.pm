@@ -142,6 +142,12 @@ sub new
 		map { '--' . tr/_/-/r . (defined $options{$_} ? "=$options{$_}" : '') } sort keys %options
 	];
 	$self->start;
+	if ($options{wsrep_on})
+	{
+		# A node of Galera accepts connections before it accepts writes.
+		local $self->{database} = '';
+		$self->wait_for("SHOW STATUS LIKE 'wsrep_ready'", 'wsrep_ready ON');
+	}
 	$self->sql('CREATE DATABASE app', '');
 	$self->make_sequence if $kind eq 'mysql';
 	return $self;

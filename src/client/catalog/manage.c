@@ -275,6 +275,23 @@ warn_about_shared_rows(ruststream *handle, rs_plan *plan)
 	return true;
 }
 
+/*
+ * Warn if a transaction stays open while a program runs.  A dump or a migration waits for that
+ * transaction's metadata lock, and meanwhile keeps the locks that it has on other tables.
+ */
+static void
+warn_about_row_locks(ruststream *handle, const rs_plan *plan)
+{
+	if (plan->subscription.program == NULL || plan->form != RS_FORM_ROW_LOCK)
+		return;
+	rs_notice(
+		&handle->notices,
+		"warning: queue \"%s\" has row locks, so a dump or a migration waits for the running "
+		"program, and blocks the application meanwhile; add the column locked_until "
+		"DATETIME(6), and repeat create-queue with --form lease, or attach with --locked-until",
+		plan->table.name);
+}
+
 static bool
 subscribe(ruststream *handle, rs_plan *plan)
 {
@@ -301,6 +318,7 @@ subscribe(ruststream *handle, rs_plan *plan)
 		return false;
 	if (!warn_about_shared_rows(handle, plan))
 		return false;
+	warn_about_row_locks(handle, plan);
 	return rs_transact(session, RS_TRIES, write_subscription, plan);
 }
 

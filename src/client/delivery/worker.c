@@ -307,6 +307,8 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
 	else if (load(worker))
 	{
+		if (handle->driver->warn_about_cluster != NULL)
+			handle->driver->warn_about_cluster(handle);
 		/* Let the first step reload, because only a step checks for a read-only server. */
 		worker->next_reload = 0;
 		*result = worker;

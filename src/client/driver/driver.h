@@ -185,6 +185,8 @@ typedef struct rs_driver
 	void (*close)(rs_session *session); /* also called after open has failed */
 	/* Fail as RS_LOST if the server is read-only.  NULL if the database has no servers. */
 	bool (*check_primary)(rs_session *session);
+	/* Tell a new worker if the server's locks may not exclude all other workers.  May be NULL. */
+	void (*warn_about_cluster)(ruststream *handle);
 
 	/*
 	 * Transactions.  rollback is also called if none is open, and fails only if the session is

@@ -247,6 +247,22 @@ check_plan(rs_session *base, const rs_plan *plan)
 					 rs_isolation_word(plan->table.isolation));
 }
 
+/*
+ * Galera replicates commits but no locks, so workers on two nodes can claim the same row.  Ignore
+ * a failure of the query, because a worker can run without the warning.
+ */
+static void
+warn_about_cluster(ruststream *handle)
+{
+	static const char query[] =
+		"SHOW GLOBAL STATUS WHERE Variable_name = 'wsrep_connected' AND Value = 'ON'";
+
+	if (rs_query(handle->session, NULL, query, NULL, 0) && handle->session->found > 0)
+		rs_notice(&handle->notices,
+				  "warning: the nodes of a Galera cluster do not share their locks; "
+				  "connect all workers to the same node, or tasks can run twice");
+}
+
 static bool
 find_version(rs_session *base)
 {
@@ -301,6 +317,7 @@ const rs_driver rs_mysql_driver = {
 	.open = rs_mysql_open,
 	.close = rs_mysql_close,
 	.check_primary = rs_mysql_check_primary,
+	.warn_about_cluster = warn_about_cluster,
 	.begin = begin,
 	.commit = commit,
 	.rollback = rollback,
