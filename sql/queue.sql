@@ -76,6 +76,16 @@ CREATE TABLE key_by_key (id int PRIMARY KEY, customer int, until timestamptz);
 SELECT ruststream.attach_queue('key_by_key', 'id', partition_key_column => 'customer', locked_until_column => 'until', delete_finished => true);
 DROP TABLE key_by_key;
 
+-- A repeated call keeps FIFO, unless it passes false.
+SELECT ruststream.create_queue('fifo_leased', 'lease', groups => true) \gset
+SELECT roles('fifo_leased') LIKE '%fifo=true%' AS fifo;
+SELECT ruststream.create_queue('fifo_leased', 'lease', groups => true, fifo => false) \gset
+SELECT roles('fifo_leased') LIKE '%fifo=true%' AS fifo;
+SELECT ruststream.create_queue('fifo_leased', 'lease', groups => true) \gset
+SELECT roles('fifo_leased') LIKE '%fifo=true%' AS fifo;
+SELECT ruststream.create_queue('fifo_leased', 'lease', groups => true, fifo => true) \gset
+SELECT roles('fifo_leased') LIKE '%fifo=true%' AS fifo;
+
 SELECT ruststream.create_queue('leased', form => 'lease');
 SELECT roles('leased');
 SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'account-{id}');

@@ -194,9 +194,9 @@ typedef struct ruststream_new_queue
 } ruststream_new_queue;
 
 /*
- * Create a table with its indexes, and attach it as a queue.  A repeated call keeps the rows, and
- * never shortens the retention.  RUSTSTREAM_REFUSED: an option is invalid, or the table exists with
- * other columns.
+ * Create a table with its indexes, and attach it as a queue.  A repeated call keeps the rows,
+ * never shortens the retention, and never turns fifo off.  RUSTSTREAM_REFUSED: an option is
+ * invalid, or the table exists with other columns.
  */
 RUSTSTREAM_API ruststream_code ruststream_create_queue(ruststream *handle,
 													   const ruststream_new_queue *queue);

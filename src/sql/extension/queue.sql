@@ -8,7 +8,8 @@
  *	name			the new table, written as in SQL: "schema.table" or "table"
  *	form			the way in which workers claim its rows
  *	groups			add the column group_name: each subscription reads one group
- *	fifo			deliver the rows of a group one at a time, in order; needs groups
+ *	fifo			deliver the rows of a group one at a time, in order; needs groups.
+ *					NULL: an existing queue keeps its setting, and a new one has no FIFO
  *	partition_key	add the column partition_key: deliver the rows with one key one at
  *					a time, in order; not with fifo
  *	payload_type	the type of the column payload
@@ -32,7 +33,7 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	name text,
 	form ruststream.form DEFAULT 'row_lock',
 	groups boolean DEFAULT false,
-	fifo boolean DEFAULT false,
+	fifo boolean DEFAULT NULL,
 	partition_key boolean DEFAULT false,
 	payload_type regtype DEFAULT 'jsonb',
 	lock_key text DEFAULT NULL,

@@ -602,9 +602,9 @@ DECLARE
 	is_new boolean;
 	difference pg_catalog.text;
 BEGIN
-	IF num_nulls(name, form, groups, fifo, partition_key, payload_type, unique_key) > 0 THEN
+	IF num_nulls(name, form, groups, partition_key, payload_type, unique_key) > 0 THEN
 		RAISE null_value_not_allowed USING
-			MESSAGE = 'only the arguments lock_key, isolation, colocate_with and retention may be null';
+			MESSAGE = 'only the arguments fifo, lock_key, isolation, colocate_with and retention may be null';
 	ELSIF colocate_with IS NOT NULL THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'colocate_with needs the extension',
@@ -682,7 +682,7 @@ BEGIN
 	queue.unique_key_column := CASE WHEN unique_key THEN 'unique_key' END;
 	queue.retention := retention;
 	queue.locked_until_column := CASE WHEN form = 'lease' THEN 'locked_until' END;
-	queue.fifo := fifo;
+	queue.fifo := coalesce(fifo, groups AND (ruststream_internal.queue_of(queue.relation)).fifo);
 	queue.lock_key := lock_key;
 	queue.isolation := nullif(translate(lower(isolation), '_', ' '), 'default');
 	queue.relation := ruststream_internal.attach_new(queue);
@@ -776,7 +776,7 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	name text,
 	form ruststream.form DEFAULT 'row_lock',
 	groups boolean DEFAULT false,
-	fifo boolean DEFAULT false,
+	fifo boolean DEFAULT NULL,
 	partition_key boolean DEFAULT false,
 	payload_type regtype DEFAULT 'jsonb',
 	lock_key text DEFAULT NULL,

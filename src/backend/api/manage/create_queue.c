@@ -389,18 +389,29 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 	return colocate(relid, /* is_new */ false, new_queue);
 }
 
+/* Return true if the table is already attached with FIFO groups. */
+static bool
+is_fifo_queue(Oid relid)
+{
+	const RsRow *row = rs_queue_row(relid);
+
+	return row != NULL && DatumGetBool(rs_row_get(row, RS_QUEUE_FIFO));
+}
+
 Datum
 rs_sql_create_queue(PG_FUNCTION_ARGS)
 {
-	static const char *const names[] = {"name", "form",          "groups",
-										"fifo", "partition_key", "payload_type"};
 	NewQueue new_queue = {0};
+	Oid relid;
 
-	for (int i = 0; i < (int) lengthof(names); i++)
-		rs_require_argument(fcinfo, i, names[i]);
+	rs_require_argument(fcinfo, 0, "name");
+	rs_require_argument(fcinfo, 1, "form");
+	rs_require_argument(fcinfo, 2, "groups");
+	rs_require_argument(fcinfo, 4, "partition_key");
+	rs_require_argument(fcinfo, 5, "payload_type");
 	new_queue.form = form_argument(PG_GETARG_DATUM(1));
 	new_queue.groups = PG_GETARG_BOOL(2);
-	new_queue.fifo = PG_GETARG_BOOL(3);
+	new_queue.fifo = !PG_ARGISNULL(3) && PG_GETARG_BOOL(3);
 	new_queue.partition_key = PG_GETARG_BOOL(4);
 	new_queue.payload_type = PG_GETARG_OID(5);
 	if (!PG_ARGISNULL(6))
@@ -414,6 +425,8 @@ rs_sql_create_queue(PG_FUNCTION_ARGS)
 	new_queue.unique_key = PG_GETARG_BOOL(10);
 	check_switches(&new_queue);
 
-	PG_RETURN_OID(
-		attach_new_queue(find_or_create_table(PG_GETARG_TEXT_PP(0), &new_queue), &new_queue));
+	relid = find_or_create_table(PG_GETARG_TEXT_PP(0), &new_queue);
+	if (PG_ARGISNULL(3) && new_queue.groups)
+		new_queue.fifo = is_fifo_queue(relid);
+	PG_RETURN_OID(attach_new_queue(relid, &new_queue));
 }
