@@ -58,6 +58,12 @@ on_each_engine
 	$sql->(must('create-queue', $url, qw(half --print)) =~ s/;.*//sr);
 	like($create->('half'), qr/^0.*created the index/, 'a repetition completes an interrupted one');
 
+	for my $name (qw(race1 race2 race3))
+	{
+		my @calls = map { start({}, 'create-queue', $url, $name, qw(--form lease --partition-key)) } 1 .. 5;
+		is(join('', map { finish($_) } @calls), '00000', 'simultaneous first calls succeed');
+	}
+
 	like($create->(qw(jobs --groups)), qr/^4.*exists without a column "group_name"/, 'a missing column is refused');
 	like($create->('ordered'), qr/^4.*exists with a column "group_name"/, '.. and so is that of an omitted option');
 	like($create->('bad', split), qr/^4.*\nhint: /, "$_ is refused")

@@ -12,6 +12,7 @@
 #include "client/catalog/catalog.h"
 
 #define DEFAULT_RETENTION INT64_C(86400000) /* one day */
+#define CREATION_KEY "ruststream create-queue"
 
 /* The binary collation keeps groups and unique keys apart that differ only in case or accents. */
 #define MYSQL_TABLE_OPTIONS " ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
@@ -197,9 +198,19 @@ keep_settings(rs_session *session, rs_plan *plan, const char *name)
 
 /* ------------------------------------------------------------------ calls */
 
-static bool
-find_or_create_table(rs_session *session, rs_plan *plan, const ruststream_new_queue *given)
+/* The argument of find_or_create_table. */
+typedef struct creation
 {
+	rs_plan *plan;
+	const ruststream_new_queue *given;
+} creation;
+
+static bool
+find_or_create_table(rs_session *session, void *arg)
+{
+	const creation *wanted = arg;
+	rs_plan *plan = wanted->plan;
+	const ruststream_new_queue *given = wanted->given;
 	rs_rows table = {.arena = &plan->arena};
 	rs_rows columns = {.arena = &plan->arena};
 	rs_rows indexes = {.arena = &plan->arena};
@@ -212,12 +223,32 @@ find_or_create_table(rs_session *session, rs_plan *plan, const ruststream_new_qu
 	return create_table(session, plan, given);
 }
 
+/*
+ * Create and attach a queue.  Several hosts of a deployment may do that simultaneously, so they
+ * must wait for each other.  On SQLite, the transaction ensures that.  MySQL needs a named lock.
+ */
+static bool
+create_queue(ruststream *handle, rs_plan *plan, const ruststream_new_queue *given)
+{
+	rs_session *session = handle->session;
+	creation wanted = {plan, given};
+	bool needs_key = session->driver->wait_for_key != NULL;
+	bool done;
+
+	if (needs_key && !session->driver->wait_for_key(session, CREATION_KEY))
+		return false;
+	done = rs_transact(session, RS_TRIES, find_or_create_table, &wanted) && rs_attach(handle, plan);
+	if (needs_key)
+		session->driver->unlock_key(session, CREATION_KEY);
+	return done;
+}
+
 ruststream_code
 ruststream_create_queue(ruststream *handle, const ruststream_new_queue *queue)
 {
 	rs_plan plan = {0};
 	bool done = rs_enter(handle, RS_NEEDS_ALL) && describe(handle->session, &plan, queue) &&
-				find_or_create_table(handle->session, &plan, queue) && rs_attach(handle, &plan);
+				create_queue(handle, &plan, queue);
 
 	return rs_leave(handle, &plan.arena, done);
 }

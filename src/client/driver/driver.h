@@ -230,6 +230,8 @@ typedef struct rs_driver
 	bool (*lock_key)(rs_session *session, const char *key, bool *locked);
 	void (*unlock_key)(rs_session *session, const char *key);
 	bool (*key_is_held)(rs_session *session, const char *key); /* false: not held */
+	/* Wait for a key that guards CREATE statements.  NULL if a transaction can guard them. */
+	bool (*wait_for_key)(rs_session *session, const char *key);
 
 	/*
 	 * Read the structure of a table.  The columns of the results are:

@@ -333,6 +333,7 @@ const rs_driver rs_mysql_driver = {
 	.lock_key = rs_mysql_lock_key,
 	.unlock_key = rs_mysql_unlock_key,
 	.key_is_held = rs_mysql_key_is_held,
+	.wait_for_key = rs_mysql_wait_for_key,
 	.read_structure = read_structure,
 	.find_cascade = find_cascade,
 	.sees_foreign_keys = sees_foreign_keys,

@@ -55,6 +55,7 @@ typedef struct rs_mysql_session
 
 /* keys.c */
 extern bool rs_mysql_lock_key(rs_session *base, const char *key, bool *locked);
+extern bool rs_mysql_wait_for_key(rs_session *base, const char *key);
 extern void rs_mysql_unlock_key(rs_session *base, const char *key);
 extern bool rs_mysql_key_is_held(rs_session *base, const char *key);
 extern void rs_mysql_release_group_lock(rs_session *base);

@@ -25,6 +25,19 @@ rs_mysql_lock_key(rs_session *base, const char *key, bool *locked)
 	return done;
 }
 
+/* Lock a key, and wait as long as a CREATE statement would wait for a table. */
+bool
+rs_mysql_wait_for_key(rs_session *base, const char *key)
+{
+	if (!rs_query(base, NULL, "SELECT GET_LOCK(" LOCK_NAME ", @@lock_wait_timeout)" FROM_NAME,
+				  RS_VALUES(rs_text(key))))
+		return false;
+	if (base->number == 1)
+		return true;
+	return rs_raise(base, RUSTSTREAM_BUSY, "", "Repeat the command when that session has finished.",
+					"another session holds the lock \"%s\"", key);
+}
+
 void
 rs_mysql_unlock_key(rs_session *base, const char *key)
 {
