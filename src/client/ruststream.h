@@ -42,6 +42,11 @@
  *			NULL only if its comment says so.
  * Zero		In the structures that you fill in, zero (NULL, false) means "not
  *			given", so clear them first: ruststream_queue queue = {0};
+ * Updates	A later release may add members at the end of any structure.  Your program keeps working
+ *			without being compiled again, and the new options count as not given.  For that, each
+ *			call that takes options is an inline function, which passes the size of your structure
+ *			to a function with the suffix _sized.  Bindings for other languages call the latter.
+ *			If you set an option that an older library lacks, the call returns RUSTSTREAM_MISUSE.
  *
  *-------------------------------------------------------------------------
  */
@@ -189,8 +194,8 @@ typedef struct ruststream_new_queue
 	bool fifo;                /* process one row of a group at a time; needs groups */
 	bool partition_key;       /* add the column partition_key */
 	bool unique_key;          /* add the column unique_key */
-	int64_t retention;        /* workers delete ended rows after this time, but never dead ones */
 	bool has_retention;       /* false: one day */
+	int64_t retention;        /* workers delete ended rows after this time, but never dead ones */
 } ruststream_new_queue;
 
 /*
@@ -198,14 +203,27 @@ typedef struct ruststream_new_queue
  * never shortens the retention, and never turns fifo off.  RUSTSTREAM_REFUSED: an option is
  * invalid, or the table exists with other columns.
  */
-RUSTSTREAM_API ruststream_code ruststream_create_queue(ruststream *handle,
-													   const ruststream_new_queue *queue);
+RUSTSTREAM_API ruststream_code ruststream_create_queue_sized(ruststream *handle,
+															 const ruststream_new_queue *queue,
+															 size_t queue_size);
+
+static inline ruststream_code
+ruststream_create_queue(ruststream *handle, const ruststream_new_queue *queue)
+{
+	return ruststream_create_queue_sized(handle, queue, sizeof(*queue));
+}
 
 /* Pass each statement that creates and attaches such a table to the callback.  Change nothing. */
-RUSTSTREAM_API ruststream_code ruststream_create_queue_sql(ruststream *handle,
-														   const ruststream_new_queue *queue,
-														   ruststream_notice_callback callback,
-														   void *arg);
+RUSTSTREAM_API ruststream_code ruststream_create_queue_sql_sized(
+	ruststream *handle, const ruststream_new_queue *queue, size_t queue_size,
+	ruststream_notice_callback callback, void *arg);
+
+static inline ruststream_code
+ruststream_create_queue_sql(ruststream *handle, const ruststream_new_queue *queue,
+							ruststream_notice_callback callback, void *arg)
+{
+	return ruststream_create_queue_sql_sized(handle, queue, sizeof(*queue), callback, arg);
+}
 
 /*
  * The roles of a table's columns.  Each role except the id turns on one behaviour
@@ -234,10 +252,10 @@ typedef struct ruststream_queue
 	bool create_index;     /* create the missing indexes for claims */
 	bool delete_finished; /* delete finished rows; required unless processed_at_column keeps them */
 
-	/* Workers delete ended rows after this time, but never dead ones.  Needs outcome_column. */
-	int64_t retention;
 	bool has_retention; /* false: ended rows stay */
 	bool cascade;       /* let a retention above 0 delete further rows through ON DELETE CASCADE */
+	/* Workers delete ended rows after this time, but never dead ones.  Needs outcome_column. */
+	int64_t retention;
 } ruststream_queue;
 
 /*
@@ -245,7 +263,15 @@ typedef struct ruststream_queue
  * RUSTSTREAM_REFUSED: the description or the table is unsuitable; the message says why.  If an
  * index is missing, a notice says how to create it.
  */
-RUSTSTREAM_API ruststream_code ruststream_attach(ruststream *handle, const ruststream_queue *queue);
+RUSTSTREAM_API ruststream_code ruststream_attach_sized(ruststream *handle,
+													   const ruststream_queue *queue,
+													   size_t queue_size);
+
+static inline ruststream_code
+ruststream_attach(ruststream *handle, const ruststream_queue *queue)
+{
+	return ruststream_attach_sized(handle, queue, sizeof(*queue));
+}
 
 /*
  * Detach a queue.  The table remains.  RUSTSTREAM_NOT_FOUND: the table is not attached.
@@ -273,7 +299,6 @@ typedef struct ruststream_subscription
 	int64_t lease;           /* 30000 by default; rounded up to whole seconds */
 	int64_t timeout;         /* of a handler; none by default */
 	int64_t max_wait;        /* the status warns if a due task waits longer; 300000 by default */
-	int64_t poll_interval;   /* 1000 by default */
 	int batch_size; /* most rows per call, up to 10000; 0: no batches.  Needs transactional off */
 
 	bool coalescing;   /* call the handler once per partition key, with its newest due row */
@@ -284,6 +309,7 @@ typedef struct ruststream_subscription
 	/* For a URL: "Authorization=RUSTSTREAM_HEADER_SHOP,..", which names the worker's variables. */
 	const char *http_headers;
 	int concurrency; /* for a URL: the parallel requests of a worker, up to 1000; 10 by default */
+	int64_t poll_interval; /* 1000 by default */
 } ruststream_subscription;
 
 /*
@@ -291,8 +317,14 @@ typedef struct ruststream_subscription
  * Workers check for changes before a claim, about once per second.  RUSTSTREAM_NOT_FOUND: the
  * queue is not attached.  RUSTSTREAM_REFUSED: a setting is invalid; the message says which.
  */
-RUSTSTREAM_API ruststream_code ruststream_subscribe(ruststream *handle,
-													const ruststream_subscription *subscription);
+RUSTSTREAM_API ruststream_code ruststream_subscribe_sized(
+	ruststream *handle, const ruststream_subscription *subscription, size_t subscription_size);
+
+static inline ruststream_code
+ruststream_subscribe(ruststream *handle, const ruststream_subscription *subscription)
+{
+	return ruststream_subscribe_sized(handle, subscription, sizeof(*subscription));
+}
 
 /*
  * Delete, pause or resume a subscription.  Running deliveries finish.  Resuming also ends the waits
@@ -312,11 +344,11 @@ typedef struct ruststream_task
 	const char *group_name;
 	const char *headers; /* a JSON object of strings */
 	const char *partition_key;
-	int64_t priority; /* ignored unless has_priority is set */
-	bool has_priority;
-	int64_t delay;          /* the row is due after this time */
-	int64_t run_at;         /* or at this time since 1970 UTC */
 	const char *unique_key; /* taken while its row exists and is not cancelled */
+	int64_t priority;       /* ignored unless has_priority is set */
+	bool has_priority;
+	int64_t delay;  /* the row is due after this time */
+	int64_t run_at; /* or at this time since 1970 UTC */
 } ruststream_task;
 
 /*
@@ -338,8 +370,15 @@ RUSTSTREAM_API int64_t ruststream_parse_time(const char *text);
  * for a given value, or the headers are invalid.  On SQLite, another handle cannot publish while a
  * delivery has written and not committed.  It returns RUSTSTREAM_BUSY after the busy timeout.
  */
-RUSTSTREAM_API ruststream_code ruststream_publish(ruststream *handle, const ruststream_task *task,
-												  char *id, size_t size);
+RUSTSTREAM_API ruststream_code ruststream_publish_sized(ruststream *handle,
+														const ruststream_task *task,
+														size_t task_size, char *id, size_t size);
+
+static inline ruststream_code
+ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, size_t size)
+{
+	return ruststream_publish_sized(handle, task, sizeof(*task), id, size);
+}
 
 /*
  * End a waiting, running or dead task.  If the connection has an open transaction, such as that of

@@ -187,12 +187,13 @@ rs_attach(ruststream *handle, rs_plan *plan)
 }
 
 ruststream_code
-ruststream_attach(ruststream *handle, const ruststream_queue *queue)
+ruststream_attach_sized(ruststream *handle, const ruststream_queue *queue, size_t queue_size)
 {
-	rs_plan plan = {.queue = *queue};
+	rs_plan plan = {0};
+	bool done = rs_read_options(handle, &plan.queue, sizeof(plan.queue), queue, queue_size) &&
+				rs_enter(handle, RS_NEEDS_ALL) && rs_attach(handle, &plan);
 
-	return rs_leave(handle, &plan.arena,
-					rs_enter(handle, RS_NEEDS_ALL) && rs_attach(handle, &plan));
+	return rs_leave(handle, &plan.arena, done);
 }
 
 static bool
@@ -323,12 +324,15 @@ subscribe(ruststream *handle, rs_plan *plan)
 }
 
 ruststream_code
-ruststream_subscribe(ruststream *handle, const ruststream_subscription *subscription)
+ruststream_subscribe_sized(ruststream *handle, const ruststream_subscription *subscription,
+						   size_t subscription_size)
 {
-	rs_plan plan = {.subscription = *subscription};
+	rs_plan plan = {0};
+	bool done = rs_read_options(handle, &plan.subscription, sizeof(plan.subscription), subscription,
+								subscription_size) &&
+				rs_enter(handle, RS_NEEDS_ALL) && subscribe(handle, &plan);
 
-	return rs_leave(handle, &plan.arena,
-					rs_enter(handle, RS_NEEDS_ALL) && subscribe(handle, &plan));
+	return rs_leave(handle, &plan.arena, done);
 }
 
 /* Change the subscription with the plan's name, and then its schedule if it has one. */

@@ -149,14 +149,17 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 }
 
 ruststream_code
-ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, size_t size)
+ruststream_publish_sized(ruststream *handle, const ruststream_task *task, size_t task_size,
+						 char *id, size_t size)
 {
 	rs_plan plan = {0};
 	rs_arena arena = {0};
 	rs_rows returned = {.arena = &arena};
 	const char *text = "";
-	bool done =
-		rs_enter(handle, RS_NEEDS_TABLES) && publish(handle->session, &plan, task, &returned);
+	ruststream_task given;
+	bool done = rs_read_options(handle, &given, sizeof(given), task, task_size) &&
+				rs_enter(handle, RS_NEEDS_TABLES) &&
+				publish(handle->session, &plan, &given, &returned);
 
 	if (done && returned.count > 0)
 		text = rs_text_of_id(&arena, returned.row[0]);

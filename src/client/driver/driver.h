@@ -435,6 +435,9 @@ enum
 /* Start and end a public call.  rs_leave frees the arena, if there is one, and returns the code. */
 extern bool rs_enter(ruststream *handle, int needs);
 extern ruststream_code rs_leave(ruststream *handle, rs_arena *arena, bool succeeded);
+/* Copy a caller's structure of options, which may be that of an older or a newer release. */
+extern bool rs_read_options(ruststream *handle, void *ours, size_t our_size, const void *given,
+							size_t given_size);
 /* Return true if a handler runs in the handle's session. */
 extern bool rs_in_handler(const ruststream *handle);
 /* Like ruststream_open, but the handle's sessions can be brief. */
