@@ -205,20 +205,27 @@ sees_foreign_keys(rs_session *base, bool *sees_all)
  * Search all databases.  The server hides the foreign keys of a table on which we have no
  * privilege.  MariaDB also hides their rules, unless we have more than SELECT on the whole
  * database.  Prefer a key with a hidden rule, so that the user sees all rules before consenting.
+ *
+ * Each of the two views can show a key that the other hides.  For example, on MySQL the privilege
+ * DELETE reveals a key only in REFERENTIAL_CONSTRAINTS.
  */
 static bool
 find_cascade(rs_session *base, const rs_table *table, rs_rows *referring)
 {
 	static const char query[] =
-		"SELECT CONCAT(k.TABLE_SCHEMA, '.', k.TABLE_NAME), r.DELETE_RULE"
-		" FROM information_schema.KEY_COLUMN_USAGE AS k"
-		" LEFT JOIN information_schema.REFERENTIAL_CONSTRAINTS AS r"
-		" USING (CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME)"
-		" WHERE k.REFERENCED_TABLE_SCHEMA = ? AND k.REFERENCED_TABLE_NAME = ?"
-		" AND (r.DELETE_RULE IS NULL OR r.DELETE_RULE = 'CASCADE') ORDER BY 2, 1 LIMIT 1";
+		"SELECT name, MIN(on_delete) FROM"
+		" (SELECT CONCAT(CONSTRAINT_SCHEMA, '.', TABLE_NAME) AS name, CONSTRAINT_NAME,"
+		" DELETE_RULE AS on_delete FROM information_schema.REFERENTIAL_CONSTRAINTS"
+		" WHERE UNIQUE_CONSTRAINT_SCHEMA = ? AND REFERENCED_TABLE_NAME = ?"
+		" UNION ALL SELECT CONCAT(CONSTRAINT_SCHEMA, '.', TABLE_NAME), CONSTRAINT_NAME, NULL"
+		" FROM information_schema.KEY_COLUMN_USAGE"
+		" WHERE REFERENCED_TABLE_SCHEMA = ? AND REFERENCED_TABLE_NAME = ?) AS visible_key"
+		" GROUP BY name, CONSTRAINT_NAME"
+		" HAVING MIN(on_delete) IS NULL OR MIN(on_delete) = 'CASCADE' ORDER BY 2, 1 LIMIT 1";
+	rs_value schema = rs_text(table->schema);
+	rs_value name = rs_text(table->name);
 
-	return rs_query(base, referring, query,
-					RS_VALUES(rs_text(table->schema), rs_text(table->name)));
+	return rs_query(base, referring, query, RS_VALUES(schema, name, schema, name));
 }
 
 /*
