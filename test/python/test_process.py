@@ -1,5 +1,6 @@
 """A worker in its own process: signals, crashes, a pooler, and the documentation."""
 
+import base64
 import os
 import random
 import re
@@ -7,9 +8,11 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from collections import defaultdict
+from contextlib import ExitStack, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import urljoin
 
 import psycopg
 import pytest
@@ -317,27 +320,122 @@ def test_the_readme(db, python, tmp_path):
     db.until("(SELECT count(*) = 1 FROM invoice JOIN ended USING (xid))")
 
 
-def test_the_guide_to_webhooks(db, python, tmp_path):
-    """A refused request is repeated with the same key."""
-    page = (Path(__file__).parents[2] / "docs/queues/mail-and-webhooks.md").read_text()
-    (tmp_path / "hooks.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1])
-    requests = []
+class Customer(BaseHTTPRequestHandler):
+    """Receive webhooks.  The path is a status with an optional Retry-After, or a word."""
 
-    class Receiver(BaseHTTPRequestHandler):
-        def do_POST(self):
-            body = self.rfile.read(int(self.headers["Content-Length"]))
-            requests.append((self.headers["Idempotency-Key"], body))
-            self.send_response(503 if len(requests) == 1 else 204)
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        requests = self.server.requests[self.path[1:]]
+        requests.append((body, dict(self.headers)))
+        status, _, retry_after = self.path[1:].partition("/")
+        if status == "hang":
+            self.server.resumed.wait()
+            status = 200
+        elif status == "flaky":
+            status = 503 if len(requests) == 1 else 200
+        with suppress(ConnectionError):
+            self.send_response(int(status))
+            self.send_header("Location", "/200")
+            if retry_after:
+                self.send_header("Retry-After", retry_after)
             self.end_headers()
+            self.rfile.read()  # the response's body lasts until the worker disconnects
 
-    assert python("-m", "pg_ruststream", "apply", "hooks").wait() == 0
-    notify = pg_ruststream.Task(function=print, name="hooks.notify", queue="hooks")
-    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
-        address = f"http://127.0.0.1:{server.server_port}"
-        id = notify.enqueue(db.connection, address, {"order": 7})
-        python("-m", "pg_ruststream", "work", "hooks")
-        server.timeout = PATIENCE
-        server.handle_request()
-        server.handle_request()
-    assert requests == [(str(id), b'{"order": 7}')] * 2
-    db.until(lambda: db.tasks("outcome") == ["completed"])
+    do_GET = do_POST
+
+
+def secret_of(path):
+    return "whsec_" + base64.b64encode(path.encode().ljust(32)).decode()
+
+
+@pytest.fixture
+def receiver():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Customer) as server:
+        server.requests, server.resumed = defaultdict(list), threading.Event()
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        yield server
+        server.resumed.set()
+        server.shutdown()
+
+
+@pytest.fixture
+def webhooks(db, python, tmp_path, receiver):
+    """Provide a function that follows the guide, with replacements in its Python code.
+
+    Each path gets a purchase.  The id of its customer is the path's first position.
+    """
+    page = (Path(__file__).parents[2] / "docs/queues/mail-and-webhooks.md").read_text()
+
+    def start(paths, replacements):
+        code = re.search(r"```python\n(.*?)```", page, re.S)[1]
+        for old, new in replacements.items():
+            assert old in code
+            code = code.replace(old, new)
+        (tmp_path / "hooks.py").write_text(code)
+        apply, work = re.findall(r"^python (.*)", page, re.M)
+        assert python(*apply.split()).wait() == 0
+        for block in re.findall(r"```sql\n(.*?)```", page, re.S):
+            db.execute(block)
+        for id, path in enumerate(paths):
+            url = urljoin(f"http://127.0.0.1:{receiver.server_port}", path)
+            db.execute(
+                "INSERT INTO endpoint VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
+                [paths.index(path), url, secret_of(path)],
+            )
+            db.execute("INSERT INTO purchase VALUES (%s, %s)", [id, paths.index(path)])
+        python(*work.split(), "--concurrency", "2")
+
+    return start
+
+
+LOOPBACK = {"loopback_ips=False": "loopback_ips=True"}
+
+
+def test_webhooks_beside_a_customer_that_hangs(db, receiver, webhooks):
+    from standardwebhooks import Webhook
+
+    paths = ["hang"] * 3 + ["301", "307", "410", "429/1800", "429/99999", "flaky"]
+    patient = {"timeout=10": "timeout=3600", "timeout=30": "timeout=3600"}
+    webhooks(paths, LOOPBACK | patient)
+
+    def task(path, column):
+        return db.tasks(column)[paths.index(path)]
+
+    db.until(lambda: task("flaky", "outcome") == "completed")
+    db.until("count(DISTINCT id) = 6 FROM ruststream.failure")
+    db.until(lambda: receiver.requests["hang"])
+    assert len(receiver.requests["hang"]) == 1
+    statuses = {message[-3:] for message in db.failures()}
+    assert statuses == {"301", "307", "410", "429", "503"}
+    assert "200" not in receiver.requests
+    assert db.tasks("outcome")[3:8] == [None, None, "dead", None, None]
+    half_hours = "round(extract(epoch FROM retry_after - now()) / 1800)"
+    assert task("429/1800", half_hours) == 1
+    assert task("429/99999", half_hours) == 2
+
+    ids = [headers["webhook-id"] for _, headers in receiver.requests["flaky"]]
+    assert ids == [task("flaky", "id::text")] * 2
+    stored = str(db.tasks("task::text") + db.failures("failure::text"))
+    for path in paths:
+        event = Webhook(secret_of(path)).verify(*receiver.requests[path][0])
+        assert event == {"type": "purchase.created", "data": {"id": paths.index(path)}}
+        assert secret_of(path) not in stored
+
+    db.execute("DELETE FROM endpoint WHERE url LIKE '%/hang'")
+    receiver.resumed.set()
+    db.until(lambda: db.tasks("outcome")[:3] == ["completed", "discarded", "discarded"])
+
+
+def test_webhooks_time_out(db, webhooks):
+    webhooks(["hang"], LOOPBACK | {"timeout=10": "timeout=0.1"})
+    db.until("count(*) > 0 FROM ruststream.failure WHERE message ~ 'ReadTimeout'")
+    assert db.tasks("outcome") == [None]
+
+
+def test_webhooks_refuse_private_addresses(db, receiver, webhooks):
+    hosts = "localhost", "2130706433", "0.0.0.0"
+    urls = [f"http://{host}:{receiver.server_port}/200" for host in hosts]
+    webhooks(["200", *urls, "https://10.0.0.1/"], {})
+    db.until("count(DISTINCT id) = 5 FROM ruststream.failure")
+    assert all("InvalidIPAddress" in message for message in db.failures())
+    assert not receiver.requests

@@ -51,7 +51,8 @@ sub run_pytest
 	my @files = @_;
 	my @integrations = (
 		'sqlalchemy[asyncio]>=2,<3', 'alembic>=1.13,<2', 'asyncpg', 'fastapi',
-		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4', 'watchfiles<2');
+		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4', 'watchfiles<2',
+		'requests-hardened>=1.3,<2', 'standardwebhooks>=1,<2');
 	my $python = python_with(long_run() ? (@integrations, django_requirements()) : ());
 	my $node = new_node('python', extension => 0);
 	local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
