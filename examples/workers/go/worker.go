@@ -34,6 +34,7 @@ type Task struct {
 	lease              atomic.Pointer[string]
 	seconds            atomic.Int32 // the length of the lease
 	exhausted, suspect bool         // it has had max_attempts; this is its last attempt, and follows a crash
+	startsOnce         bool         // max_attempts is 1
 	tx                 pgx.Tx       // nil until Begin
 	acked              chan bool
 }
@@ -42,6 +43,8 @@ type Task struct {
 type Outcome struct{ Action, Delay, Reason string }
 
 func (outcome Outcome) Error() string { return outcome.Action }
+
+var errStopped = errors.New("the worker was stopped")
 
 // Handlers has one handler per subscription. If it returns an error, its writes are undone, and on_error decides what
 // follows. It must return when ctx ends: after Timeout, ruststream.cancel, a lost lease or a second signal.
@@ -65,7 +68,8 @@ const (
 	// A claim takes at most one second of a rate limit, because the server would grant any burst.
 	// For a missing subscription, an inner join would skip the claim and hide its error.
 	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE,
-		(attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL) IS TRUE
+		(attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL) IS TRUE,
+		(max_attempts = 1) IS TRUE
 		FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
 			FROM ruststream.subscriptions WHERE name = $1))::int) AS c
 		LEFT JOIN ruststream.subscriptions AS s ON s.name = $1`
@@ -78,9 +82,11 @@ const (
 	// A user may have changed the length of leases. The token is the lease's expiry, in microseconds since 1970.
 	extendSQL = `SELECT lease, greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int
 		FROM (SELECT ruststream.extend($1, $2, $3) AS lease` + noWait + ") AS extended"
+	ackSQL     = "settle($1, $2, lease => $3)"
+	releaseSQL = "release($1, $2, $3)"
 	// The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
-	outcomeSQL = "ROW($4, nullif($5, '')::interval, nullif($6, ''), NULL, NULL, $7, $8::text::interval, NULL)"
-	failedSQL  = "ruststream.failed($4, $5, $6, worker => $7, duration => $8::text::interval)"
+	outcomeSQL = "settle($1, $2, ROW($4, nullif($5, '')::interval, nullif($6, ''), NULL, NULL, $7, $8::text::interval, NULL), $3)"
+	failedSQL  = "settle($1, $2, ruststream.failed($4, $5, $6, worker => $7, duration => $8::text::interval), $3)"
 )
 
 // own is the context of the worker's statements. No signal interrupts them, and the guard ignores them.
@@ -152,6 +158,15 @@ func (w *Worker) pauseAfter(err error) {
 	time.Sleep(time.Second)
 }
 
+// share returns how many of the free slots a subscription may fill, given the number of its running tasks.
+// The last slot is reserved for a subscription that runs no task, so that slow tasks cannot stop all others.
+func (w *Worker) share(free, running int) int {
+	if len(w.Handlers) == 1 || free == 0 || (free == 1 && running == 0) {
+		return free
+	}
+	return free - 1
+}
+
 // dispatch fills the free slots until the worker stops, and then waits for the running tasks.
 func (w *Worker) dispatch(stopping, aborting context.Context) {
 	// A subscription is due, or idle, or pauses after a failed claim. The due ones take turns.
@@ -169,21 +184,31 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 	}
 	ended, resumed, woken := make(chan string, w.Concurrency), make(chan string, len(due)), make(chan []string, 1)
 	running, waiting := 0, false
+	runningOf := map[string]int{}
 	for stopping.Err() == nil {
 		free := w.Concurrency - running
+		var ready, full []string // the due subscriptions that may fill a slot, and the other due ones
+		for _, name := range due {
+			if w.share(free, runningOf[name]) > 0 {
+				ready = append(ready, name)
+			} else {
+				full = append(full, name)
+			}
+		}
 		// Wait even while a subscription has a backlog, so that the others get their turns.
 		if free > 0 && len(idle) > 0 && !waiting {
 			waiting = true
-			names := append([]string{}, due...) // these may become idle during the wait
+			names := append([]string{}, ready...) // these may become idle during the wait
 			for name := range idle {
 				names = append(names, name)
 			}
 			go func() { woken <- w.wait(names) }()
 		}
-		if free == 0 || len(due) == 0 || len(ended)+len(resumed)+len(woken) > 0 {
+		if len(ready) == 0 || len(ended)+len(resumed)+len(woken) > 0 {
 			select {
 			case name := <-ended:
 				running--
+				runningOf[name]--
 				wake(name) // the next task of its partition key may be due now
 			case name := <-resumed:
 				idle[name] = true // not due, because its table may still be locked
@@ -194,9 +219,9 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 			}
 			continue
 		}
-		name := due[0]
-		due = due[1:]
-		tasks, err := w.claim(name, free)
+		name := ready[0]
+		due = append(full, ready[1:]...)
+		tasks, err := w.claim(name, w.share(free, runningOf[name]))
 		if err != nil {
 			go func() { w.pauseAfter(err); resumed <- name }()
 		} else if len(tasks) == 0 {
@@ -209,6 +234,7 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 				w.deliver(aborting, task) // claim nothing meanwhile
 			} else {
 				running++
+				runningOf[name]++
 				go func(task *Task) { w.deliver(aborting, task); ended <- name }(task)
 			}
 		}
@@ -252,7 +278,11 @@ func (w *Worker) report(stopping context.Context, ended chan bool) {
 			reports[name] = nil
 			if alive {
 				tasks := append([]string{}, ids[name]...) // nil would become null
-				reports[name] = map[string]any{"slots": w.Concurrency, "free_slots": free, "tasks": tasks}
+				usable := free
+				if w.share(free, len(tasks)) == 0 {
+					usable = 0
+				}
+				reports[name] = map[string]any{"slots": w.Concurrency, "free_slots": usable, "tasks": tasks}
 			}
 		}
 		encoded, _ := json.Marshal(reports)
@@ -274,7 +304,7 @@ func (w *Worker) claim(name string, limit int) (tasks []*Task, err error) {
 			t := &Task{subscription: name, acked: make(chan bool)}
 			t.lease.Store(new(string))
 			var seconds int32
-			err := row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), t.lease.Load(), &seconds, &t.exhausted, &t.suspect)
+			err := row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), t.lease.Load(), &seconds, &t.exhausted, &t.suspect, &t.startsOnce)
 			t.seconds.Store(seconds)
 			return t, err
 		})
@@ -299,10 +329,18 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 	defer w.running.Delete(task)
 	started := time.Now()
 	err := errors.New("the last attempt has not ended, probably because its worker crashed")
-	// Repeat the handler after a serialization failure or a deadlock. The tenth fails the task.
-	for tries := 0; tries < 10 && !task.exhausted; tries++ {
-		if err = w.attempt(ctx, task); sqlstate(err) != "40001" && sqlstate(err) != "40P01" {
-			break
+	if !task.exhausted {
+		handBack := ctx.Err() != nil // the worker was stopped during the claim
+		if !handBack {
+			err = w.complete(ctx, task)
+			handBack = err == errStopped && !task.startsOnce
+		}
+		if handBack {
+			log.Printf("handing back task %s of %s", task.ID, task.subscription)
+			if err := w.settle(task, releaseSQL); err != nil {
+				log.Printf("cannot hand back task %s of %s: %v", task.ID, task.subscription, err)
+			}
+			return
 		}
 	}
 	var worker, duration any // NULL, unless the attempt ran here
@@ -311,11 +349,15 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 		worker, duration = fmt.Sprintf("%s:%d", host, os.Getpid()), fmt.Sprintf("%d us", time.Since(started).Microseconds())
 	}
 	if o := (Outcome{}); errors.As(err, &o) { // an invalid outcome is a failure of the task
+		if o.Action != "snooze" && o.Action != "discard" {
+			log.Printf("task %s of %s failed: %v %s", task.ID, task.subscription, err, o.Reason)
+		}
 		err = w.settle(task, outcomeSQL, o.Action, o.Delay, o.Reason, worker, duration)
 	}
 	if err != nil && sqlstate(err) != "55R01" { // without its lease, the task is no longer ours
-		log.Printf("task %s of %s failed: %v", task.ID, task.subscription, err)
-		message, detail, _ := strings.Cut(describe(err), "\n")
+		description := describe(err)
+		log.Printf("task %s of %s failed: %s", task.ID, task.subscription, description)
+		message, detail, _ := strings.Cut(description, "\n")
 		err = w.settle(task, failedSQL, message, sqlstate(err), detail, worker, duration)
 	}
 	if err != nil {
@@ -323,7 +365,24 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 	}
 }
 
-// attempt runs the handler, and extends the lease meanwhile. It acks in the handler's transaction, or in the next set.
+// complete runs the handler and acks the task. It repeats the handler after a conflict, unless the task may start
+// only once. It returns the tenth conflict like any other error.
+func (w *Worker) complete(ctx context.Context, task *Task) error {
+	err := w.attempt(ctx, task)
+	for tries := 1; tries < 10 && isConflict(err) && !task.startsOnce; tries++ {
+		log.Printf("repeating task %s of %s: %v", task.ID, task.subscription, err)
+		err = w.attempt(ctx, task)
+	}
+	if err != nil || task.tx != nil {
+		return err
+	}
+	if w.acks[task.subscription] <- task; <-task.acked {
+		return nil
+	}
+	return w.settle(task, ackSQL)
+}
+
+// attempt runs the handler, and extends the lease meanwhile. If the handler has a transaction, it commits with the ack.
 func (w *Worker) attempt(ctx context.Context, task *Task) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var lost error
@@ -342,13 +401,8 @@ func (w *Worker) attempt(ctx context.Context, task *Task) error {
 	}
 	if <-extended; lost != nil {
 		return lost
-	} else if err != nil {
-		return err
 	}
-	if w.acks[task.subscription] <- task; <-task.acked {
-		return nil
-	}
-	return w.settle(task, "ruststream.ack()")
+	return err
 }
 
 // commit acks a task in its transaction. That needs the last lease, so it briefly waits for a running extension.
@@ -360,7 +414,7 @@ func (w *Worker) commit(task *Task, extended chan bool) error {
 	}
 	var batch pgx.Batch
 	batch.Queue("CLOSE guard")
-	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", task.subscription, task.ID, *task.lease.Load())
+	batch.Queue("SELECT ruststream."+ackSQL, task.subscription, task.ID, *task.lease.Load())
 	if err := task.tx.SendBatch(own, &batch).Close(); err != nil {
 		return err
 	}
@@ -386,7 +440,7 @@ func (w *Worker) call(ctx context.Context, cancel func(), task *Task) (err error
 		if !timer.Stop() {
 			err = errors.New("the handler timed out")
 		} else if ctx.Err() != nil {
-			err = errors.New("the worker was stopped")
+			err = errStopped
 		} else if task.tx != nil && task.tx.Conn().PgConn().TxStatus() == 'I' {
 			err = errors.New("a handler must not end its transaction: use tx.Begin for a savepoint")
 		}
@@ -437,12 +491,15 @@ func (w *Worker) ackSets(name string, finished chan *Task) {
 	}
 }
 
-// settle applies an outcome to a task that has no transaction. The values are its parameters, from $4 on.
-func (w *Worker) settle(task *Task, outcome string, values ...any) error {
-	for escaped := false; ; {
-		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{task.subscription, task.ID, *task.lease.Load()}, values...)...)
+// settle calls ruststream.settle or release for a task that has no transaction. The values are the parameters from
+// $4 on. After a conflict, it repeats only this call, because the handler has lost no writes.
+func (w *Worker) settle(task *Task, call string, values ...any) error {
+	for escaped, tries := false, 1; ; {
+		_, err := w.control.Exec(own, "SELECT ruststream."+call+noWait, append([]any{task.subscription, task.ID, *task.lease.Load()}, values...)...)
 		if code := sqlstate(err); code == "55P03" {
 			time.Sleep(time.Second) // the row is locked
+		} else if isConflict(err) && tries < 10 {
+			tries++
 		} else if (code == "22021" || code == "22P05") && !escaped {
 			escaped = true // the database cannot store a character
 			for i, value := range values {
@@ -457,14 +514,23 @@ func (w *Worker) settle(task *Task, outcome string, values ...any) error {
 }
 
 // describe returns an error's message, followed by the causes that the message omits.
+// If an error prints a stack trace for %+v, as those of many libraries do, the trace follows on further lines.
 func describe(err error) string {
-	message := err.Error()
-	for cause := errors.Unwrap(err); cause != nil; cause = errors.Unwrap(cause) {
+	message, trace := err.Error(), ""
+	for cause := err; cause != nil; cause = errors.Unwrap(cause) {
 		if !strings.Contains(message, cause.Error()) {
 			message += ": " + cause.Error()
 		}
+		if verbose := fmt.Sprintf("%+v", cause); trace == "" && verbose != cause.Error() {
+			trace = "\n" + verbose
+		}
 	}
-	return message
+	return message + trace
+}
+
+// isConflict returns true for a serialization failure or a deadlock.
+func isConflict(err error) bool {
+	return sqlstate(err) == "40001" || sqlstate(err) == "40P01"
 }
 
 func sqlstate(err error) string {

@@ -15,12 +15,14 @@ export interface Task {
 }
 
 /** Throw it to undo the handler's writes and choose what happens to the task. */
-export class Outcome {
+export class Outcome extends Error {
   constructor(
     readonly action: "retry" | "retry_after" | "snooze" | "discard" | "dead_letter",
     readonly delay?: string,
     readonly reason?: string,
-  ) {}
+  ) {
+    super(reason ? `${action} ${reason}` : action);
+  }
 }
 
 /** A row of CLAIM. A suspect has its last attempt, after a crash. */
@@ -30,6 +32,7 @@ type Delivery = Task & {
   seconds: number;
   exhausted: boolean;
   suspect: boolean;
+  startsOnce: boolean;
 };
 
 const UNSUITABLE = `SELECT unnest($1::text[]) AS name EXCEPT SELECT name FROM ruststream.subscriptions
@@ -37,7 +40,7 @@ const UNSUITABLE = `SELECT unnest($1::text[]) AS name EXCEPT SELECT name FROM ru
 // A claim takes at most one second of a rate limit, because the server would grant any burst.
 // For a missing subscription, an inner join would skip the claim and hide its error.
 const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)::int AS seconds,
-  s.name AS subscription, attempt > max_attempts AS exhausted,
+  s.name AS subscription, attempt > max_attempts AS exhausted, max_attempts = 1 AS "startsOnce",
   attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL AS suspect
   FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
     FROM ruststream.subscriptions WHERE name = $1))::int) AS c
@@ -52,21 +55,35 @@ const NO_WAIT = "FROM set_config('lock_timeout', '10 ms', true)";
 const EXTEND = `SELECT lease,
   greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int AS seconds
   FROM (SELECT ruststream.extend($1, $2, $3) AS lease ${NO_WAIT}) AS extended`;
-const ACK = "SELECT ruststream.settle($1, $2, lease => $3)";
+const ACK = "settle($1, $2, lease => $3)";
+const RELEASE = "release($1, $2, $3)";
 // The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
-const OUTCOME = "ROW($4, $5, $6, NULL, NULL, $7, $8, NULL)";
-const FAILED = "ruststream.failed($4, $5, $6, worker => $7, duration => $8)";
+const OUTCOME = "settle($1, $2, ROW($4, $5, $6, NULL, $7, $8, $9, NULL), $3)";
+const FAILED = "settle($1, $2, ruststream.failed($4, $5, $6, worker => $7, duration => $8), $3)";
 const WAIT = "CALL ruststream.wait($1::text[], '1 s', NULL)";
 const HEARTBEAT = "SELECT ruststream.heartbeat($1, $2, $3, $4)";
 
+const STOPPED = new Error("the worker was stopped");
+
+/** Return the server's error if an ORM has wrapped it in its own, and otherwise the given error. */
+const unwrap = (error: unknown) =>
+  error instanceof Error && error.cause instanceof DatabaseError ? error.cause : error;
 const sqlstate = (error: unknown) => (error instanceof DatabaseError && error.code) || "P0001";
+/** Return true for a serialization failure or a deadlock. */
+const isConflict = (error: unknown) => /^40(001|P01)$/.test(sqlstate(unwrap(error)));
 const ignore = () => undefined;
 
-/** Return an error's message and its causes, because "fetch failed" alone explains nothing. */
-function describe(error: unknown, depth = 0): string {
-  if (!(error instanceof Error) || depth === 5) return String(error); // causes can form a cycle
+/** Return an error and its causes, because "fetch failed" alone explains nothing. */
+function withCauses(error: unknown, depth = 0): unknown[] {
+  if (!(error instanceof Error) || depth === 5) return [error]; // causes can form a cycle
   const causes = [error.cause, ...(error instanceof AggregateError ? error.errors : [])];
-  return [error, ...causes.filter(Boolean).map((cause) => describe(cause, depth + 1))].join(": ");
+  return [error, ...causes.filter(Boolean).flatMap((cause) => withCauses(cause, depth + 1))];
+}
+
+/** Return the stack traces of an error and its causes. Omit other properties, which may hold secrets. */
+function stackOf(error: unknown) {
+  const errors = withCauses(error).filter((each) => each instanceof Error);
+  return errors.map((each) => each.stack).join("\ncaused by ");
 }
 
 async function pauseAfter(error: unknown) {
@@ -117,7 +134,7 @@ export class Worker {
   async run() {
     const stop = () => {
       if (++this.signals === 1) return console.warn("finishing the running tasks");
-      for (const handler of this.controllers) handler.abort(new Error("the worker was stopped"));
+      for (const handler of this.controllers) handler.abort(STOPPED);
       setTimeout(() => process.exit(1), 5000).unref(); // a handler may ignore its signal
     };
     process.on("SIGTERM", stop).on("SIGINT", stop);
@@ -135,6 +152,17 @@ export class Worker {
 
   close = () => Promise.all([this.pool.end(), this.control.end()]);
 
+  /**
+   * Return how many slots a subscription may fill now. The last slot is reserved for a subscription
+   * that runs no task, so that slow tasks cannot stop all others.
+   */
+  private share(name: string) {
+    const free = this.options.concurrency - this.running.size;
+    if (this.names.length === 1 || free === 0) return free;
+    if (free > 1) return free - 1;
+    return [...this.running.keys()].some((each) => each.subscription === name) ? 0 : 1;
+  }
+
   /** Fill the free slots until the worker stops, and then wait for the running tasks. */
   private async dispatch() {
     const due = new Set(this.names); // the subscriptions that may have a task, in the order of their turns
@@ -143,7 +171,9 @@ export class Worker {
     let wake: (value?: unknown) => void;
     const wait = async () => {
       await sleep(10); // prevents a busy loop if wait reports a task that claim skips
-      const result = await this.control.query(WAIT, [[...healthy]]).catch(pauseAfter);
+      // A backlog that has no slot would end each wait immediately.
+      const names = [...healthy].filter((name) => !due.has(name) || this.share(name) > 0);
+      const result = await this.control.query(WAIT, [names]).catch(pauseAfter);
       for (const name of result?.rows[0].due ?? []) due.add(name);
       waiting = undefined;
       wake();
@@ -153,13 +183,13 @@ export class Worker {
       // Wait even while a subscription has a backlog, so that the others get their turns.
       if (free > 0 && [...healthy].some((name) => !due.has(name))) waiting ??= wait();
       const woken = new Promise((resolve) => (wake = resolve));
-      const name = [...due].find((name) => healthy.has(name));
-      if (free === 0 || name === undefined) {
+      const name = [...due].find((name) => healthy.has(name) && this.share(name) > 0);
+      if (name === undefined) {
         await woken;
         continue;
       }
       due.delete(name);
-      const claimed = await this.claim(name, free).catch((error) => {
+      const claimed = await this.claim(name, this.share(name)).catch((error) => {
         healthy.delete(name);
         void pauseAfter(error).then(() => wake(healthy.add(name)));
         return [];
@@ -187,9 +217,9 @@ export class Worker {
     for (let delay = 1000, alive = true; alive; delay = 10_000) {
       alive = await sleep(delay, true, { signal }).catch(() => false);
       const running = [...this.running.keys()];
-      const free = this.signals ? 0 : slots - running.length;
       const reports = this.names.map((name) => {
         const tasks = running.filter((each) => each.subscription === name).map((each) => each.id);
+        const free = this.signals || this.share(name) === 0 ? 0 : slots - running.length;
         return [name, alive ? { slots, free_slots: free, tasks } : null];
       });
       await this.control
@@ -218,7 +248,13 @@ export class Worker {
   }
 
   /** Handle a task and settle it. */
-  async deliver(delivery: Delivery, tries = 1): Promise<void> {
+  async deliver(delivery: Delivery): Promise<void> {
+    const label = `task ${delivery.id} of ${delivery.subscription}`;
+    const handBack = () => {
+      console.warn(`handing back ${label}`);
+      return this.settle(delivery, RELEASE);
+    };
+    if (this.signals > 1 && !delivery.exhausted) return handBack(); // stopped during the claim
     const started = performance.now();
     // The worker and the duration of an attempt are known only if it ran here.
     const ran = () =>
@@ -228,25 +264,40 @@ export class Worker {
     try {
       if (delivery.exhausted)
         throw new Error("the worker of the last attempt has probably crashed");
-      if (this.signals > 1) throw new Error("the worker was stopped");
-      await this.attempt(delivery).catch((error) => {
+      await this.complete(delivery).catch((error) => {
         if (!(error instanceof Outcome)) throw error;
-        return this.settle(delivery, OUTCOME, [error.action, error.delay, error.reason, ...ran()]);
+        const { action, delay, reason } = error;
+        const stack = action === "snooze" || action === "discard" ? null : stackOf(error);
+        if (stack) console.error(`${label} failed:`, stack);
+        return this.settle(delivery, OUTCOME, [action, delay, reason, stack, ...ran()]);
       });
     } catch (error) {
-      // An ORM wraps the server's error in its own.
-      if (error instanceof Error && error.cause instanceof DatabaseError) error = error.cause;
-      const code = sqlstate(error);
-      // Repeat after a serialization failure or a deadlock. The tenth fails the task.
-      if (tries < 10 && /^40(001|P01)$/.test(code)) return this.deliver(delivery, tries + 1);
-      console.error(`task ${delivery.id} of ${delivery.subscription} failed:`, error);
+      if (error === STOPPED && !delivery.startsOnce) return handBack();
+      console.error(`${label} failed:`, error);
+      const code = sqlstate(unwrap(error));
       if (code === "55R01") return; // without its lease, the task is no longer ours
-      const stack = error instanceof Error && !delivery.exhausted ? error.stack : null;
-      await this.settle(delivery, FAILED, [describe(error), code, stack, ...ran()]);
+      const message = withCauses(unwrap(error)).map(String).join(": ");
+      const stack = delivery.exhausted ? null : stackOf(error);
+      await this.settle(delivery, FAILED, [message, code, stack, ...ran()]);
     }
   }
 
-  /** Run the handler until it returns or is aborted. Ack in its transaction, or else in the next set. */
+  /**
+   * Run the handler and ack the task. Repeat the handler after a conflict, unless the task may start
+   * only once. Throw the tenth conflict like any other error.
+   */
+  private async complete(delivery: Delivery, tries = 1): Promise<void> {
+    try {
+      if (await this.attempt(delivery)) return;
+    } catch (error) {
+      if (!isConflict(error) || tries === 10 || delivery.startsOnce) throw error;
+      console.warn(`repeating task ${delivery.id} of ${delivery.subscription}: ${unwrap(error)}`);
+      return this.complete(delivery, tries + 1);
+    }
+    await this.ackInSet(delivery);
+  }
+
+  /** Run the handler until it returns or is aborted. If it has a transaction, ack there and return true. */
   private async attempt(delivery: Delivery) {
     const [handler, ended] = [new AbortController(), new AbortController()];
     const { signal } = handler;
@@ -270,25 +321,31 @@ export class Worker {
     };
     const extending = this.extend(delivery, ended.signal).catch((lost) => handler.abort(lost));
     this.controllers.add(handler);
+    let handled: Promise<unknown> | undefined;
     try {
       const task = { ...delivery, signal, begin: () => (begun ??= open()) };
       const handle = this.handlers[delivery.subscription];
-      await Promise.race([once(signal, "abort"), handle(task).then(() => begun)]);
+      handled = handle(task).then(() => begun);
+      await Promise.race([once(signal, "abort"), handled]);
       ended.abort();
       // The ack needs the last lease. But in a full pooler, an extension waits for our connection,
       // so the old lease is valid. If it is not, the ack fails.
       await (client ? atMost((delivery.seconds * 1000) / 10, extending) : extending);
       signal.throwIfAborted();
-      if (!client) return await this.ackInSet(delivery);
-      await client.query(ACK, [delivery.subscription, delivery.id, delivery.lease]);
+      if (!client) return false;
+      const { subscription, id, lease } = delivery;
+      await client.query(`SELECT ruststream.${ACK}`, [subscription, id, lease]);
       client.connection.off("readyForQuery", guard);
       await client.query("CLOSE guard; COMMIT");
       client.release();
+      return true;
     } catch (error) {
       // Disconnect, because a part of the handler may still run. After a ROLLBACK, its writes would commit.
       client?.release(true);
       ended.abort();
       await extending;
+      // After a hand-back, another worker starts the task immediately, so this handler must have returned.
+      if (signal.reason === STOPPED && !delivery.startsOnce) await handled?.catch(ignore);
       throw signal.reason ?? error;
     } finally {
       clearTimeout(timer);
@@ -319,30 +376,28 @@ export class Worker {
         const values = [set.map((each) => each.id), set.map((each) => each.lease)];
         return this.call("ack_many($1, $2, $3)", delivery.subscription, ...values).catch(() => []);
       });
-    if (!(await acks.acked).includes(delivery.id)) await this.settle(delivery, "ruststream.ack()");
+    if (!(await acks.acked).includes(delivery.id)) await this.settle(delivery, ACK);
   }
 
-  /** Apply an outcome to a task that has no transaction. */
+  /**
+   * Call ruststream.settle or release for a task that has no transaction. After a conflict, repeat
+   * only this call, because the handler has lost no writes.
+   */
   private async settle(
     { subscription, id, lease }: Delivery,
-    outcome: string,
+    call: string,
     values: unknown[] = [],
   ) {
-    for (let escaped = false; ;) {
+    for (let escaped = false, tries = 1; ;) {
       try {
-        return await this.call(
-          `settle($1, $2, ${outcome}, $3)`,
-          subscription,
-          id,
-          lease,
-          ...values,
-        );
+        return await this.call(call, subscription, id, lease, ...values);
       } catch (error) {
         if (!escaped && /^22(021|P05)$/.test(sqlstate(error))) {
           // A reason contains NUL, or a character that the database's encoding lacks.
           values = values.map((v) => (typeof v === "string" ? v.replace(/[^\n -~]/gu, "?") : v));
           escaped = true;
         } else if (sqlstate(error) === "55P03") await sleep(1000);
+        else if (isConflict(error) && tries < 10) tries++;
         else throw error;
       }
     }

@@ -478,6 +478,73 @@ SQL
 	return;
 }
 
+# Compare the starts of handlers with the recorded failures.  The subscription "once" allows one attempt, "twice" two.
+sub test_attempts
+{
+	my ($language, $edition) = @_;
+	my $database = lc "${language}_$edition";
+	my $label = "$language, $edition";
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $becomes = sub { return wait_for($node, $_[0], "$label: $_[2]", $_[1], $database) };
+	my $log = "$directory/attempts.log";
+	my $starts = sub { return scalar(() = slurp_file($log) =~ /^started $_[0]$/mg) };
+	my $failures = q{FROM ruststream.failure WHERE subscription IN ('once', 'twice')};
+
+	# The first three acks of task 4 have a conflict, and so have all acks of task 6.
+	$sql->(<<'SQL');
+SELECT ruststream.subscribe(name, ruststream.create_queue(name, form => 'lease'),
+	handler => NULL, lease => '1 h', max_attempts => attempts, retry_delay => '1 ms')
+FROM (VALUES ('once', 1), ('twice', 2)) AS v (name, attempts);
+CREATE SEQUENCE conflicts;
+CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	IF new.id = 6 OR nextval('public.conflicts') <= 3 THEN
+		RAISE serialization_failure;
+	END IF;
+	RETURN new;
+END $$;
+CREATE TRIGGER conflict BEFORE UPDATE ON once FOR EACH ROW WHEN (new.outcome = 'completed') EXECUTE FUNCTION conflict();
+CREATE TRIGGER conflict BEFORE UPDATE ON twice FOR EACH ROW WHEN (new.outcome = 'completed') EXECUTE FUNCTION conflict();
+INSERT INTO once (id, payload) VALUES (1, '"conflict"'), (2, '"retry"'), (3, '"wrapped"'), (4, '"neighbour"');
+INSERT INTO twice (id, payload) VALUES (5, '"conflict"'), (6, '"neighbour"');
+SQL
+	my $worker = do
+	{
+		local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE SLOTS)} = ($node->host, $node->port, 'app', $database, 4);
+		IPC::Run::start([ @{ $languages{$language}{cases} }, 3_600_000, qw(once twice) ],
+			'<', \undef, '>&', $log, init => sub { chdir "$directory/$language" or die $! });
+	};
+	$becomes->(
+		q{SELECT string_agg(outcome, ' ' ORDER BY id) FROM (TABLE once UNION ALL TABLE twice) AS t},
+		'dead dead dead completed dead dead',
+		'max_attempts bounds all failures');
+	is($starts->(1), 1, "$label: a conflict does not repeat a task with one attempt");
+	is($starts->(5), 20, "$label: with more attempts, each tenth conflict is a failure");
+	is($starts->(4), 1, "$label: a conflict in the ack repeats only the ack");
+	is($starts->(6), 2, "$label: an ack that always has a conflict costs one start per attempt");
+	$becomes->("SELECT string_agg(id, ' ' ORDER BY id) $failures", '1 2 3 5 5 6 6', 'each failure is recorded');
+	is( join(' ', sort(slurp_file($log) =~ /task (\d+) of \w+ failed/g)),
+		'1 2 3 5 5 6 6',
+		"$label: each failure is logged");
+	is($sql->("SELECT detail ~ 'findStock' $failures AND id = '3'"), 't', "$label: a cause keeps its stack trace");
+
+	$sql->(q{INSERT INTO twice (id, payload) SELECT i, '"hang"' FROM generate_series(101, 110) AS i});
+	$becomes->('SELECT count(locked_until) FROM twice WHERE id > 100', '3', 'a busy subscription leaves one slot');
+	$sql->(q{INSERT INTO once (id, payload) VALUES (7, '"hang"')});
+	poll_until($node, "SELECT pg_read_file('$log') ~ '(?n)^started 7\$'", 't', $database)
+	  or die 'the other subscription does not get the last slot';
+
+	# Two equal signals could arrive as one.
+	$worker->signal($_) foreach qw(INT TERM);
+	$worker->finish;
+	is($sql->("SELECT id, message ~ 'was stopped' $failures AND id::int >= 7"),
+		'7|t', "$label: a shutdown is a failure only for a task with one attempt");
+	is($sql->('SELECT outcome FROM once WHERE id = 7'), 'dead', "$label: that task is dead");
+	is($sql->('SELECT count(*) FROM twice WHERE outcome IS NULL AND attempt = 1 AND locked_until IS NULL'),
+		'10', "$label: the other tasks are handed back, and keep their attempts");
+	return;
+}
+
 foreach my $language (sort keys %languages)
 {
 	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');
@@ -493,6 +560,7 @@ foreach my $language (sort keys %languages)
 	test_cases($language);
 	test_dispatcher($language, $_) foreach sort keys %install;
 	test_subscriptions($language, $_) foreach sort keys %install;
+	test_attempts($language, $_) foreach sort keys %install;
 }
 
 done_testing();

@@ -1,5 +1,5 @@
 // Handlers that misbehave, for example_workers.pl.  The arguments are the timeout in milliseconds, and any
-// subscriptions besides "cases".  SIGUSR2 ends all naps.
+// subscriptions besides "cases".  SIGUSR2 ends all naps.  The variable SLOTS replaces the concurrency of 200.
 package main
 
 import (
@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"runtime/debug"
 	"strings"
 	"syscall"
 	"time"
@@ -22,6 +23,21 @@ type terse struct{ cause error }
 func (terse) Error() string   { return "fetch failed" }
 func (t terse) Unwrap() error { return t.cause }
 
+// traced prints a stack trace for %+v, like the errors of many libraries.
+type traced struct {
+	error
+	stack []byte
+}
+
+func (t traced) Format(state fmt.State, _ rune) {
+	fmt.Fprint(state, t.Error())
+	if state.Flag('+') {
+		fmt.Fprintf(state, "\n%s", t.stack)
+	}
+}
+
+func findStock() error { return traced{syscall.ENOENT, debug.Stack()} }
+
 func handle(ctx context.Context, task *Task) error {
 	fmt.Println("started", task.ID)
 	switch word := strings.Trim(string(task.Payload), `"`); word {
@@ -33,6 +49,14 @@ func handle(ctx context.Context, task *Task) error {
 		panic("no stock")
 	case "cause":
 		return terse{fmt.Errorf("no address: %w", syscall.ECONNREFUSED)}
+	case "wrapped":
+		return fmt.Errorf("no stock: %w", findStock())
+	case "retry":
+		return Outcome{Action: "retry", Reason: "not yet"}
+	case "conflict":
+		tx, _ := task.Begin()
+		_, err := tx.Exec(ctx, "DO 'BEGIN RAISE deadlock_detected; END'")
+		return err
 	case "hang":
 		<-ctx.Done()
 		fmt.Println("cancelled", task.ID)
@@ -76,5 +100,7 @@ func main() {
 			return handle(ctx, task)
 		}
 	}
-	Worker{Handlers: handlers, Concurrency: 200, PoolSize: 2, Timeout: timeout}.Run()
+	slots := 200
+	fmt.Sscan(os.Getenv("SLOTS"), &slots)
+	Worker{Handlers: handlers, Concurrency: slots, PoolSize: 2, Timeout: timeout}.Run()
 }

@@ -1,10 +1,12 @@
 // Handlers that misbehave, for example_workers.pl.  The arguments are the timeout in milliseconds, and any
-// subscriptions besides "cases".  SIGUSR2 ends all naps.
+// subscriptions besides "cases".  SIGUSR2 ends all naps.  The variable SLOTS replaces the concurrency of 200.
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Outcome, Worker } from "./dist/worker.js";
 
 const awake = once(process, "SIGUSR2");
+
+const findStock = () => new Error("no such file");
 
 async function handle({ id, payload: word, signal, begin }) {
   console.log("started", id);
@@ -13,6 +15,8 @@ async function handle({ id, payload: word, signal, begin }) {
   if (word === "odd") throw new Outcome("dead_letter", undefined, "odd\0");
   if (word === "cause")
     throw new Error("fetch failed", { cause: new AggregateError([new Error("connection refused")], "no address") });
+  if (word === "wrapped") throw new Error("no stock", { cause: findStock() });
+  if (word === "retry") throw new Outcome("retry", undefined, "not yet");
   if (word === "hang") return once(signal, "abort").then(() => console.log("cancelled", id));
   if (word === "neighbour") return sleep(100);
   if (word === "nap") return awake;
@@ -22,6 +26,7 @@ async function handle({ id, payload: word, signal, begin }) {
     await client.query("INSERT INTO report VALUES (4)");
     throw new Outcome("snooze", "1 h");
   }
+  if (word === "conflict") return client.query("DO 'BEGIN RAISE deadlock_detected; END'");
   if (word === "sleep") return client.query("SELECT pg_sleep(1000)");
   if (word === "late") {
     // Fail with an ORM's error, while another part of the handler still writes.
@@ -40,4 +45,5 @@ for (const name of process.argv.slice(3))
     console.log("handler of", name);
     return handle(task);
   };
-await new Worker(handlers, { concurrency: 200, poolSize: 2, timeout: Number(process.argv[2]) }).run();
+const concurrency = Number(process.env.SLOTS ?? 200);
+await new Worker(handlers, { concurrency, poolSize: 2, timeout: Number(process.argv[2]) }).run();
