@@ -62,7 +62,7 @@ is( $node->safe_psql('postgres', 'SELECT count(*) FROM effect WHERE attempt <> C
 	'0',
 	'crashes have counted no attempts, and other failures have');
 
-$crash->check_failures('id % 3 = 2');
+$crash->check_failures('id % 3 = 2', 'id % 6 = 4');
 
 # Many first attempts fail on purpose, which status may still show.
 like(

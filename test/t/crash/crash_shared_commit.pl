@@ -68,7 +68,7 @@ is( $node->safe_psql(
 cmp_ok($node->safe_psql('postgres', 'SELECT max(n) FROM (SELECT count(*) AS n FROM effect GROUP BY xact) AS c'),
 	'>', 7, 'deliveries have shared commits');
 
-$crash->check_failures('id % 4 = 2');
+$crash->check_failures('id % 4 = 2', 'false');
 
 $node->stop;
 done_testing();

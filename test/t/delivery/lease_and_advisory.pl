@@ -303,7 +303,7 @@ unlike(slurp_file($node->logfile, $log_start), qr/toast data/, 'no claim or deli
 # ------------------------------------------------------------- held lock keys
 
 # Another session holds account 1, which has 20,000 rows, and account 2, which has row 100.
-my $holder = $node->open_session('postgres', ask('SELECT current_user'));
+$holder = $node->open_session('postgres', ask('SELECT current_user'));
 my $statistics = "FROM pg_stat_user_tables WHERE relname = 'backlog'";
 
 sub hold_backlog
@@ -421,7 +421,8 @@ SQL
 		"SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'migrated.jobs'::regclass AND NOT granted)");
 	$gate->do('SELECT pg_advisory_unlock(5)');
 	$migration->pg_result;
-	my $failures = "SELECT string_agg(message, ', ') FROM ruststream.failure WHERE subscription = 'migrated'";
+	my $failures = "SELECT string_agg(message, ', ') FROM ruststream.failure WHERE subscription = 'migrated'"
+	  . " AND message <> 'the handler returned dead_letter'";
 	wait_until($node, "SELECT NOT EXISTS (SELECT FROM migrated.jobs WHERE outcome IS NULL) OR ($failures) IS NOT NULL");
 	is( ask("SELECT (SELECT string_agg(id, ',' ORDER BY id) FROM migrated.ran),
 			(SELECT string_agg(id::text, ',' ORDER BY id) FROM migrated.jobs WHERE outcome = 'dead'), ($failures)"),

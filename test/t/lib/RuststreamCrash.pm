@@ -225,21 +225,22 @@ sub check_effects
 	return;
 }
 
-# Check that each failure was recorded together with its settlement, so exactly once.  The condition
-# selects the tasks in the table published whose first attempt fails.
+# Check that each failure was recorded together with its settlement, so exactly once.  The conditions
+# select the tasks in the table published whose first attempt raises an error, or returns retry.
 sub check_failures
 {
-	my ($self, $fails) = @_;
-	my $expected = "(SELECT count(*) FROM published WHERE $fails)";
+	my ($self, $raises, $retries) = @_;
+	my $expected = "(SELECT count(*) FROM published WHERE $raises OR $retries)";
 
 	# The supervisor prunes the history only every ten seconds, so it can have more than 1,000 rows.
-	is( $self->{node}->safe_psql(
-			'postgres',
-			'SELECT count(*) - count(DISTINCT id), count(*) FILTER (WHERE message <> \'the first attempt fails\'),'
-			  . " count(*) BETWEEN least($expected, 1000) AND $expected"
-			  . ' FROM ruststream.failure'),
-		'0|0|t',
-		'every expected failure is recorded once, and no others');
+	is($self->{node}
+		  ->safe_psql('postgres', <<"SQL"), '0|0|t', 'every expected failure is recorded once, and no others');
+SELECT count(*) - count(DISTINCT id),
+	count(*) FILTER (WHERE message IS DISTINCT FROM
+		CASE WHEN $raises THEN 'the first attempt fails' WHEN $retries THEN 'the handler returned retry' END),
+	count(*) BETWEEN least($expected, 1000) AND $expected
+FROM (SELECT id::bigint, message FROM ruststream.failure) AS f
+SQL
 	return;
 }
 

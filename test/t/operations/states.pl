@@ -73,7 +73,7 @@ sub test_failing
 	settle('mixed', q{dead_letter(E'hopeless\nTraceback')}, 1);
 	pass_minutes(2);
 	sql('SELECT ruststream.reset_stats()');
-	shows('mixed', qr/^failing\|.*last error: hopeless \.\.\).*resume/, 'three are, also after reset_stats');
+	shows('mixed', qr/^failing\|.*last error: hopeless\).*resume/, 'three are, also after reset_stats');
 	shows('mixed', qr/; 1 task is dead/, 'an outage does not hide the dead tasks');
 	unlike(status('mixed', 'monitor'), qr/hopeless/, "$edition: a monitor sees no error");
 

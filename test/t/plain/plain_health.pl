@@ -118,7 +118,7 @@ BEGIN
 	ELSIF what = 'reason' THEN
 		d.answer := ruststream.retry_after('1 h', 'busy');
 	ELSE
-		d.answer := ROW(what, '1 h', NULL);
+		d.answer := ROW(what, '1 h', NULL, NULL, NULL, NULL, NULL, NULL);
 	END IF;
 	IF what <> 'expiry' THEN
 		d := ruststream_internal.decide(s, ruststream_internal.queue_of(s.queue), d);
