@@ -258,6 +258,10 @@ SQL
 
 	pass_minutes(2);
 	shows('mail', qr/^failing/, 'a cancel in another group ends no outage');
+	sql(<<'SQL');
+BEGIN; SAVEPOINT s; SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'hopeless'; ROLLBACK TO s; COMMIT;
+SQL
+	shows('mail', qr/^failing/, 'nor does a cancel of its dead letters in a savepoint that rolls back');
 	sql("SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'hopeless'");
 	shows('mail', qr/^external/, 'a cancel of its dead letters does, although other groups have tasks');
 
