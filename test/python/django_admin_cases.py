@@ -45,6 +45,7 @@ class Admin(TestCase):
         self.assertEqual(list(self.rows(QUEUES)), ["default"])
         self.assertContains(self.client.get(SCHEDULES), "0 3 29 2 *")
         self.assertContains(self.client.get(f"{SCHEDULES}report/change/"), "0 3 29 2 *")
+        self.assertRedirects(self.client.get(f"{QUEUES}%00/change/"), "/admin/")
         for search, ids in {
             "": [5, 4, 3, 2, 1],
             "state=dead&queue=default": [2, 1],
@@ -55,6 +56,8 @@ class Admin(TestCase):
             "function=shop.tasks.sync&state=dead": [],
             "q=3-0123abcd": [3],
             "q=text": [],
+            "function=%00": [],
+            "queue=%00&state=%00": [],
         }.items():
             self.assertEqual(list(self.rows(f"{TASKS}?{search}")), ids, search)
         query("SELECT ruststream.claim('default')")

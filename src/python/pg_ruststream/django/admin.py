@@ -95,6 +95,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):
         # The manager has no rows, and a router could choose a replica.
         return QuerySet(self.model, using=DEFAULT_DB_ALIAS)
 
+    def get_object(self, request: Any, object_id: str, from_field: Any = None) -> Any:
+        if "\0" in object_id:  # PostgreSQL's text cannot have this character
+            return None
+        return super().get_object(request, object_id, from_field)
+
     def get_list_display(self, request: Any) -> list[str]:
         return self._visible(request, self.list_display)
 
@@ -193,6 +198,8 @@ class ExactFilter(admin.SimpleListFilter):
     def queryset(self, request: Any, queryset: Any) -> Any:
         if self.value() is None:
             return queryset
+        if "\0" in self.value():  # PostgreSQL's text cannot have this character
+            return queryset.none()
         return queryset.filter(**{self.parameter_name: self.value()})
 
 
