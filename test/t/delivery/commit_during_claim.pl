@@ -143,8 +143,9 @@ for my $level ('read committed', 'repeatable read', 'serializable')
 			? '1 done at 1 by settle, 1 ended at 1, 2 done at 1 by claim, 2 ended at 1'
 			: '1 done at 2 by claim, 1 ended at 2, 2 waits at 1',
 			"$level, $answer: the rows");
-		is(sql('SELECT count(*) FROM ruststream_internal.failure_history'),
-			'0', "$level, $answer: no failure is recorded");
+		is( sql('SELECT message FROM ruststream.failure'),
+			$answer eq 'retry' ? 'the handler returned retry' : '',
+			"$level, $answer: the claim records no failure");
 	}
 }
 
