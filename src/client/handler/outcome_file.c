@@ -3,8 +3,7 @@
  * outcome_file.c
  *	  The file to which a program writes its outcomes.
  *
- * An empty file acknowledges all rows.  Otherwise it has one line per row, in the order of the
- *rows:
+ * An empty file acknowledges all rows.  Otherwise it has one line per row, in their order:
  *
  *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
  *		dead_letter [reason] | undecodable [reason] | fail [reason] | snooze [seconds [reason]]
@@ -24,8 +23,9 @@
 /* The bytes that are kept of each line. */
 #define MAX_LINE 1024
 
-static const char outcome_hint[] = "Write one line such as \"ack\" or \"retry_after 30 busy\" for "
-								   "each row, or leave the file empty.";
+static const char outcome_hint[] =
+	"Write one line such as \"ack\" or \"retry_after 30 busy\" for "
+	"each row, or leave the file empty. A delay is in seconds, and has no unit.";
 
 /* --------------------------------------------------------------- the file */
 
@@ -134,6 +134,24 @@ read_word(const char *text, char word[MAX_LINE])
 	return text + length + strspn(text + length, " \t");
 }
 
+/* Return true if a text begins with a unit of time other than seconds. */
+static bool
+begins_with_unit(const char *text)
+{
+	static const char *const units[] = {"ms",      "m",    "min",  "mins",  "minute",
+										"minutes", "h",    "hour", "hours", "d",
+										"day",     "days", "week", "weeks", NULL};
+	char word[MAX_LINE];
+
+	(void) read_word(text, word);
+	for (const char *const *unit = units; *unit != NULL; unit++)
+	{
+		if (strcmp(word, *unit) == 0)
+			return true;
+	}
+	return false;
+}
+
 /* Convert a line to an answer.  Return false if it is not an outcome. */
 static bool
 parse_line(const char *line, rs_answer *answer)
@@ -153,9 +171,9 @@ parse_line(const char *line, rs_answer *answer)
 	else if (rs_outcome_delays(answer->outcome) && *rest != '\0' &&
 			 (answer->outcome == RS_OUTCOME_SNOOZE || strchr("0123456789+-.", *rest) != NULL))
 	{
-		/* The whole word must be a number, so that "5m" is not taken for five seconds. */
+		/* Take neither "5m" nor "5 minutes" for five seconds. */
 		rest = read_word(rest, word);
-		if (*rs_program_delay(word, answer) != '\0')
+		if (*rs_program_delay(word, answer) != '\0' || begins_with_unit(rest))
 			return false;
 	}
 	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", rest);
