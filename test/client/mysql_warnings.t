@@ -30,7 +30,11 @@ subtest 'pruning with hidden foreign keys' => sub {
 	like(must('status', $limited, '--json'), qr/"explanation":"$advice/, 'status advises the grant');
 	like(must('status', $url, '--json'), qr/"last_error":".*$advice/, '.. also to an administrator');
 
-	for my $privilege ('SELECT (n) ON invoice', 'ALL ON invoice', 'EXECUTE ON app.*', 'LOCK TABLES ON app.*')
+	for my $privilege (
+		'SELECT (n) ON invoice',
+		'ALL ON invoice',
+		map { "$_ ON app.*" } 'EXECUTE',
+		'LOCK TABLES', 'GRANT OPTION')
 	{
 		sql("GRANT $privilege TO $account");
 		like($drain->(), $advice, "$privilege is not enough");

@@ -187,18 +187,37 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
  * The server admits that a table is missing only to such an account, and denies access to all
  * others.  So ask for a missing table.  Unlike the lists of privileges in information_schema, the
  * answer takes roles, patterns and partial revokes into account.
+ *
+ * GRANT OPTION also passes that test, but reveals no key.  REVOKE ALL leaves it behind.  So an
+ * account that has it must also have a privilege for tables.
  */
 static bool
 sees_foreign_keys(rs_session *base, bool *sees_all)
 {
+	static const char find_bare_option[] =
+		"SELECT COUNT(*) FROM"
+		" (SELECT PRIVILEGE_TYPE, IS_GRANTABLE FROM information_schema.USER_PRIVILEGES"
+		" UNION ALL SELECT PRIVILEGE_TYPE, IS_GRANTABLE FROM information_schema.SCHEMA_PRIVILEGES"
+		" WHERE DATABASE() LIKE TABLE_SCHEMA) AS granted"
+		" HAVING SUM(IS_GRANTABLE = 'YES') > 0"
+		" AND SUM(PRIVILEGE_TYPE IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'REFERENCES')) = 0";
 	const rs_mysql_session *session = rs_mysql_of(base);
+	rs_arena arena = {0};
+	rs_rows bare_option = {.arena = &arena};
+	bool done;
 
 	/* A session notices a GRANT or REVOKE on its database only when it selects that database. */
 	if (mysql_select_db(session->db, session->database) != 0)
 		return rs_mysql_fail(base, NULL);
 	*sees_all = rs_mysql_run(base, "SHOW CREATE TABLE ruststream_privilege_probe") ||
 				session->code == ER_NO_SUCH_TABLE;
-	return *sees_all || session->code == ER_TABLEACCESS_DENIED_ERROR;
+	if (!*sees_all)
+		return session->code == ER_TABLEACCESS_DENIED_ERROR;
+
+	done = rs_query(base, &bare_option, find_bare_option, NULL, 0);
+	*sees_all = done && bare_option.count == 0;
+	rs_arena_free(&arena);
+	return done;
 }
 
 /*
