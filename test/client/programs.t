@@ -29,6 +29,7 @@ my @CASES = (
 		'snooze soon', 'retry_after -1'),
 	[ "echo said; (echo discard; echo ack) >$FILE", 'dead', '%more than one line%', 'said' ],
 	[ "rm $FILE", 'dead', '%cannot be read%' ],
+	[ "rm $FILE; mkfifo $FILE", 'dead', '%not a regular file%' ],
 	[ qq{[ \$(stat -c %a.%s $FILE) = 600.0 ] && [ \$(stat -c %a "\$(dirname $FILE)") = 700 ]}, 'completed' ],
 	[ q{perl -e 'die "no route"'}, 'dead', 'no route at %' ],
 	# These are shortened from the output of Go, Java and Rust, whose compilers are too slow for this test.

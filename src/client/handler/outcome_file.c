@@ -18,6 +18,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 /* The bytes that are kept of each line. */
@@ -219,10 +220,15 @@ read_outcomes(FILE *in, const rs_call *call, rs_error *error)
 bool
 rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, rs_error *error)
 {
-	/* Open the file by its name, because the program may have replaced it. */
-	FILE *in = fopen(file->path, "re");
+	struct stat status;
+	FILE *in;
 	bool done;
 
+	/* The program may have replaced the file.  A pipe or a device could block us forever. */
+	if (stat(file->path, &status) == 0 && !S_ISREG(status.st_mode))
+		return rs_error_set(error, RUSTSTREAM_SYSTEM, "", outcome_hint,
+							"RUSTSTREAM_OUTCOME is not a regular file");
+	in = fopen(file->path, "re");
 	if (in == NULL)
 		return cannot_read(error);
 	done = read_outcomes(in, call, error);
