@@ -76,6 +76,18 @@ CREATE TABLE key_by_key (id int PRIMARY KEY, customer int, until timestamptz);
 SELECT ruststream.attach_queue('key_by_key', 'id', partition_key_column => 'customer', locked_until_column => 'until', delete_finished => true);
 DROP TABLE key_by_key;
 
+-- A repeated call keeps the isolation level, unless it passes one.
+DO $$
+BEGIN
+    PERFORM ruststream.create_queue('isolated', isolation => 'serializable');
+    PERFORM ruststream.create_queue('isolated');
+    ASSERT roles('isolated') LIKE '%serializable%';
+    PERFORM ruststream.create_queue('isolated', isolation => 'default');
+    ASSERT roles('isolated') NOT LIKE '%serializable%';
+    PERFORM ruststream.detach_queue('isolated');
+    DROP TABLE isolated;
+END $$;
+
 -- A repeated call keeps FIFO, unless it passes false.
 SELECT ruststream.create_queue('fifo_leased', 'lease', groups => true) \gset
 SELECT roles('fifo_leased') LIKE '%fifo=true%' AS fifo;

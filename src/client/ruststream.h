@@ -200,8 +200,8 @@ typedef struct ruststream_new_queue
 
 /*
  * Create a table with its indexes, and attach it as a queue.  A repeated call keeps the rows,
- * never shortens the retention, and never turns fifo off.  RUSTSTREAM_REFUSED: an option is
- * invalid, or the table exists with other columns.
+ * never shortens the retention, never turns fifo off, and keeps the isolation if that is NULL.
+ * RUSTSTREAM_REFUSED: an option is invalid, or the table exists with other columns.
  */
 RUSTSTREAM_API ruststream_code ruststream_create_queue_sized(ruststream *handle,
 															 const ruststream_new_queue *queue,

@@ -54,6 +54,8 @@ on_each_engine
 	is($sql->('SELECT name FROM ruststream_queue WHERE `cascade` = 1'), 'jobs', 'a repetition keeps --cascade');
 	must('create-queue', $url, qw(ordered --groups));
 	is($sql->('SELECT name FROM ruststream_queue WHERE fifo = 1'), 'ordered', '.. and --fifo');
+	is($sql->('SELECT name FROM ruststream_queue WHERE isolation IS NOT NULL'), 'ordered', '.. and --isolation')
+	  if $server;
 
 	$sql->(must('create-queue', $url, qw(half --print)) =~ s/;.*//sr);
 	like($create->('half'), qr/^0.*created the index/, 'a repetition completes an interrupted one');

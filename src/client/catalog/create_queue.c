@@ -175,7 +175,7 @@ check_layout(rs_session *session, const ruststream_new_queue *given, rs_form for
 	return true;
 }
 
-/* If the table is attached, keep FIFO, a longer retention, and the options that only attach has. */
+/* If the table is attached, keep a longer retention, and the settings that the caller omits. */
 static bool
 keep_settings(rs_session *session, rs_plan *plan, const char *name)
 {
@@ -187,6 +187,8 @@ keep_settings(rs_session *session, rs_plan *plan, const char *name)
 		plan->queue.has_retention = old.queue.has_retention;
 		plan->queue.retention = MAX(plan->queue.retention, old.queue.retention);
 		plan->queue.fifo |= old.queue.fifo && plan->queue.group_column != NULL;
+		if (plan->queue.isolation == NULL)
+			plan->queue.isolation = rs_copy(&plan->arena, old.queue.isolation);
 		plan->queue.cascade = old.queue.cascade;
 		plan->queue.mode = rs_copy(&plan->arena, old.queue.mode);
 	}

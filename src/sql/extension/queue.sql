@@ -15,7 +15,8 @@
  *	payload_type	the type of the column payload
  *	lock_key		for the advisory_lock form: the template of the key, such as
  *					'account-{id}'
- *	isolation		the isolation level of its deliveries; NULL: the server's default
+ *	isolation		the isolation level of its deliveries, or 'default' for the server's.
+ *					NULL: an existing queue keeps its level, and a new one has the server's
  *	colocate_with	a distributed table of Citus: add a column like its distribution
  *					column, and distribute the queue beside it; extension only
  *	retention		how long ended tasks are kept; '0': not at all; NULL: forever.  Dead

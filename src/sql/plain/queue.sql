@@ -684,7 +684,8 @@ BEGIN
 	queue.locked_until_column := CASE WHEN form = 'lease' THEN 'locked_until' END;
 	queue.fifo := coalesce(fifo, groups AND (ruststream_internal.queue_of(queue.relation)).fifo);
 	queue.lock_key := lock_key;
-	queue.isolation := nullif(translate(lower(isolation), '_', ' '), 'default');
+	queue.isolation := CASE WHEN isolation IS NULL THEN (ruststream_internal.queue_of(queue.relation)).isolation
+		ELSE nullif(translate(lower(isolation), '_', ' '), 'default') END;
 	queue.relation := ruststream_internal.attach_new(queue);
 	IF is_new THEN
 		PERFORM ruststream_internal.report_default_grants(queue.relation);

@@ -389,13 +389,18 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 	return colocate(relid, /* is_new */ false, new_queue);
 }
 
-/* Return true if the table is already attached with FIFO groups. */
-static bool
-is_fifo_queue(Oid relid)
+/* If the table is already attached, take fifo and isolation from its queue if they are omitted. */
+static void
+keep_omitted_settings(Oid relid, bool has_fifo, NewQueue *new_queue)
 {
-	const RsRow *row = rs_queue_row(relid);
+	const RsRow *old = rs_queue_row(relid);
 
-	return row != NULL && DatumGetBool(rs_row_get(row, RS_QUEUE_FIFO));
+	if (old == NULL)
+		return;
+	if (!has_fifo && new_queue->groups)
+		new_queue->fifo = DatumGetBool(rs_row_get(old, RS_QUEUE_FIFO));
+	if (new_queue->isolation == NULL && !rs_row_isnull(old, RS_QUEUE_ISOLATION))
+		new_queue->isolation = DatumGetTextPCopy(rs_row_get(old, RS_QUEUE_ISOLATION));
 }
 
 Datum
@@ -426,7 +431,6 @@ rs_sql_create_queue(PG_FUNCTION_ARGS)
 	check_switches(&new_queue);
 
 	relid = find_or_create_table(PG_GETARG_TEXT_PP(0), &new_queue);
-	if (PG_ARGISNULL(3) && new_queue.groups)
-		new_queue.fifo = is_fifo_queue(relid);
+	keep_omitted_settings(relid, /* has_fifo */ !PG_ARGISNULL(3), &new_queue);
 	PG_RETURN_OID(attach_new_queue(relid, &new_queue));
 }
