@@ -16,6 +16,7 @@
 #include "access/relation.h"
 #include "nodes/makefuncs.h"
 #include "optimizer/optimizer.h"
+#include "rewrite/rewriteManip.h"
 #include "utils/lsyscache.h"
 
 List *
@@ -93,6 +94,51 @@ find_recorded(const RsDerived *derived, Oid table)
 	return sorted_numbers(columns, 0);
 }
 
+/*
+ * Return true if "wide" finds all keys that "narrow" finds for the same row, and more.  That is
+ * certain if it has no join and no condition, and its terms are only some of those of "narrow".
+ */
+static bool
+covers(const RsMapping *wide, const RsMapping *narrow)
+{
+	const RsStep *step = linitial(wide->steps);
+	List *terms;
+	ListCell *own;
+	ListCell *other;
+
+	if (wide->source != narrow->source || wide->found >= narrow->found ||
+		list_length(wide->steps) > 1 || step->conditions != NIL)
+		return false;
+	/* Each occurrence of a table in the view has its own number. */
+	terms = rs_copy_node(wide->key);
+	ChangeVarNodes((Node *) terms, step->relation, ((RsStep *) linitial(narrow->steps))->relation,
+				   0);
+	forboth(own, terms, other, narrow->key)
+	{
+		if (lfirst(own) != NULL && !equal(lfirst(own), lfirst(other)))
+			return false;
+	}
+	return true;
+}
+
+/*
+ * Return true if another mapping makes this one needless.  If a row affects a whole partition of a
+ * window, a second mapping to single rows of that partition would only lengthen the run key.  Runs
+ * would then compute the partition again for each of these rows.
+ */
+static bool
+is_covered(const RsMapping *mapping, const List *mappings)
+{
+	ListCell *cell;
+
+	foreach (cell, mappings)
+	{
+		if (covers(lfirst(cell), mapping))
+			return true;
+	}
+	return false;
+}
+
 static RsTracedSource *
 create_source(const RsDerived *derived, Oid table, List *mappings)
 {
@@ -107,7 +153,7 @@ create_source(const RsDerived *derived, Oid table, List *mappings)
 	{
 		RsMapping *mapping = lfirst(cell);
 
-		if (mapping->source != table)
+		if (mapping->source != table || is_covered(mapping, mappings))
 			continue;
 		source->mappings = lappend(source->mappings, mapping);
 		/* If one mapping finds nothing, a change affects all keys, and the others are useless. */
