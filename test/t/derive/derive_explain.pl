@@ -55,7 +55,7 @@ failing|||refused||
 joined|store|{id}|keys||all
 joined|sale|{id}|keys||low
 keyless|||refused||
-paired|store|{id,store}|scan||high
+paired|store|{id,store}|scan||all
 paired|sale|{id,store}|keys||low
 ranked|sale|{id}|full||all
 recent|sale|{id}|keys||low

@@ -22,6 +22,7 @@ typedef struct Lookup
 	List *matched;
 	List *nulls;
 	Cost cost;
+	double rows;
 } Lookup;
 
 typedef struct Estimator
@@ -134,20 +135,21 @@ cost_of_delta(const RsBlock *block, int changed)
 
 /* ---------------------------------------------------- from a key to its rows */
 
-static Cost
-cost_on_side(const Estimator *estimator, RsSide side, List *matched, const List *nulls)
+static const Plan *
+plan_on_side(const Estimator *estimator, RsSide side, List *matched, const List *nulls)
 {
 	RsSelect *select = rs_select_one_key(side, side.columns, matched, nulls);
 
-	return rs_plan_with_stand_ins(select, estimator->stand_ins)->total_cost;
+	return rs_plan_with_stand_ins(select, estimator->stand_ins);
 }
 
-/* Return the cost of the rows that have one value in the "matched" columns, or of all for NIL. */
-static Cost
-cost_of_lookup(Estimator *estimator, List *matched, List *nulls)
+/* Estimate the lookup of the rows with one value in the "matched" columns, or of all for NIL. */
+static const Lookup *
+estimate_lookup(Estimator *estimator, List *matched, List *nulls)
 {
 	const RsDefinition *definition = &estimator->derived->definition;
 	RsSide side = rs_real_side(definition);
+	const Plan *plan;
 	Lookup *lookup;
 	ListCell *cell;
 
@@ -155,21 +157,40 @@ cost_of_lookup(Estimator *estimator, List *matched, List *nulls)
 	{
 		lookup = lfirst(cell);
 		if (equal(lookup->matched, matched) && equal(lookup->nulls, nulls))
-			return lookup->cost;
+			return lookup;
 	}
 	if (rs_blocks_of(estimator->derived) != NIL)
 		side = rs_rewritten_side(definition->view, definition->columns, definition->partials);
+	plan = plan_on_side(estimator, side, matched, nulls);
 	lookup = palloc(sizeof(Lookup));
-	*lookup = (Lookup){matched, nulls, cost_on_side(estimator, side, matched, nulls)};
+	*lookup = (Lookup){matched, nulls, plan->total_cost, clamp_row_est(plan->plan_rows)};
 	/* A stand-in gets no filters, but its partial aggregate will get those of its tables. */
 	if (estimator->stand_ins != NIL)
 	{
-		Cost filtered = cost_on_side(estimator, rs_real_side(definition), matched, nulls);
-
-		lookup->cost = Min(lookup->cost, filtered);
+		plan = plan_on_side(estimator, rs_real_side(definition), matched, nulls);
+		lookup->cost = Min(lookup->cost, plan->total_cost);
 	}
 	estimator->lookups = lappend(estimator->lookups, lookup);
-	return lookup->cost;
+	return lookup;
+}
+
+/*
+ * Return the cost of one result of a mapping.  If that is only a part of the run key, a run first
+ * lists the keys with that part, and then looks up each of them.  Below the partition of a window,
+ * each of these lookups computes the whole partition.
+ */
+static Cost
+cost_of_result(Estimator *estimator, const RsMapping *mapping)
+{
+	const RsDefinition *definition = &estimator->derived->definition;
+	List *nulls = rs_null_columns(definition, mapping);
+	const Lookup *found = estimate_lookup(estimator, rs_found_columns(definition, mapping), nulls);
+	const Lookup *key;
+
+	if (equal(found->matched, definition->run_key))
+		return found->cost;
+	key = estimate_lookup(estimator, definition->run_key, nulls);
+	return found->cost + clamp_row_est(found->rows / key->rows) * key->cost;
 }
 
 /* ---------------------------------------------------------------- one change */
@@ -178,17 +199,15 @@ cost_of_lookup(Estimator *estimator, List *matched, List *nulls)
 static Cost
 cost_of_keys(Estimator *estimator, const RsTracedSource *source)
 {
-	const RsDefinition *definition = &estimator->derived->definition;
 	Cost highest = 0;
 	ListCell *cell;
 
 	if (source->mappings == NIL)
-		return cost_of_lookup(estimator, NIL, NIL);
+		return estimate_lookup(estimator, NIL, NIL)->cost;
 	foreach (cell, source->mappings)
 	{
 		const Plan *keys = plan_mapping(lfirst(cell));
-		Cost lookup = cost_of_lookup(estimator, rs_found_columns(definition, lfirst(cell)),
-									 rs_null_columns(definition, lfirst(cell)));
+		Cost lookup = cost_of_result(estimator, lfirst(cell));
 
 		highest = Max(highest, keys->total_cost + keys->plan_rows * lookup);
 	}
@@ -249,7 +268,7 @@ cost_of_clock(Estimator *estimator, Cost refresh)
 		if (OidIsValid(table))
 			own = refresh * rs_cost_of(derived, table)->relative;
 		else
-			own = cost_of_lookup(estimator, NIL, NIL);
+			own = estimate_lookup(estimator, NIL, NIL)->cost;
 		highest = Max(highest, own);
 	}
 	return highest;
@@ -261,7 +280,8 @@ estimate(void *arg)
 {
 	const RsDerived *derived = arg;
 	Estimator estimator = {derived, rs_measure_stand_ins(derived)};
-	Cost refresh = cost_on_side(&estimator, rs_real_side(&derived->definition), NIL, NIL);
+	Cost refresh =
+		plan_on_side(&estimator, rs_real_side(&derived->definition), NIL, NIL)->total_cost;
 	ListCell *cell;
 
 	foreach (cell, derived->sources)
@@ -287,7 +307,7 @@ rs_estimate(RsDerived *derived)
 		return;
 	/* If a statement for keys fails, a run computes the whole view.  Raise only an error of that.
 	 */
-	(void) cost_on_side(&(Estimator){derived}, rs_real_side(definition), NIL, NIL);
+	(void) plan_on_side(&(Estimator){derived}, rs_real_side(definition), NIL, NIL);
 	foreach (cell, derived->costs)
 		((RsCost *) lfirst(cell))->relative = 1;
 }
