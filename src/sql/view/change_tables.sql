@@ -148,11 +148,13 @@ CREATE TABLE ruststream_internal.progress (
 	refresh_rows bigint NOT NULL DEFAULT 0, -- about how many rows these ranges had
 	refresh_total bigint NOT NULL DEFAULT 0, -- about how many all have; 0: not known
 	refresh_duration bigint NOT NULL DEFAULT 0,
+	refresh_lookup_time bigint NOT NULL DEFAULT 0, -- the microseconds of CPU that its ranges have used to read
 	failures integer NOT NULL DEFAULT 0, -- these four are for a refresh, and for a run with "consistent"
 	waits integer NOT NULL DEFAULT 0,
 	failed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	retry_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
-	whole_time bigint NOT NULL DEFAULT 0, -- the microseconds of a recent write of all keys
+	whole_time bigint NOT NULL DEFAULT 0, -- the microseconds of CPU that a recent write of all keys has used to read
+	whole_pages bigint NOT NULL DEFAULT 0, -- the pages of the sources at that time; 0: too few to extrapolate
 	slow_runs bigint NOT NULL DEFAULT 0, -- so many runs in a row have fallen back to the whole view to save time
 	fallback_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC' -- after a failed fallback, none is tried before
 );

@@ -47,11 +47,15 @@ CREATE VIEW standing_query AS SELECT league, player, name, points, place
 	FROM (SELECT *, rank() OVER (PARTITION BY league ORDER BY counted(points) DESC) AS place FROM score) AS r
 		JOIN player ON id = player;
 SELECT ruststream.derive('standing', 'standing_query', key => '{league, player}', workers => 0);
+-- The fill waits, as it would on a busy machine.  That must not raise the limit for later changes.
+CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3); RETURN NULL; END';
+CREATE TRIGGER stall AFTER INSERT ON standing FOR EACH ROW WHEN (NEW.league = 10 AND NEW.player = 1)
+	EXECUTE FUNCTION stall();
 CALL ruststream.drain('standing');
 ANALYZE standing;
--- The fill has measured its writes and the load of the machine too.
-UPDATE ruststream_internal.progress SET whole_time = 0;
 SQL
+is(ask(q{SELECT relative_cost FROM ruststream.sources WHERE source = 'score'::regclass}),
+	1, 'the estimate counts the league once for each of its keys');
 
 # All batches would rank as many rows as 100 computations.
 handle('standing', 2, 'UPDATE score SET points = 1 WHERE league = 3 AND player = 2000');
@@ -92,6 +96,25 @@ my $computations = ask('SELECT last_value / 100000 FROM ranked');
 cmp_ok($computations, '<', 80, 'a failing row costs a few computations for each halving');
 note "$computations computations";
 is(ask('SELECT player FROM ratio WHERE league = 2 AND place <> 5000 - player'), 5000, 'all other keys have arrived');
+
+# ---------------------------------------------------------------------- a rank that is joined to a group's total
+
+ask(<<'SQL');
+CREATE TABLE finish (race int, club int, runner int, seconds int NOT NULL, PRIMARY KEY (race, club, runner));
+INSERT INTO finish SELECT i / 100, i % 7, i % 100, 1000 + i * 7919 % 997 FROM generate_series(0, 4999) AS i;
+ANALYZE finish;
+CREATE VIEW podium_query AS SELECT race, club, runner, place, club_best
+	FROM (SELECT *, rank() OVER (PARTITION BY race ORDER BY counted(seconds)) AS place FROM finish) AS r
+		JOIN (SELECT race, club, min(seconds) AS club_best FROM finish GROUP BY race, club) AS b USING (race, club);
+SELECT ruststream.derive('podium', 'podium_query', key => '{race, club, runner}', workers => 0);
+CALL ruststream.drain('podium');
+SQL
+handle('podium', 2, 'INSERT INTO finish VALUES (7, 3, 100, 1)');
+is(ask('SELECT last_value - 1 FROM ranked'), 101,
+	'a key below the partition ranks one race once, even in tiny batches');
+is(stale_rows('podium'), 0, 'the places and the total have arrived');
+cmp_ok(ask(q{SELECT relative_cost FROM ruststream.explain('podium_query', '{race, club, runner}')}),
+	'<', 0.5, 'explain predicts a part of a refresh');
 
 # ---------------------------------------------------------------------- fan-outs
 

@@ -73,7 +73,8 @@ double
 rs_time_of_fallback(const RsRun *run)
 {
 	RsCompiled *compiled = run->compiled;
-	double page_time = run->progress.pace.page_time;
+	const RsFallback *fallback = &run->progress.fallback;
+	double page_time = 0;
 	TimestampTz now = rs_steady_now();
 
 	/* Counting opens each source and partition, which is too slow for each small run. */
@@ -82,10 +83,12 @@ rs_time_of_fallback(const RsRun *run)
 		compiled->pages = rs_source_pages(run);
 		compiled->count_pages_at = now + USECS_PER_SEC;
 	}
+	if (fallback->whole_pages > 0)
+		page_time = (double) fallback->whole_time / fallback->whole_pages;
 	/* With partial aggregates, the measured time may be that of the much cheaper rewritten view. */
 	if (page_time == 0 || compiled->has_partials)
 		page_time = Max(page_time, ASSUMED_PAGE_TIME);
-	return Max(page_time * compiled->pages, run->progress.fallback.whole_time);
+	return Max(page_time * compiled->pages, fallback->whole_time);
 }
 
 static void

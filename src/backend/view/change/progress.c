@@ -117,11 +117,13 @@ enum
 	REFRESH_ROWS,
 	REFRESH_TOTAL,
 	REFRESH_DURATION,
+	REFRESH_LOOKUP_TIME,
 	FAILURES,
 	WAITS,
 	FAILED_AT,
 	RETRY_AT,
 	WHOLE_TIME,
+	WHOLE_PAGES,
 	SLOW_RUNS,
 	FALLBACK_AT,
 	NATTS
@@ -133,8 +135,9 @@ static const Oid types[NATTS] = {
 	INT8OID,        INT8OID,        TIMESTAMPTZOID, XID8OID,        XID8OID,        BOOLOID,
 	BOOLOID,        INT8OID,        INT8OID,        BOOLOID,        BOOLOID,        INT8OID,
 	TIMESTAMPTZOID, TIMESTAMPTZOID, TIMESTAMPTZOID, TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID,
-	TEXTOID,        INT8OID,        INT8OID,        INT8OID,        INT4OID,        INT4OID,
-	TIMESTAMPTZOID, TIMESTAMPTZOID, INT8OID,        INT8OID,        TIMESTAMPTZOID};
+	TEXTOID,        INT8OID,        INT8OID,        INT8OID,        INT8OID,        INT4OID,
+	INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID, INT8OID,        INT8OID,        INT8OID,
+	TIMESTAMPTZOID};
 static const RsStoreLayout layout = {"progress", NATTS, types};
 
 FullTransactionId
@@ -213,11 +216,13 @@ progress_of(const TupleTableSlot *row)
 		.refresh.rows = DatumGetInt64(values[REFRESH_ROWS]),
 		.refresh.total = DatumGetInt64(values[REFRESH_TOTAL]),
 		.refresh.duration = DatumGetInt64(values[REFRESH_DURATION]),
+		.refresh.lookup_time = DatumGetInt64(values[REFRESH_LOOKUP_TIME]),
 		.failures = DatumGetInt32(values[FAILURES]),
 		.waits = DatumGetInt32(values[WAITS]),
 		.failed_at = DatumGetTimestampTz(values[FAILED_AT]),
 		.retry_at = DatumGetTimestampTz(values[RETRY_AT]),
 		.fallback.whole_time = DatumGetInt64(values[WHOLE_TIME]),
+		.fallback.whole_pages = DatumGetInt64(values[WHOLE_PAGES]),
 		.fallback.slow_runs = DatumGetInt64(values[SLOW_RUNS]),
 		.fallback.not_before = DatumGetTimestampTz(values[FALLBACK_AT]),
 	};
@@ -291,11 +296,13 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[REFRESH_ROWS] = Int64GetDatum(progress->refresh.rows),
 		[REFRESH_TOTAL] = Int64GetDatum(progress->refresh.total),
 		[REFRESH_DURATION] = Int64GetDatum(progress->refresh.duration),
+		[REFRESH_LOOKUP_TIME] = Int64GetDatum(progress->refresh.lookup_time),
 		[FAILURES] = Int32GetDatum(progress->failures),
 		[WAITS] = Int32GetDatum(progress->waits),
 		[FAILED_AT] = TimestampTzGetDatum(progress->failed_at),
 		[RETRY_AT] = TimestampTzGetDatum(progress->retry_at),
 		[WHOLE_TIME] = Int64GetDatum(progress->fallback.whole_time),
+		[WHOLE_PAGES] = Int64GetDatum(progress->fallback.whole_pages),
 		[SLOW_RUNS] = Int64GetDatum(progress->fallback.slow_runs),
 		[FALLBACK_AT] = TimestampTzGetDatum(progress->fallback.not_before),
 	};

@@ -242,11 +242,12 @@ write_by_keys(RsRun *run, Step *step)
 }
 
 /*
- * Note that a range has been handled in this many microseconds.  End the refresh after the last
- * range.  Otherwise store the position, and choose the size of the next range.
+ * Note that a range has been handled in this many microseconds, and with this many of CPU for its
+ * reads.  End the refresh after the last range.  Otherwise store the position, and choose the size
+ * of the next range.
  */
 static void
-advance(RsRun *run, const Step *step, int64 duration)
+advance(RsRun *run, const Step *step, int64 duration, int64 lookup_time)
 {
 	RsCompiled *compiled = run->compiled;
 	RsRefresh *refresh = &run->progress.refresh;
@@ -255,9 +256,10 @@ advance(RsRun *run, const Step *step, int64 duration)
 
 	refresh->rows += step->rows;
 	refresh->duration += duration;
+	refresh->lookup_time += lookup_time;
 	if (step->range.upper == NULL)
 	{
-		rs_note_time_of_all(run, refresh->duration);
+		rs_note_time_of_all(run, refresh->duration, refresh->lookup_time);
 		/* Ranges list no keys, so they may have written keys that still count as failed. */
 		if (OidIsValid(compiled->target))
 			rs_waiting_hasten(run);
@@ -312,6 +314,7 @@ rs_refresh_range(RsRun *run)
 	bool writes_range = compiled->methods->write_range != NULL;
 	Step step = {.rows = RS_LIMITED(next_range_rows(compiled))};
 	TimestampTz began = rs_steady_now();
+	int64 time_before = run->lookup_time;
 	ErrorData *error;
 
 	run->progress.is_changed = true;
@@ -341,5 +344,5 @@ rs_refresh_range(RsRun *run)
 	rs_end_postponement(run);
 	/* A fallback has already ended the refresh. */
 	if (!run->has_written_all)
-		advance(run, &step, rs_steady_now() - began);
+		advance(run, &step, rs_steady_now() - began, run->lookup_time - time_before);
 }

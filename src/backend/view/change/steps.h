@@ -102,12 +102,14 @@ typedef struct RsRefresh
 	int64 rows;
 	int64 total;
 	int64 duration;
+	int64 lookup_time;
 } RsRefresh;
 
 /* What runs have learned about the fallback. */
 typedef struct RsFallback
 {
 	int64 whole_time;
+	int64 whole_pages;
 	int64 slow_runs;
 	TimestampTz not_before;
 } RsFallback;
@@ -492,7 +494,10 @@ extern bool rs_is_due(RsRun *run, TimestampTz time);
 /* Return the CPU time of this process in microseconds.  Waits for locks or the disk add none. */
 extern int64 rs_cpu_time(void);
 
-/* Estimate the microseconds of a fallback. */
+/*
+ * Estimate the microseconds of CPU that a fallback would use to read.  Shortcuts are measured in
+ * the same way, so neither a busy machine nor slow writes raise their limit.
+ */
 extern double rs_time_of_fallback(const RsRun *run);
 
 /*
@@ -653,7 +658,9 @@ extern void rs_write_batch(RsRun *run, List *items);
 
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);
-extern void rs_note_time_of_all(RsRun *run, int64 duration);
+
+/* Note the elapsed microseconds of a write of all keys, and those of CPU for its reads. */
+extern void rs_note_time_of_all(RsRun *run, int64 duration, int64 lookup_time);
 
 /* --------------------------------------------------------------- backlog.c */
 

@@ -103,15 +103,21 @@ rs_time_of_all(const RsRun *run)
 }
 
 void
-rs_note_time_of_all(RsRun *run, int64 duration)
+rs_note_time_of_all(RsRun *run, int64 duration, int64 lookup_time)
 {
 	double pages = rs_source_pages(run);
 
-	run->progress.fallback.whole_time = duration;
+	run->progress.fallback.whole_time = lookup_time;
 	if (pages >= FEWEST_MEASURED_PAGES)
+	{
+		run->progress.fallback.whole_pages = pages;
 		run->compiled->pace.page_time = duration / pages;
+	}
 	else
+	{
+		run->progress.fallback.whole_pages = 0;
 		run->compiled->pace.page_time = 0;
+	}
 }
 
 /* ------------------------------------------------------------------ writing */
@@ -239,6 +245,7 @@ rs_write_all(RsRun *run, FullTransactionId origin_xid)
 {
 	RsRefresh *refresh = &run->progress.refresh;
 	TimestampTz began = rs_steady_now();
+	int64 time_before = run->lookup_time;
 	ErrorData *error;
 
 	Assert(run->compiled->methods->write_range != NULL);
@@ -248,7 +255,7 @@ rs_write_all(RsRun *run, FullTransactionId origin_xid)
 	error = rs_write_range(run, (RsRange){0}, origin_xid);
 	if (error != NULL)
 		ReThrowError(error);
-	rs_note_time_of_all(run, rs_steady_now() - began);
+	rs_note_time_of_all(run, rs_steady_now() - began, run->lookup_time - time_before);
 	rs_end_postponement(run);
 	/* Clear this first, or rs_refresh_end would begin the following refresh. */
 	refresh->next_origin_xid = InvalidFullTransactionId;
