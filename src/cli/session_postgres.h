@@ -83,6 +83,7 @@ typedef struct worker
 	int64_t claimed_at;
 	int64_t limited_until; /* the rate limit can explain an empty claim until then */
 	int64_t extended_at;
+	bool is_overdue; /* the program was still running after its timeout */
 } worker;
 
 extern const rs_listener notices;

@@ -40,19 +40,25 @@ extend_leases(worker *me, int first)
 	me->extended_at = rs_monotonic();
 }
 
-/* Return true if a program has run too long. */
+/* Return true if the last program was cancelled only because of its timeout. */
 static bool
-is_timed_out(const worker *me)
+has_timed_out(void *arg)
 {
-	return me->timeout > 0 && rs_monotonic() - me->claimed_at >= me->timeout;
+	const worker *me = arg;
+
+	return me->is_overdue && stage != STAGE_INTERRUPTED;
 }
 
 /* Extend the leases while a handler runs.  Return true if the handler must be cancelled. */
 static bool
 watch_handler(void *arg)
 {
-	extend_leases(arg, 0);
-	return stage == STAGE_INTERRUPTED || is_timed_out(arg);
+	worker *me = arg;
+
+	/* Read the clock first, because the program may end in time while we wait for the server. */
+	me->is_overdue = me->timeout > 0 && rs_monotonic() - me->claimed_at >= me->timeout;
+	extend_leases(me, 0);
+	return stage == STAGE_INTERRUPTED || me->is_overdue;
 }
 
 /* Call the handler, and give each task its answer.  Return false if the session cannot continue. */
@@ -68,6 +74,7 @@ call_handler(worker *me)
 		.is_batch = me->batch_size > 0,
 		.has_json = true,
 		.is_cancelled = watch_handler,
+		.has_timed_out = has_timed_out,
 		.arg = me,
 	};
 	rs_error error;
@@ -89,9 +96,10 @@ call_handler(worker *me)
 	if (call.count == 0)
 		return true;
 	set_running_tasks(me->thread, call.tasks, call.count);
+	me->is_overdue = false;
 	if (!rs_program_run(&call, &error))
 	{
-		if (is_timed_out(me))
+		if (me->is_overdue)
 			rs_error_set(&error, RUSTSTREAM_DATABASE, "", NULL,
 						 "the handler was cancelled after its timeout of %lld ms",
 						 (long long) (me->timeout / RS_MILLISECOND));

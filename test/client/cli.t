@@ -487,13 +487,9 @@ is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'),
 	'10', '.. the lease is cleared, and the attempt is taken back');
 is(sql('SELECT count(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 
-# If a program succeeds after SIGTERM, its task is acked, no matter who sent the signal.
-for my $case (
-	[ 'the end of the grace period', [] ],
-	[ 'its timeout', [qw(--timeout 3s)] ],
-	[ 'the end of the grace period', [qw(--batch-size 2)] ])
+# If a program succeeds after the SIGTERM of a shutdown, its task is acked.
+for my $options ([], [qw(--batch-size 2)])
 {
-	my ($why, $options) = @$case;
 	sql('DELETE FROM leased; DELETE FROM effect; DELETE FROM ruststream_failure');
 	run('unsubscribe', $url, 's');
 	run('subscribe', $url, 's', 'leased', @$options, '--exec',
@@ -501,17 +497,14 @@ for my $case (
 	);
 	unlink "$path-go";
 	sql("INSERT INTO leased (payload) VALUES ('a')");
-	$worker = start({}, 'work', $url, '--grace', '100ms', $why =~ /timeout/ ? '--drain' : ());
-	if ($why !~ /timeout/)
-	{
-		appears("$path-go");
-		kill 'TERM', $worker->{pid};
-	}
+	$worker = start({}, 'work', $url, '--grace', '100ms');
+	appears("$path-go");
+	kill 'TERM', $worker->{pid};
 	($code, $out, $err) = finish($worker);
 	is( sql('SELECT (SELECT count(*) FROM leased), (SELECT count(*) FROM effect), (SELECT count(*) FROM ruststream_failure)'
 		),
 		'0|1|0',
-		"a program that finishes after $why is not run again: @$options") or diag($err);
+		"a program that finishes after the grace period is not run again: @$options") or diag($err);
 }
 
 run('subscribe', $url, 's', 'leased', '--exec', '[ ! -e /proc/self/fd/9 ] && echo discard >$RUSTSTREAM_OUTCOME');

@@ -129,6 +129,20 @@ sub crashes
 	return;
 }
 
+sub timeouts
+{
+	my $program = q{trap 'echo ack >$RUSTSTREAM_OUTCOME; exit 0' TERM; while :; do sleep 0.05; done};
+
+	for my $options ([], [qw(--batch-size 2)])
+	{
+		fresh('lease', 1, '--exec', $program, qw(--timeout 300ms), @$options);
+		finish(work());
+		is(outcomes(), 'discarded', "on_error applies to a program that exits with 0 after its timeout: @$options");
+		is(failures(), '1 the handler was cancelled after its timeout of 300 ms', '.. and the failure is recorded');
+	}
+	return;
+}
+
 sub lowered_limit
 {
 	fresh('lease', 2, qw(--exec true));
@@ -219,6 +233,7 @@ sub with_leases
 		crashes('lease', $kind, $_) for 1, 2;
 	}
 	crashes("lease $_", 'program', 2) for '--groups --fifo', '--partition-key';
+	timeouts();
 	lowered_limit();
 	file_limit();
 	return;

@@ -160,6 +160,12 @@ is_cancelled(void *watch)
 }
 
 static bool
+has_timed_out(void *watch)
+{
+	return rs_watch_has_timed_out(watch);
+}
+
+static bool
 call_program(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
 {
 	call->answers = rs_alloc(&worker->arena, sizeof(void *) * (size_t) call->count);
@@ -189,6 +195,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.is_batch = claim->is_batch,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
 		.is_cancelled = is_cancelled,
+		.has_timed_out = has_timed_out,
 		.arg = &worker->watch,
 	};
 	char *rows = NULL;

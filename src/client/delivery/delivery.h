@@ -298,6 +298,7 @@ extern bool rs_write_task_or_find_cancel(rs_session *session, rs_value worker, r
 										 int64_t now);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
+extern bool rs_watch_has_timed_out(rs_watch *watch);
 
 /* skip.c */
 extern void rs_skip_after_delivery(const rs_row *row);

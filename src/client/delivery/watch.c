@@ -425,3 +425,16 @@ rs_watch_is_cancelled(rs_watch *watch)
 	pthread_mutex_unlock(&watch->mutex);
 	return cancelled;
 }
+
+/* Return true if the last handler was asked to end only because of its timeout. */
+bool
+rs_watch_has_timed_out(rs_watch *watch)
+{
+	bool has_timed_out;
+
+	pthread_mutex_lock(&watch->mutex);
+	/* A shutdown or a user's cancel sets the deadline to 0. */
+	has_timed_out = watch->timed_out && watch->deadline != 0;
+	pthread_mutex_unlock(&watch->mutex);
+	return has_timed_out;
+}

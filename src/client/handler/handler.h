@@ -32,6 +32,8 @@ typedef struct rs_call
 	bool is_batch;
 	bool has_json; /* all payloads are JSON */
 	bool (*is_cancelled)(void *arg);
+	/* Called after the program has ended.  Returns true if its timeout has cancelled it. */
+	bool (*has_timed_out)(void *arg);
 	void *arg;
 } rs_call;
 

@@ -425,7 +425,7 @@ check_status(int status, const char *why, rs_error *error)
 	return true;
 }
 
-/* Run a program, and set the answer's duration and detail.  Return true if it has exited with 0. */
+/* Run a program, and set the answer's duration and detail.  Return true if it has succeeded. */
 static bool
 execute(const rs_call *call, const char *outcome_path, rs_answer *answer, rs_error *error)
 {
@@ -459,6 +459,9 @@ execute(const rs_call *call, const char *outcome_path, rs_answer *answer, rs_err
 		answer->duration = rs_monotonic() - started_at;
 		answer->detail = make_detail(call->arena, output.tail, errors.tail);
 		done = check_status(status, find_headline(errors.tail), error);
+		/* Many programs exit with 0 on SIGTERM, although their work is not finished. */
+		if (done && call->has_timed_out(call->arg))
+			done = rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "the program has timed out");
 	}
 	close_file(&output.pipe[0]);
 	close_file(&errors.pipe[0]);
