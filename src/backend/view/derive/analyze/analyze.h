@@ -149,6 +149,10 @@ extern List *rs_unique_indexes(Oid relid);
 extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns,
 						 List **rules);
 
+/* Return true if two rows of a view that agree in these columns also agree in the others. */
+extern bool rs_determines(const RsView *view, const RsTree *tree, const Bitmapset *columns,
+						  const Bitmapset *others);
+
 /*
  * Return true if one row of each of the "given" parts joins at most one row of each of the "joined"
  * parts, for one value of these columns.  No result may rely on this estimate.

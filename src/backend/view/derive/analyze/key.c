@@ -54,6 +54,7 @@ typedef struct Columns
 	Bitmapset *likely;     /* they are grouped, generated, or in a unique index of their table */
 	Bitmapset *indexed;    /* an index of their table begins with them */
 	Bitmapset *generated;  /* a set-returning function or VALUES gives their values */
+	Bitmapset *series;     /* their values depend on no table, like the days of a calendar */
 	Bitmapset *computed;   /* an expression gives their values, which is no constant */
 	Bitmapset *lateral; /* a correlated subquery gives them, so no index serves a range of them */
 	Bitmapset *limited; /* the LIMIT of such a subquery chooses their values */
@@ -108,6 +109,41 @@ is_generated(const RsPart *part, Node *value)
 		return expression_returns_set(value);
 	return IsA(part->node, RangeTblEntry) &&
 		   ((RangeTblEntry *) part->node)->rtekind != RTE_RELATION;
+}
+
+/* Return true if a part of FROM reads neither a table nor a column of another part. */
+static bool
+is_independent(const RsTree *tree, const RsPart *part)
+{
+	ListCell *cell;
+
+	foreach (cell, tree->parts)
+	{
+		const RsPart *inner = lfirst(cell);
+
+		if (rs_part_contains(part, inner) && rs_trace_table(tree, inner->id) != NULL)
+			return false;
+	}
+	if (IsA(part->node, Query))
+		return !contain_vars_of_level(part->node, 1);
+	return IsA(part->node, RangeTblEntry) && !((RangeTblEntry *) part->node)->lateral;
+}
+
+/* Return true if a value reads columns, but only those of independent parts. */
+static bool
+is_series(const RsTree *tree, const RsPart *level, Node *value)
+{
+	List *inputs = pull_vars_of_level(value, 0);
+	ListCell *cell;
+
+	foreach (cell, inputs)
+	{
+		const RsPart *part = rs_part_of_column(level, rs_level_bare(level, lfirst(cell)));
+
+		if (part == NULL || !is_independent(tree, part))
+			return false;
+	}
+	return inputs != NIL;
 }
 
 /* Return true if a part is a table with an index that begins with this column of it. */
@@ -193,6 +229,8 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 		columns->limited = bms_add_member(columns->limited, column);
 	if (is_generated(part, value))
 		columns->generated = bms_add_member(columns->generated, column);
+	if (is_series(columns->tree, level, value))
+		columns->series = bms_add_member(columns->series, column);
 	if (part == NULL && !IsA(output->expr, Var) && !is_constant(value))
 		columns->computed = bms_add_member(columns->computed, column);
 	if (part != NULL && begins_index(columns->tree, part, (Var *) value))
@@ -365,6 +403,36 @@ keys_of_indexes(const Columns *columns, Oid target)
 
 /* ------------------------------------------------- keys that are not unique */
 
+/* Return the occurrence of a table at which a mapping begins.  All trees of a view have its id. */
+static RsPart *
+source_of(const Columns *columns, const RsMapping *mapping)
+{
+	return list_nth(columns->tree->parts, ((RsStep *) linitial(mapping->steps))->relation - 1);
+}
+
+/* Return the columns of a key that a mapping computes from the changed row, without a join. */
+static List *
+direct_columns(const Columns *columns, const List *key, const RsMapping *mapping)
+{
+	List *direct = NIL;
+	ListCell *cell;
+	ListCell *input;
+
+	if (mapping->found == 0)
+		return NIL;
+	foreach (cell, mapping->key)
+	{
+		List *inputs = pull_vars_of_level(lfirst(cell), 0);
+		bool is_direct = inputs != NIL;
+
+		foreach (input, inputs)
+			is_direct &= lfirst_node(Var, input)->varno == source_of(columns, mapping)->id;
+		if (is_direct)
+			direct = lappend(direct, list_nth(key, foreach_current_index(cell)));
+	}
+	return direct;
+}
+
 /* How far changes can be traced to some columns.  The lists have the OIDs of tables. */
 typedef struct Reach
 {
@@ -429,6 +497,29 @@ extend_key(const Columns *columns, List *key, const Bitmapset *candidates, List 
 	return key;
 }
 
+/*
+ * Add each series to a key that divides the rows of a table, as the days of a calendar divide the
+ * visits of a shop.  Any other series would only make runs read the same rows for each value.
+ */
+static List *
+add_series(const Columns *columns, List *key, uint64 limit)
+{
+	Bitmapset *series = bms_intersect(plain_columns(columns), columns->series);
+	ListCell *cell;
+	ListCell *mapping;
+
+	foreach (cell, list_difference(names_of(columns, series), key))
+	{
+		List *column = list_make1(lfirst(cell));
+
+		if (rs_trace_effort >= limit)
+			break;
+		foreach (mapping, rs_mappings_to(columns->view, column))
+			key = list_concat_unique(key, direct_columns(columns, column, lfirst(mapping)));
+	}
+	return key;
+}
+
 /* Return columns to which changes can be traced, or else the key without columns. */
 static Candidate *
 key_of_tracing(const Columns *columns)
@@ -449,7 +540,8 @@ key_of_tracing(const Columns *columns)
 	if (traced == NIL)
 		return make_candidate(NIL, "No change can be traced to a column that can be in a key, so "
 								   "runs compare all rows.");
-	return make_candidate(key, "Changes can be traced to these columns. Rows may share a key.");
+	return make_candidate(add_series(columns, key, limit),
+						  "Changes can be traced to these columns. Rows may share a key.");
 }
 
 /* Return true if a key traces each table that another one does. */
@@ -481,11 +573,17 @@ is_as_cheap(const Columns *columns, List *key, List *traced)
 {
 	Bitmapset *own = set_of(columns, key);
 	Bitmapset *other = set_of(columns, traced);
+	Bitmapset *searchable = bms_difference(own, bms_union(columns->computed, columns->hidden));
 
 	if (bms_is_subset(other, own))
 		return true;
-	/* A lookup by a value such as concat('d', id) reads whole tables. */
-	if (bms_overlap(own, bms_union(columns->computed, columns->hidden)))
+
+	/*
+	 * A lookup by a value such as concat('d', id) reads whole tables, so that value cannot replace
+	 * a column of the traced key.  But the id of a shop can replace the shop's name.
+	 */
+	if (!bms_equal(searchable, own) &&
+		!rs_determines(columns->view, columns->tree, searchable, bms_difference(other, own)))
 		return false;
 	if (bms_overlap(other, columns->indexed) && !bms_overlap(own, columns->indexed))
 		return false;
@@ -516,13 +614,6 @@ key_without_proof(const Columns *columns, const List *indexed)
 
 /* ------------------------------------------------------------------ windows */
 
-/* Return the occurrence of a table at which a mapping begins.  All trees of a view have its id. */
-static RsPart *
-source_of(const Columns *columns, const RsMapping *mapping)
-{
-	return list_nth(columns->tree->parts, ((RsStep *) linitial(mapping->steps))->relation - 1);
-}
-
 /* Return the innermost level with windows that contains a part, or NULL. */
 static RsPart *
 window_above(RsPart *part)
@@ -538,32 +629,63 @@ found_columns(List *key, const RsMapping *mapping)
 	return rs_found_columns(&(RsDefinition){.key = key}, mapping);
 }
 
+/* Return true if a mapping leads to one row of these windows per partition, and not to a group. */
+static bool
+finds_one_row(const Columns *columns, const List *key, const RsMapping *mapping,
+			  const List *partition, const List *windows)
+{
+	List *known = list_union(partition, direct_columns(columns, key, mapping));
+
+	return list_difference(key, known) == NIL ||
+		   rs_joins_one_row(columns->view, columns->tree, set_of(columns, known),
+							list_make1(source_of(columns, mapping)), windows);
+}
+
 /*
  * Return true if "partition", some columns of a key with these mappings, is the cheaper key.
  *
- * A lookup of one row computes the window for its whole partition.  So a lookup of all those rows
- * costs little more, provided that each joins at most one row of each other table.  If it joined
- * many, as a product does its sales, each new sale would read those of the whole partition.
+ * A lookup of one row computes the window for its whole partition.  So the longer key can only help
+ * a table whose changes affect a single row of the partition.  That excludes the tables that the
+ * window reads, even if the view reads them again elsewhere, and those that give a group's total.
+ *
+ * For the remaining tables, a lookup of the partition costs little more, provided that each row of
+ * the window joins at most one of their rows.  If it joined many, as a product does its sales, each
+ * new sale would read those of the whole partition.
  */
 static bool
 prefers_partition(const Columns *columns, List *key, const List *mappings, List *partition)
 {
 	List *windows = NIL;
+	List *window_tables = NIL;
+	List *finer = NIL;
 	List *joined = NIL;
 	ListCell *cell;
 
 	foreach (cell, mappings)
 	{
-		RsPart *source = source_of(columns, lfirst(cell));
+		RsMapping *mapping = lfirst(cell);
+		RsPart *window = window_above(source_of(columns, mapping));
 
-		if (list_difference(found_columns(key, lfirst(cell)), partition) != NIL)
-			joined = list_append_unique_ptr(joined, source);
-		else if (window_above(source) != NULL)
-			windows = list_append_unique_ptr(windows, window_above(source));
+		if (list_difference(found_columns(key, mapping), partition) != NIL)
+			finer = lappend(finer, mapping);
+		else if (window != NULL)
+		{
+			windows = list_append_unique_ptr(windows, window);
+			window_tables = lappend_oid(window_tables, mapping->source);
+		}
 	}
 	/* If no mapping finds more, the partition is the run key anyway. */
-	return joined != NIL &&
-		   rs_joins_one_row(columns->view, columns->tree, set_of(columns, partition), windows,
+	if (finer == NIL)
+		return false;
+	foreach (cell, finer)
+	{
+		const RsMapping *mapping = lfirst(cell);
+
+		if (!list_member_oid(window_tables, mapping->source) &&
+			finds_one_row(columns, key, mapping, partition, windows))
+			joined = list_append_unique_ptr(joined, source_of(columns, mapping));
+	}
+	return rs_joins_one_row(columns->view, columns->tree, set_of(columns, partition), windows,
 							joined) &&
 		   traces_as_much(columns, partition, key);
 }

@@ -660,6 +660,18 @@ rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, L
 }
 
 bool
+rs_determines(const RsView *view, const RsTree *tree, const Bitmapset *columns,
+			  const Bitmapset *others)
+{
+	const RsPart *top = linitial(tree->parts);
+	Proof proof = {view, palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge))};
+
+	proof.parts[top->id].columns = bms_copy(columns);
+	apply_rules(&proof, top);
+	return proof.parts[top->id].is_same || bms_is_subset(others, proof.parts[top->id].columns);
+}
+
+bool
 rs_joins_one_row(const RsView *view, const RsTree *tree, const Bitmapset *columns,
 				 const List *given, const List *joined)
 {
