@@ -46,7 +46,7 @@ typedef struct Writer
 	RsScan *scan;
 	SortSupport orders; /* for a minimum or a maximum; the better value comes first */
 	ScanKey search;
-	int64 rereads;
+	RsRows *rereads; /* the first result of each row that has lost an extreme */
 	int64 most_rereads;
 
 	/* The row in progress. */
@@ -284,9 +284,23 @@ reread(Writer *writer)
 }
 
 /*
- * Add the stored row to the sum of the results, and write it back.  A row whose count reaches 0 is
- * deleted, as GROUP BY returns no empty group.
+ * Write the row in progress in place of "stored", which may be NULL.  A row whose count reaches 0
+ * is deleted, as GROUP BY returns no empty group.
  */
+static void
+store_row(Writer *writer, TupleTableSlot *stored)
+{
+	int64 rows = DatumGetInt64(writer->values[writer->block->width]);
+
+	if (rows > 0 && stored != NULL)
+		rs_store_update(writer->store, &stored->tts_tid, writer->values, writer->nulls);
+	else if (rows > 0)
+		rs_store_insert(writer->store, writer->values, writer->nulls);
+	else if (stored != NULL)
+		rs_store_delete(writer->store, &stored->tts_tid);
+}
+
+/* Add the stored row to the sum of the results, and write it back or leave it to reread_all. */
 static void
 end_row(Writer *writer)
 {
@@ -299,15 +313,23 @@ end_row(Writer *writer)
 	Assert(rs_partial_column(block, block->width)->kind == RS_PARTIAL_COUNT);
 	rows = DatumGetInt64(writer->values[block->width]);
 	check_possible(writer, rows);
-	/* Beyond the limit this stores a stale extreme, which the caller's fill replaces. */
-	if (rows > 0 && has_lost_extreme(writer) && ++writer->rereads <= writer->most_rereads)
+	if (rows > 0 && has_lost_extreme(writer))
+		rs_rows_add(writer->key, writer->rereads);
+	else
+		store_row(writer, stored);
+}
+
+/* Compute and store the rows that have lost an extreme. */
+static void
+reread_all(Writer *writer)
+{
+	rs_each_stored_row (key, writer->rereads)
+	{
+		slot_getallattrs(ExecCopySlot(writer->key, key));
+		clear_row(writer);
 		reread(writer);
-	if (rows > 0 && stored != NULL)
-		rs_store_update(writer->store, &stored->tts_tid, writer->values, writer->nulls);
-	else if (rows > 0)
-		rs_store_insert(writer->store, writer->values, writer->nulls);
-	else if (stored != NULL)
-		rs_store_delete(writer->store, &stored->tts_tid);
+		store_row(writer, find_stored(writer));
+	}
 }
 
 static SortSupport
@@ -339,6 +361,7 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results)
 		.scope = scope,
 		.block = block,
 		.results = results,
+		.rereads = rs_rows_create(scope, results->row->tts_tupleDescriptor),
 		.most_rereads = MOST_SCANS,
 		.store = open_partial(block),
 		.orders = orders_of(block),
@@ -350,6 +373,7 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results)
 		.nulls = palloc(sizeof(bool) * count),
 		.holders = palloc0(sizeof(int64) * count)};
 	TupleTableSlot *result = rs_sorter_next(results);
+	bool is_complete;
 
 	if (block->has_cheap_rereads)
 		writer.most_rereads =
@@ -357,7 +381,7 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results)
 	writer.scan =
 		rs_scan_open(writer.store, rs_partial_index(block->name), scope->snapshot, block->groups);
 	/* The results are sorted, so those for one row are adjacent. */
-	while (result != NULL && writer.rereads <= writer.most_rereads)
+	while (result != NULL && writer.rereads->count <= writer.most_rereads)
 	{
 		slot_getallattrs(ExecCopySlot(writer.key, result));
 		clear_row(&writer);
@@ -366,9 +390,14 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results)
 		while ((result = rs_sorter_next(results)) != NULL && results->is_repeated);
 		end_row(&writer);
 	}
+	/* Rereads come last, because they would be wasted if the caller has to fill the block. */
+	is_complete = writer.rereads->count <= writer.most_rereads;
+	if (is_complete)
+		reread_all(&writer);
+	rs_rows_free(writer.rereads);
 	rs_scan_close(writer.scan);
 	rs_store_close(writer.store);
 	ExecDropSingleTupleTableSlot(writer.key);
 	MemoryContextDelete(writer.context);
-	return writer.rereads <= writer.most_rereads;
+	return is_complete;
 }
