@@ -8,7 +8,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../derive";
 use DeriveTest;
-use List::Util qw(first);
+use List::Util qw(first min);
 use RandomAggregates qw(pick chance);
 use RuststreamTest;
 use Test::More;
@@ -134,6 +134,8 @@ sub per_shop { return ("SELECT shop AS k, sum(total) AS total, $_[0] GROUP BY 1"
 my @newest = per_shop('max(at), max(id * 1.5) AS n FROM sale');
 my @recent = per_shop("count(*) FROM sale WHERE at > now() - interval '1 year'");
 my @hourly = ("SELECT date_trunc('hour', at) AS k, sum(total) AS total, max(id) FROM sale GROUP BY 1", 'sale (at)');
+my $joined = 'FROM sale JOIN item USING (item)';
+my @by_weight = ("SELECT weight AS k, sum(total) AS total $joined GROUP BY 1", 'item (item)');
 
 my $costs = measure('NULL', @newest);
 is($costs->{change}{rows}, 0, 'an unchanged maximum reads no group again');
@@ -147,7 +149,9 @@ for (
 	[ 1, 'a bound with an index', @recent, 'sale (at)' ],
 	[ 0, 'a maximum whose group only lookups find by an index', @hourly ],
 	[ 0, 'the same before that index exists', $hourly[0] ],
-	[ 0, 'a maximum whose group has no index at all', $newest[0] ],
+	[ 1, 'a maximum whose group has no index at all', $newest[0] ],
+	[ 1, 'a foreign key without an index', @by_weight ],
+	[ 0, 'a maximum that would scan a table which lookups do not', per_shop("max(id) $joined") ],
 	[ 1, 'a maximum without groups', 'SELECT max(id) AS k, sum(total) FROM sale' ])
 {
 	my ($is_wanted, $name, @case) = @$_;
@@ -177,10 +181,34 @@ is( value("SELECT method, relative_cost > 0.5, missing_index $advice"),
 	'and the estimate says so');
 
 $costs = measure('true', $newest[0]);
-cmp_ok($costs->{delete}{rows}, '<=', 2 * 3000, 'without an index, lost maxima cause at most two scans');
+cmp_ok($costs->{delete}{rows}, '<=', 3000, 'without an index, lost maxima cause only one scan');
 is( value("SELECT method, relative_cost > 1 / 30.0, missing_index $advice"),
 	'deltas|t|CREATE INDEX CONCURRENTLY ON app.sale (shop)',
 	'the estimate counts these too');
+
+# ------------------------------------------------------ a foreign key without an index
+
+for
+  my $query ($by_weight[0], "SELECT weight AS k, max(id) $joined GROUP BY 1", "SELECT sum(weight * total) AS k $joined")
+{
+	local $writes{parent} = 'UPDATE item SET weight = (weight + 1) % 5 WHERE item = 7';
+	my ($bare, @by_hand) = map { measure($_, $query, 'item (item)') } 'NULL', 'true', 'false';
+
+	cmp_ok($bare->{insert}{rows}, '<', 10, "a new sale causes no scan for $query");
+	for my $write (sort keys %writes)
+	{
+		cmp_ok(
+			$bare->{$write}{rows},
+			'<=',
+			2 * min(map { $_->{$write}{rows} } @by_hand),
+			".. and '$write' reads at most twice the rows of the best call");
+	}
+}
+create(@by_weight);
+run(@load, "SELECT ruststream.derive('target', workers => 0)");
+is( value("SELECT method, missing_index FROM ruststream.sources WHERE source = 'item'::regclass"),
+	'scan|CREATE INDEX CONCURRENTLY ON app.sale (item)',
+	'the index is still advised, for changes of the parent');
 
 # ------------------------------------------------------------------ generated views
 

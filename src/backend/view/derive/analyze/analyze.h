@@ -142,6 +142,9 @@ extern List *rs_add_fixed_settings(List *settings, Oid owner);
 /* Return the Form_pg_index of each unique index on columns and all rows, the primary key first. */
 extern List *rs_unique_indexes(Oid relid);
 
+/* Return true if the key has no columns because the target has at most one row. */
+extern bool rs_has_only_one_row(const RsView *view, const RsDefinition *definition);
+
 /*
  * Return true if no two rows of a view can agree in these columns.  Unless "rules" is NULL, then
  * set it to the names of the clauses and constraints that prove this, as String nodes.
@@ -282,6 +285,9 @@ extern RsSide rs_push_down_key(RsSide side, List *names, List *values, List **bu
 
 /* Return the blocks of the view, whether or not it has deltas. */
 extern RsPartials *rs_find_partials(const RsDerived *derived);
+
+/* Return true for a "total": a target of at most one row, all of whose aggregates have deltas. */
+extern bool rs_is_total(const RsDerived *derived);
 
 /* Return the blocks that have a partial aggregate, or NIL without deltas. */
 extern List *rs_blocks_of(const RsDerived *derived);

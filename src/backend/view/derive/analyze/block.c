@@ -541,3 +541,10 @@ rs_blocks_of(const RsDerived *derived)
 		return NIL;
 	return derived->definition.partials->blocks;
 }
+
+bool
+rs_is_total(const RsDerived *derived)
+{
+	return rs_blocks_of(derived) != NIL && derived->definition.partials->refused == NIL &&
+		   rs_has_only_one_row(derived->view, &derived->definition);
+}

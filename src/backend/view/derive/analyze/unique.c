@@ -737,3 +737,11 @@ rs_has_ties(const RsView *view)
 	}
 	return false;
 }
+
+bool
+rs_has_only_one_row(const RsView *view, const RsDefinition *definition)
+{
+	if (definition->key != NIL)
+		return false;
+	return !rs_is_in_place(definition) || rs_is_unique(view, rs_trace_tree(view->oid), NULL, NULL);
+}

@@ -156,7 +156,7 @@ advise_deltas(const RsDerived *derived, RsCost *cost)
 		const RsDeltaScan *scan = lfirst(cell);
 		List *indexes;
 
-		if (scan->is_reread)
+		if (scan->cause == RS_SCAN_FOR_REREAD)
 		{
 			/* Most changes cause no reread, so the method stays. */
 			rs_cost_add(cost, RS_COST_KEYS,
@@ -477,16 +477,6 @@ advise(void *arg)
 					 plan_scans(definition, lfirst(cell)));
 }
 
-/* Return true if the key has no columns because the target has at most one row. */
-static bool
-has_only_one_row(const RsDerived *derived)
-{
-	if (derived->definition.key != NIL)
-		return false;
-	return !rs_is_in_place(&derived->definition) ||
-		   rs_is_unique(derived->view, rs_trace_tree(derived->view->oid), NULL, NULL);
-}
-
 bool
 rs_changes_by_refresh(Oid source)
 {
@@ -497,7 +487,6 @@ rs_changes_by_refresh(Oid source)
 static RsCost *
 cost_of_tracing(const RsDerived *derived, const RsTracedSource *source, const List *trials)
 {
-	const RsPartials *partials = derived->definition.partials;
 	RsCost *cost = palloc0(sizeof(RsCost));
 
 	cost->relation = source->relation;
@@ -505,15 +494,9 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source, const Li
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each REFRESH of it refreshes all keys.",
 					psprintf("Call ruststream.derive for materialized view %s too.",
 							 rs_relation_label(source->relation)));
-	if (has_only_one_row(derived))
-	{
-		RsCostLevel level = RS_COST_EVERYTHING;
-
-		/* The only row is cheap if all its aggregates have deltas. */
-		if (partials != NULL && partials->is_used && partials->refused == NIL)
-			level = RS_COST_KEYS;
-		rs_cost_add(cost, level, "Each change computes the only row again.", NULL);
-	}
+	if (rs_has_only_one_row(derived->view, &derived->definition))
+		rs_cost_add(cost, rs_is_total(derived) ? RS_COST_KEYS : RS_COST_EVERYTHING,
+					"Each change computes the only row again.", NULL);
 	else if (derived->definition.key == NIL)
 		rs_cost_add(cost, RS_COST_EVERYTHING,
 					"Each change computes all rows again, because the key has no columns.", NULL);

@@ -58,44 +58,70 @@ records_long_values(const RsDerived *derived, const RsPartials *partials)
 	return false;
 }
 
-/*
- * Return true if no index could save these scans, nor make a change cheaper without deltas.  It is
- * not enough that lookups scan too: the user may add their index, and deltas would then stay.
- */
-static bool
-are_unavoidable(const List *scans, const RsCost *without)
+/* Return the largest table of a block.  One without statistics is new, and may grow to any size. */
+static Oid
+largest_table(const RsBlock *block)
 {
+	Oid largest = linitial_oid(block->tables);
+	double pages;
 	ListCell *cell;
 
-	foreach (cell, scans)
+	foreach (cell, block->tables)
 	{
-		if (((RsDeltaScan *) lfirst(cell))->accesses != NIL)
-			return false;
+		if (!rs_has_statistics(lfirst_oid(cell)))
+			return lfirst_oid(cell);
+		if (rs_estimate_rows(lfirst_oid(cell), &pages) > rs_estimate_rows(largest, &pages))
+			largest = lfirst_oid(cell);
 	}
-	return without->level == RS_COST_EVERYTHING;
+	return largest;
 }
 
-/* Return true if deltas would scan a large table for lack of an index. */
+/*
+ * Return true if a scan is no reason to do without deltas.  "without" is the cost that the same
+ * change has without them.  As a rule, it is enough that the change then scans the table too.
+ */
 static bool
-lacks_index(const RsDerived *derived, const RsPartials *partials)
+is_acceptable(const RsDeltaScan *scan, const RsCost *without)
+{
+	/* Each run would scan, whichever source has changed, so deltas would make no change cheap. */
+	if (scan->cause == RS_SCAN_FOR_BOUND && scan->accesses != NIL)
+		return false;
+	if (without->level == RS_COST_EVERYTHING)
+		return true;
+	/*
+	 * Deltas stay when the user adds the missing indexes, so an index must be able to end this scan
+	 * too.  For example, lookups find an hour by an index on the time, but rereads cannot.
+	 */
+	if (scan->accesses != NIL && rs_index_statements(scan->table, scan->accesses) == NIL)
+		return false;
+	/* If several groups need such a reread, the run reads the whole block (delta/merge.c). */
+	if (scan->cause == RS_SCAN_FOR_REREAD &&
+		!list_member_oid(without->scanned, largest_table(scan->block)))
+		return false;
+	return list_member_oid(without->scanned, scan->table);
+}
+
+/* Return true if a change of some source would cause a scan that is not acceptable. */
+static bool
+adds_scans(const RsDerived *derived, const RsPartials *partials)
 {
 	RsDerived without = *derived;
 	ListCell *source;
+	ListCell *scan;
 
 	if (RS_DEFECT("deltas_despite_scans"))
 		return false;
 	without.costs = NIL;
 	foreach (source, derived->view->tables)
 	{
-		const List *scans = rs_delta_scans(partials->blocks, lfirst_oid(source));
-
-		if (scans == NIL)
-			continue;
-		/* The advice plans the view, and most views do not get here. */
-		if (without.costs == NIL)
-			rs_advise(&without);
-		if (!are_unavoidable(scans, rs_cost_of(&without, lfirst_oid(source))))
-			return true;
+		foreach (scan, rs_delta_scans(partials->blocks, lfirst_oid(source)))
+		{
+			/* The advice plans the view, and most views do not get here. */
+			if (without.costs == NIL)
+				rs_advise(&without);
+			if (!is_acceptable(lfirst(scan), rs_cost_of(&without, lfirst_oid(source))))
+				return true;
+		}
 	}
 	return false;
 }
@@ -119,7 +145,7 @@ estimate_deltas(void *arg)
 		tables = list_concat_unique_oid(tables, ((RsBlock *) lfirst(cell))->tables);
 	estimate->prefers_deltas =
 		has_large_table(tables) && rs_cost_of_lookup(derived) >= EXPENSIVE_LOOKUP &&
-		!records_long_values(derived, partials) && !lacks_index(derived, partials);
+		!records_long_values(derived, partials) && !adds_scans(derived, partials);
 }
 
 bool

@@ -64,7 +64,7 @@ way_to(Oid table, const List *accesses)
 
 /* Return the scans for joining the rest of a block to some of its tables, or to none. */
 static List *
-scans_of_join(const RsBlock *block, List *conditions, Bitmapset *joined, bool is_reread)
+scans_of_join(const RsBlock *block, List *conditions, Bitmapset *joined, RsScanCause cause)
 {
 	List *scans = NIL;
 
@@ -85,7 +85,7 @@ scans_of_join(const RsBlock *block, List *conditions, Bitmapset *joined, bool is
 			if (next == 0 || way_to(table, accesses) < way_to(scan->table, scan->accesses))
 			{
 				next = id;
-				*scan = (RsDeltaScan){table, accesses, is_reread};
+				*scan = (RsDeltaScan){table, accesses, cause, block};
 			}
 		}
 		if (!rs_has_index(scan->accesses) &&
@@ -127,7 +127,7 @@ scans_of_reread(const RsBlock *block)
 {
 	if (rs_count_extremes(block) == 0)
 		return NIL;
-	return scans_of_join(block, rs_reread_conditions(block), NULL, true);
+	return scans_of_join(block, rs_reread_conditions(block), NULL, RS_SCAN_FOR_REREAD);
 }
 
 static List *
@@ -139,7 +139,8 @@ scans_of_bound(const RsBlock *block, const RsBlockBound *bound)
 	/* A date moves once a day, and then a periodic refresh reads the same rows anyway. */
 	if (exprType(bound->value) == DATEOID)
 		return NIL;
-	return scans_of_join(block, lappend(list_copy(block->conditions), test), NULL, false);
+	return scans_of_join(block, lappend(list_copy(block->conditions), test), NULL,
+						 RS_SCAN_FOR_BOUND);
 }
 
 List *
@@ -156,8 +157,9 @@ rs_delta_scans(const List *blocks, Oid source)
 		for (int id = 1; id <= list_length(block->tables); id++)
 		{
 			if (list_nth_oid(block->tables, id - 1) == source)
-				scans = list_concat(
-					scans, scans_of_join(block, block->conditions, bms_make_singleton(id), false));
+				scans =
+					list_concat(scans, scans_of_join(block, block->conditions,
+													 bms_make_singleton(id), RS_SCAN_FOR_CHANGE));
 		}
 		if (list_member_oid(block->tables, source))
 			scans = list_concat(scans, scans_of_reread(block));

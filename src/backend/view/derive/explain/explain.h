@@ -165,12 +165,20 @@ extern void rs_advise_clock(RsDerived *derived);
 /* A table with fewer rows neither needs deltas, nor makes them slow. */
 #define RS_LARGE_TABLE 1000
 
+typedef enum RsScanCause
+{
+	RS_SCAN_FOR_CHANGE, /* it joins the changed rows of another table */
+	RS_SCAN_FOR_BOUND,  /* it happens in each run, to move a bound of time */
+	RS_SCAN_FOR_REREAD  /* it happens only if a minimum or a maximum leaves */
+} RsScanCause;
+
 /* A large table that is read completely to maintain a partial aggregate. */
 typedef struct RsDeltaScan
 {
 	Oid table;
 	List *accesses; /* those that an index could serve */
-	bool is_reread; /* it happens only if a minimum or a maximum leaves */
+	RsScanCause cause;
+	const RsBlock *block;
 } RsDeltaScan;
 
 /* Return those that a change of a source causes for these blocks. */
