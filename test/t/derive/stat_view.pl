@@ -90,6 +90,47 @@ is( refreshes_after('total', 'UPDATE ruststream_internal.progress SET slow_runs 
 	'1|the incremental run was too slow',
 	'a fallback after slow runs');
 
+# ------------------------------------------------------------ totals of one row
+
+ask(<<'SQL');
+CREATE TABLE upload (bytes int, at timestamptz DEFAULT now());
+CREATE VIEW usage AS SELECT sum(bytes), 12 / sum(bytes) AS ratio FROM upload HAVING count(*) > 0;
+CREATE MATERIALIZED VIEW in_place AS TABLE usage;
+CREATE MATERIALIZED VIEW recent AS SELECT count(*) FROM upload WHERE at > now() - interval '1 day';
+SQL
+for ([ 'in_place', '' ], [ 'in_table', q{, 'usage'} ], [ 'whole', q{, 'usage', consistent => true} ])
+{
+	my ($target, $arguments) = @$_;
+
+	is( refreshes_after($target, "SELECT ruststream.derive('$target' $arguments, deltas => true)"),
+		'1|fill after a new definition',
+		"the fill of the total $target is a full refresh");
+	for (
+		[ 'INSERT INTO upload VALUES (3)', '3|4' ],
+		[ 'UPDATE upload SET bytes = 6', '6|2' ],
+		[ 'DELETE FROM upload', '' ])
+	{
+		is(refreshes_after($target, $_->[0]), '0|', ".. but not $_->[0]");
+		is(ask("TABLE $target"), $_->[1], '.. which reaches the target');
+	}
+	is( refreshes_after($target, "SELECT ruststream.refresh('$target')"),
+		'1|requested by refresh or verify',
+		'.. and a request is one');
+}
+my $failures = q{SELECT count(*) > 0 FROM ruststream.failure WHERE subscription ~ 'in_table'};
+refreshes_after('in_table', 'INSERT INTO upload VALUES (0)');
+is(ask($failures), 't', 'a total can fail');
+refreshes_after('in_table', 'INSERT INTO upload VALUES (4)');
+is(ask('TABLE in_table'), '4|3', '.. until the next change fixes the cause');
+is( refreshes_after('in_table', q{INSERT INTO upload VALUES (1); SELECT ruststream.run_pending('in_table')}),
+	'1|an untraced source changed',
+	'run_pending cannot use deltas, so it does compute the whole view');
+refreshes_after('recent', q{SELECT ruststream.derive('recent', deltas => true)});
+is( refreshes_after(
+		'recent', q{UPDATE ruststream_internal.progress SET periodic_at = now() - interval '2 days', clock = NULL}),
+	'0|',
+	'the clock causes no full refresh of a total');
+
 # ----------------------------------------------------------- a run in progress
 
 ask(<<'SQL');

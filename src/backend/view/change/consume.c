@@ -34,6 +34,28 @@ unite(RsRun *run, List *sets)
 	return rs_distinct_keys(run, sets);
 }
 
+/*
+ * Return true if the target is a total whose partial aggregates this run can use.  No mapping finds
+ * the key of a total, because that key has no columns.  But the key is as cheap to write as any
+ * other, so a change needs no refresh.
+ */
+static bool
+is_cheap_total(const RsRun *run)
+{
+	return run->compiled->is_total && run->host != NULL && run->progress.partials_id != 0;
+}
+
+/* Return a set with the only key of a total. */
+static RsRows *
+key_of_total(RsRun *run)
+{
+	RsRows *keys = rs_rows_create(&run->scope, run->compiled->key->columns);
+
+	Assert(keys->columns->natts == 0);
+	rs_rows_add_values(keys, NULL, NULL);
+	return keys;
+}
+
 /* Read the log.  Return false if there is nothing to do. */
 static bool
 read_log(RsRun *run, Keys *keys)
@@ -52,6 +74,10 @@ read_log(RsRun *run, Keys *keys)
 		keys->consumed.wants_all = true;
 		rs_note_reason(run, RS_REFRESH_PARTIALS);
 	}
+	else if (is_cheap_total(run) && !keys->consumed.has_gap)
+		keys->consumed.wants_all = false;
+	else if (keys->consumed.has_untraced)
+		rs_note_reason(run, RS_REFRESH_UNTRACED);
 	run->is_periodic = rs_periodic_is_due(run);
 	run->has_consumed = keys->consumed.entries > 0 || run->is_periodic;
 	return run->has_consumed;
@@ -81,7 +107,9 @@ map_all(RsRun *run, Keys *keys)
 			break;
 		}
 	}
-	if (run->is_periodic)
+	if (is_cheap_total(run) && !keys->consumed.wants_all)
+		sets = list_make1(key_of_total(run));
+	else if (run->is_periodic)
 	{
 		sets = lappend(sets, rs_periodic_keys(run));
 		keys->clock_wants_all = llast(sets) == NULL;

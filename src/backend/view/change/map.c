@@ -128,8 +128,7 @@ read_entry(const RsLogEntry *entry, void *arg)
 		if (entry->kind == RS_ENTRY_ROWS)
 			texts = entry->values;
 		consumed->wants_all |= source->is_untraced;
-		if (source->is_untraced)
-			rs_note_reason(run, RS_REFRESH_UNTRACED);
+		consumed->has_untraced |= source->is_untraced;
 		add_entry(changes_for(run, source, entry->is_bulk), texts, entry->has_old, entry->part);
 	}
 	return true;

@@ -253,6 +253,7 @@ typedef struct RsCompiled
 	bool is_pending;    /* a source is, so there must be no run yet (reconcile.c) */
 	bool is_consistent;
 	bool has_partials; /* each run must consume the log before it writes */
+	bool is_total;     /* see rs_is_total */
 	bool writes_sets;  /* one statement or call handles all keys of a write */
 	RsCodec *key;
 	bool has_unstable_keys; /* the next computation may have other keys, so a list is useless */
@@ -587,8 +588,9 @@ typedef struct RsChanges
 typedef struct RsConsumed
 {
 	int64 entries;
-	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
-	bool has_gap;   /* the entries' rows may not be all that has changed */
+	bool wants_all;    /* an entry asks for a refresh, or changes a source that is not traced */
+	bool has_untraced; /* an entry changes such a source */
+	bool has_gap;      /* the entries' rows may not be all that has changed */
 	FullTransactionId origin_xid;
 	TimestampTz oldest;
 } RsConsumed;

@@ -558,6 +558,7 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	compiled->target = definition->target;
 	compiled->is_consistent = definition->is_consistent;
 	compiled->has_partials = definition->partials != NULL && definition->partials->blocks != NIL;
+	compiled->is_total = rs_is_total(derived);
 	compiled->writes_sets = true;
 	compiled->has_unstable_keys = has_unstable_keys(derived);
 	compiled->clock = rs_compile_clock(derived);
