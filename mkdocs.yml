@@ -36,12 +36,12 @@ validation:
   links:
     anchors: warn
 
-# script/test static counts the words from "Tutorial" to "Reference".
 nav:
   - Home: README.md
   - Tutorial: docs/tutorial.md
-  - Guides:
-      - Installing: docs/installing.md
+  - Installing: docs/installing.md
+  - Queues:
+      - Concepts: docs/queues/concepts.md
       - Retries and dead tasks: docs/queues/retries.md
       - Priorities and delays: docs/queues/priorities.md
       - Unique tasks: docs/queues/unique.md
@@ -51,44 +51,59 @@ nav:
       - Mail and webhooks: docs/queues/mail-and-webhooks.md
       - Waiting for many tasks: docs/queues/many-tasks.md
       - Testing: docs/queues/testing.md
-      - An incident: docs/queues/incident.md
-      - Speed: docs/queues/speed.md
-      - Python: docs/python/python.md
-      - Django: docs/python/django.md
-      - Middleware: docs/python/middleware.md
-      - Workers in other languages: docs/queues/workers.md
-      - Materialized views and derived tables: docs/derive/derive.md
-      - Derived tables beside a managed server: docs/derive/second-server.md
-      - Functions that run after a change: docs/derive/on-change.md
-      - The plain SQL edition: docs/editions/plain-sql.md
-      - SQLite and MySQL: docs/editions/client.md
-      - Operations: docs/operations/operations.md
-      - More than one server: docs/operations/more-than-one-server.md
-      - Migrating: docs/evaluation/migrating.md
-  - Reference:
-      - SQL reference: docs/sql-reference.md
-      - Python and Django reference: docs/python/python-reference.md
-      - Python workers: docs/python/python-workers.md
-      - Coming from Celery: docs/python/celery.md
-      - Client reference: docs/editions/client-reference.md
-      - Why does a task wait?: docs/operations/why.md
-      - The web page and metrics: docs/operations/serve.md
-      - Stability and updates: docs/operations/updating.md
-      - Privileges: docs/operations/privileges.md
-      - What ruststream does to the server: docs/operations/footprint.md
-      - Differences between the editions: docs/editions/editions.md
-      - Recipes: examples/README.md
-      - Security: SECURITY.md
-      - Known defects: docs/known-defects.md
-      - Changes: CHANGELOG.md
-  - Explanations:
-      - Concepts: docs/queues/concepts.md
       - Transactions: docs/queues/transactions.md
       - Order: docs/queues/order.md
       - Batches: docs/queues/batches.md
+      - Speed: docs/queues/speed.md
+      - Workers in other languages: docs/queues/workers.md
+      - Recipes: examples/README.md
+  - Python and Django:
+      - Python: docs/python/python.md
+      - Django: docs/python/django.md
+      - Coming from Celery: docs/python/celery.md
+      - Middleware: docs/python/middleware.md
+      - Python workers: docs/python/python-workers.md
+      - Python and Django reference: docs/python/python-reference.md
+  - Materialized views:
+      - Materialized views and derived tables: docs/derive/derive.md
+      - Functions that run after a change: docs/derive/on-change.md
+      - Derived tables beside a managed server: docs/derive/second-server.md
+  - Managed servers:
+      - The plain SQL edition: docs/editions/plain-sql.md
+      - Differences between the editions: docs/editions/editions.md
+  - SQLite and MySQL:
+      - SQLite and MySQL: docs/editions/client.md
+      - Client reference: docs/editions/client-reference.md
+  - Operations:
+      - Operations: docs/operations/operations.md
+      - An incident: docs/queues/incident.md
+      - Why does a task wait?: docs/operations/why.md
+      - The web page and metrics: docs/operations/serve.md
+      - Privileges: docs/operations/privileges.md
+      - More than one server: docs/operations/more-than-one-server.md
+      - Stability and updates: docs/operations/updating.md
+      - What ruststream does to the server: docs/operations/footprint.md
+      - Security: SECURITY.md
+      - Known defects: docs/known-defects.md
+  - SQL reference:
+      - Overview: docs/sql-reference.md
+      - Queues: docs/sql/queues.md
+      - Subscriptions: docs/sql/subscriptions.md
+      - Waiting and delivering: docs/sql/delivering.md
+      - Schedules: docs/sql/schedules.md
+      - Changes: docs/sql/changes.md
+      - Operating: docs/sql/operating.md
+      - Monitoring views: docs/sql/monitoring.md
+      - Roles: docs/sql/roles.md
+      - Settings: docs/sql/settings.md
+      - Partitions and Citus: docs/sql/partitions.md
+  - Choosing ruststream:
+      - Comparison: docs/evaluation/comparison.md
+      - Migrating: docs/evaluation/migrating.md
       - Reliability: docs/evaluation/reliability.md
       - Benchmarks: docs/evaluation/benchmarks.md
-      - Comparison: docs/evaluation/comparison.md
       - Beside ruststream-sqlx: docs/evaluation/beside-ruststream-sqlx.md
+  - The project:
+      - Changes: CHANGELOG.md
       - The source: src/README.md
       - Contributing: CONTRIBUTING.md

@@ -24,7 +24,7 @@ for my $command (qw(install create-queue attach detach subscribe unsubscribe pau
 }
 {
 	my $help = must('help', 'subscribe');
-	my $table = documented('sql-reference.md', qr/^### `subscribe`\n.*?^\| setting (.*?)\n\n/ms);
+	my $table = documented('sql/subscriptions.md', qr/^## `subscribe`\n.*?^\| setting (.*?)\n\n/ms);
 	my @settings = map { /`(\w+)`/g } $table =~ /^\|([^|]*)/mg;
 	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
 	is_deeply(

@@ -68,7 +68,7 @@ is_deeply(
 
 # The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
 # pg_cron.pl runs the recipe that needs pg_cron.
-my @files = grep { !m{/(?:(?:sql|client)-reference|second-server)\.md$} } @pages,
+my @files = grep { !m{/(?:sql/\w+|client-reference|second-server)\.md$} } @pages,
   grep { !/move-from-pg-cron/ } glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);

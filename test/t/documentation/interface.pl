@@ -27,11 +27,11 @@ sub only_in
 # ---------------------------------------------------------------- the reference
 
 # The reference has an object in a heading, with its schema, or in the table of the other views.
-my $reference = slurp_file("$source/docs/sql-reference.md");
+my $reference = join '', map { slurp_file($_) } glob("$source/docs/sql/*.md");
 my @documented = (
-	(map { /`(\w+)`/g } $reference =~ /^### (.*)/mg),
+	(map { /`(\w+)`/g } $reference =~ /^## (.*)/mg),
 	$reference =~ /\bruststream\.(\w+)\b(?! =)/g,
-	($reference =~ /^### Other views$(.*?)^#/ms)[0] =~ /^\| `(\w+)`/mg);
+	($reference =~ /^## Other views$(.*?)^#/ms)[0] =~ /^\| `(\w+)`/mg);
 
 for my $edition (sort keys %install)
 {

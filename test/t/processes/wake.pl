@@ -74,8 +74,8 @@ is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs WHERE outcome IS NULL
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'jobs', 'the next INSERT wakes a worker, which delivers both rows');
 
-# The row trigger that docs/sql-reference.md recommends.
-my ($row_trigger) = slurp_file(source_dir() . '/docs/sql-reference.md') =~ /^(CREATE TRIGGER wake_rows .*?)^```/ms;
+# The row trigger that docs/sql/queues.md recommends.
+my ($row_trigger) = slurp_file(source_dir() . '/docs/sql/queues.md') =~ /^(CREATE TRIGGER wake_rows .*?)^```/ms;
 $node->safe_psql('postgres', <<'SQL' . $row_trigger =~ s/jobs/parted/gr);
 CREATE TABLE parted (id int PRIMARY KEY, payload jsonb) PARTITION BY RANGE (id);
 CREATE TABLE middle PARTITION OF parted DEFAULT PARTITION BY RANGE (id);
