@@ -386,8 +386,10 @@ kill_server() {
 	port=$(sed -n 4p "$WORK/$1/postmaster.pid")
 	# A stopped postmaster starts no further process.
 	kill -STOP "$postmaster"
+	until grep -q '^State:.T' "/proc/$postmaster/status"; do sleep 0.01; done
 	read -ra children <"/proc/$postmaster/task/$postmaster/children" || true
-	kill -9 "$postmaster" "${children[@]}"
+	# Kill the postmaster last.  Until then, a child that has exited stays a zombie, which kill still finds.
+	kill -9 "${children[@]}" "$postmaster"
 	for pid in "$postmaster" "${children[@]}"; do
 		while grep -qs '^State:.[^Z]' "/proc/$pid/status"; do sleep 0.01; done
 	done
