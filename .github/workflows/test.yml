@@ -1,4 +1,5 @@
-# Run the short tests of test/runs.txt on each supported version of PostgreSQL.
+# Run the short tests of test/runs.txt on each supported version of PostgreSQL, and the static checks and the long
+# tests on Debian's version.  All jobs run in parallel.
 name: test
 
 on:
@@ -37,3 +38,26 @@ jobs:
       - uses: actions/checkout@v4
       # The script takes the installed version, and installs the other packages.
       - run: script/test short
+
+  debian:
+    name: ${{ matrix.tests }}
+    runs-on: ubuntu-24.04
+    container:
+      image: debian:bookworm
+      # The long tests also mount file systems and create network namespaces.
+      options: --init --privileged --shm-size=4g
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        tests: [static, long queue, long views, long client]
+    env:
+      DEBIAN_FRONTEND: noninteractive
+    steps:
+      - name: Install Git
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+      - run: script/test ${{ matrix.tests }}
