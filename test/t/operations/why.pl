@@ -287,7 +287,11 @@ $session = session("BEGIN; INSERT INTO secret (id, payload) OVERRIDING SYSTEM VA
 is(why('secret', 100, 'other')->{cause}, 'gone', 'an uncommitted task is not revealed');
 is(why('secret', 100)->{cause}, 'uncommitted', 'the owner of the table learns of the task');
 $session->query_safe('ROLLBACK');
-is_cause('secret', $id, 'ready', qr/Ask as a member of role other/);
+
+# is_cause polls as a superuser, who always learns the real cause.
+wait_until($node, "SELECT cause = 'hidden' FROM ruststream.why('secret', '$id')");
+is(why('secret', $id)->{cause}, 'ready', 'a stranger to the subscription does not learn that a task is hidden');
+like(why('secret', $id)->{explanation}, qr/Ask as a member of role other/, 'the explanation names the role to use');
 as('postgres', 'GRANT other TO app');
 is_cause('secret', $id, 'hidden');
 sql('DROP POLICY nothing ON secret; CREATE POLICY reading ON secret FOR SELECT USING (true)');
