@@ -276,6 +276,17 @@ def test_the_library_behind_pgbouncer(db, pooler, work):
             assert connection.execute(SESSION_STATE).fetchall() == []
 
 
+def test_the_readme_of_the_package(db, python, tmp_path):
+    page = (Path(__file__).parents[2] / "src/python/README.md").read_text()
+    [code] = re.findall(r"^```python\n(.*?)^```", page, re.M | re.S)
+    (tmp_path / "shop.py").write_text(code)
+    apply, enqueue, work = re.findall(r"^python (.*)", page, re.M)
+    assert python(*apply.split()).wait() == 0
+    assert python(*enqueue.split()).wait() == 0
+    python(*work.split())
+    db.until("EXISTS (SELECT FROM invoice WHERE id = 7)")
+
+
 def test_the_documentation(db, python, tmp_path):
     """Save each block under the name in its first line, and run the commands and tests."""
     pages = Path(__file__).parents[2] / "docs/python"
