@@ -1,4 +1,7 @@
-"""Tasks whose writes commit together with the end of the task.  See docs/python/python.md.
+"""Run Python functions as background tasks, with PostgreSQL as the queue.
+
+A task's writes can commit in the transaction that marks the task as finished.  The
+guide is docs/python/python.md.  The package has these parts:
 
     api/          the calls of an application: define, apply and enqueue tasks
     testing.py    run_pending

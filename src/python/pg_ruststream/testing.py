@@ -49,10 +49,10 @@ def run_pending(
     """Run the due tasks, their retries and the waiting changes, until none is left.
 
     Everything happens in the connection's transaction, if one is open.  Return the
-    number of tasks that succeeded.  If a task has failed for good, raise its error at
+    number of tasks that succeeded.  If a task has become dead, raise its error at
     the end, unless raise_errors is false.
 
-    With delayed, then also run the tasks that wait for a later time, earliest first.
+    If delayed is true, also run the tasks that wait for a later time, earliest first.
     If those delay further tasks, only the next call runs them.
     """
     return run_blocking(_Drain(Blocking(adapt(connection))).run(delayed, raise_errors))

@@ -88,7 +88,7 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
 
 
 def retention(period: str | float | timedelta | None) -> None:
-    """Let apply set how long the ended tasks of all queues stay, by default one day.
+    """Set how long all queues keep finished tasks, by default one day.  apply stores it.
 
     The period is an interval such as "7 days", or seconds.  "0" keeps only dead tasks,
     and None keeps all forever.  Raise ValueError if the code has set another period.

@@ -30,10 +30,11 @@ registered: list[Callable[[Call], AbstractContextManager[None]]] = []
 
 
 def middleware(function: Middleware) -> Middleware:
-    """Register a generator function(call) that yields once, where the call happens.
+    """Register a function(call) that surrounds each enqueue and each attempt of a task.
 
-    It runs in the thread and context of the call, so it serves async calls too.  Raise
-    TypeError for any other kind of function.
+    The function must yield once, and the call happens at that point.  The function runs
+    in the thread and context of the call, so it serves async calls too.  Raise
+    TypeError unless it is a synchronous generator function.
     """
     if not inspect.isgeneratorfunction(function):
         raise TypeError("a middleware must be a def, not an async def, with one yield")

@@ -1,4 +1,4 @@
-"""The exceptions that decide how an attempt ends.
+"""The exceptions that a task raises to choose the outcome of an attempt.
 
 A reason is a string or an exception, and a delay is a number of seconds or a timedelta.
 The constructors raise TypeError for anything else.
@@ -30,7 +30,7 @@ class _WithReason(Exception):
 
 
 class Retry(_WithReason):
-    """Undo the transaction, and run it again after the delay or the backoff."""
+    """Roll back, and retry the task after the delay, by default the usual backoff."""
 
     def __init__(
         self, reason: str | BaseException = "", delay: float | timedelta | None = None
@@ -40,7 +40,7 @@ class Retry(_WithReason):
 
 
 class Snooze(Exception):
-    """Undo the transaction, and run it again after the delay.  No attempt counts."""
+    """Roll back, and run the task again after the delay without counting an attempt."""
 
     def __init__(self, delay: float | timedelta):
         super().__init__(delay)
@@ -48,15 +48,15 @@ class Snooze(Exception):
 
 
 class Discard(_WithReason):
-    """Undo the transaction, and end the task."""
+    """Roll back, and finish the task as discarded.  The worker does not retry it."""
 
 
 class DeadLetter(_WithReason):
-    """Undo the transaction, and make the task a dead letter."""
+    """Roll back, and make the task dead.  It runs again only if you redrive it."""
 
 
 class TransactionEnded(Exception):
-    """The handler has ended its transaction, or has tried to.  A retry would not help."""
+    """The handler has committed or rolled back, or tried to.  A retry would not help."""
 
     def __init__(self) -> None:
         super().__init__("a handler must not commit or roll back its transaction")

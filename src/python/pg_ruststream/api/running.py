@@ -39,15 +39,15 @@ def _required() -> Running:
 
 
 def delivery() -> Delivery:
-    """Return the delivery of the running handler.  Raise LookupError outside a handler."""
+    """Return the running task's current attempt.  Raise LookupError outside a task."""
     return _required().delivery
 
 
 def begin() -> Any:
     """Return the task's connection, whose transaction commits when the task returns.
 
-    The first call waits for the pool.  Raise LookupError outside a task, and TypeError
-    in an async task.
+    The first call waits for a free connection and starts the transaction, so do slow
+    work before it.  Raise LookupError outside a task, and TypeError in an async task.
     """
     return _required().begin_blocking()
 

@@ -177,8 +177,10 @@ class Task(Handler, Generic[P]):
     ) -> str | None:
         """Add a task in the transaction of a connection or session.
 
-        Return its id, or None if its unique key is taken.  Raise LookupError if the
-        queue was not applied, and TypeError or ValueError for bad arguments.
+        Workers see the task when you commit, and a rollback removes it.  Return the
+        task's id, or None if another task has the same unique key.  Raise LookupError
+        if apply has not created the queue yet, and TypeError or ValueError for bad
+        arguments.
         """
         return self._publish(connection, [self.payload(args, kwargs)])[0]
 
@@ -436,11 +438,11 @@ def _task_id(id: str | int) -> str:
 
 
 def cancel(connection: Any, id: str | int, reason: str | None = None) -> bool:
-    """End a waiting, running or dead task, in the transaction of a connection or session.
+    """Cancel a waiting, running or dead task, in the transaction of a connection or session.
 
-    Return false if there is no such task.  After true and a commit, the task's
-    transaction never commits.  The id can also be that of a result in Django, whose
-    random part is not checked.
+    Return false if there is no such task.  If the result is true and you commit, the
+    task's own transaction can no longer commit.  You can also pass the id of a Django
+    result, but this function does not check the random part of that id.
     """
     with _needing_table():
         return callers.query(connection, CANCEL, [_task_id(id), reason])[0][0]
@@ -458,7 +460,8 @@ async def cancel_async(
 def unschedule(connection: Any, name: str) -> bool:
     """Delete a task's schedule, in the transaction of a connection or session.
 
-    Return false unless Task.schedule has made it.  A task that it has enqueued still runs.
+    Return false if Task.schedule has not created a schedule with this name.  If the
+    schedule has already enqueued a task, that task still runs.
     """
     with _needing_table():
         return callers.query(connection, schedules.DELETE, [name])[0][0]

@@ -165,10 +165,10 @@ def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
 def run_pending(*, delayed: bool = False, raise_errors: bool = True) -> int:
     """Run the due tasks, their retries and the waiting changes in a test.
 
-    Return the number of tasks that succeeded.  If a task has failed for good, raise its
+    Return the number of tasks that succeeded.  If a task has become dead, raise its
     error at the end, unless raise_errors is false.
 
-    With delayed, then also run the tasks that wait for a later time, earliest first.
+    If delayed is true, also run the tasks that wait for a later time, earliest first.
     If those delay further tasks, only the next call runs them.
     """
     if immediate.replaces_postgresql():

@@ -14,9 +14,11 @@ from . import immediate
 class Derive(Operation):
     """Keep an existing materialized view fresh, or a new table equal to a query.
 
-    The query becomes the view TABLE_view.  With old_query, the table already exists, and
-    stays in both directions.  The other arguments are those of ruststream.derive.  This
-    needs the extension ruststream_derive, which migrate creates or asks for.
+    The query becomes the view TABLE_view.  To change the query of an existing table,
+    pass the former one as old_query.  Reversing the migration then keeps the table.
+
+    The other arguments are those of ruststream.derive.  This needs the extension
+    ruststream_derive, which migrate creates or asks for.
     """
 
     # If derive fails, the view must not stay, even in a migration that is not atomic.

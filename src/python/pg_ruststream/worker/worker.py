@@ -49,14 +49,15 @@ _FREE_CONNECTIONS = """
 
 
 class Worker:
-    """Runs up to `concurrency` tasks at a time, of all queues or of the named ones.
+    """Run up to `concurrency` tasks at a time, from all queues or the named ones.
 
     The database is a URL, an engine of SQLAlchemy, or an Adapter.  The tasks share
     pool_size connections.  The worker has two more, and in the plain edition up to four
-    for SQL handlers.  It works either in `run` or during "async with".  When it stops,
-    the running tasks get `grace` seconds.
+    for SQL handlers.  Start the worker with `run` or "async with".  When the worker
+    stops, the running tasks get `grace` seconds to finish.
 
-    The tasks run in this process, so it cannot end a def.  The commands can.
+    This worker runs synchronous tasks in threads, which Python cannot interrupt.  If
+    you need timeouts for them, use "python -m pg_ruststream work" instead.
     """
 
     def __init__(
