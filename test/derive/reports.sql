@@ -29,6 +29,22 @@ CREATE VIEW report_of_two_tables AS
 	JOIN shop ON id = shop;
 COMMENT ON VIEW report_of_two_tables IS 'shop, day';
 
+-- Calendars that move with the clock.
+CREATE VIEW report_until_today AS
+	SELECT id AS shop, calendar.day, minutes
+	FROM shop CROSS JOIN (SELECT current_date - i AS day FROM generate_series(0, 29) AS i) AS calendar
+	LEFT JOIN daily ON daily.shop = id AND daily.day = calendar.day;
+CREATE VIEW report_until_now AS
+	SELECT id AS shop, moment::date AS day, minutes
+	FROM shop CROSS JOIN generate_series(now() - interval '29 days', now(), '1 day') AS moment
+	LEFT JOIN daily ON daily.shop = id AND daily.day = moment::date;
+
+-- A visit's age changes with the clock, so no change can be traced to it.
+CREATE VIEW report_by_age AS
+	SELECT id AS shop, age, minutes
+	FROM shop CROSS JOIN generate_series(0, 29) AS age
+	LEFT JOIN daily ON daily.shop = id AND current_date - daily.day = age;
+
 -- This series does not divide the visits, so it stays out of the key.
 CREATE VIEW thresholds AS
 	SELECT id, bound, (SELECT count(*) FROM visit WHERE shop = id AND minutes > bound) FROM shop, generate_series(1, 9) AS bound;

@@ -537,13 +537,46 @@ rewrite_coalesce(CoalesceExpr *coalesce, const Use *use)
 	return term != NULL ? rs_term_collate(term, coalesce->coalescecollid) : NULL;
 }
 
+/* Return true if a call reads no row, like that of a calendar.  No route joins such a series. */
+static bool
+is_series(Node *call)
+{
+	return call != NULL && IsA(call, FuncExpr) && ((FuncExpr *) call)->funcretset &&
+		   bms_is_empty(rs_term_relations(call));
+}
+
+/*
+ * Return true if a mapping might read the clock for a term.  It never computes a term of a series,
+ * but only takes an equal one.  So a calendar may begin at current_date.
+ */
+static bool
+needs_clock(Node *term, const RsFacts *facts)
+{
+	const OpExpr *test = (OpExpr *) term;
+	Bitmapset *relations;
+
+	if (!rs_has_clock(term) || is_series(term))
+		return false;
+	/* A route can compute one side of an equality without the other. */
+	if (IsA(term, OpExpr) && get_mergejoin_opfamilies(test->opno) != NIL &&
+		(needs_clock(linitial(test->args), facts) || needs_clock(lsecond(test->args), facts)))
+		return true;
+	relations = rs_term_relations(term);
+	for (int id = -1; (id = bms_next_member(relations, id)) >= 0;)
+	{
+		if (is_series(rs_trace_call(facts, id)))
+			return false;
+	}
+	return true;
+}
+
 /* Return a complete term, or fail if a mapping cannot repeat its result. */
 static Node *
 check_term(Node *term, const Use *use)
 {
 	if (contain_volatile_functions(term))
 		return fail(use, "column %s is computed by a volatile function");
-	if (rs_has_clock(term))
+	if (needs_clock(term, use->search->facts))
 		return fail(use, "column %s is computed from the clock");
 	return term;
 }
