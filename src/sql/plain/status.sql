@@ -593,7 +593,9 @@ BEGIN
 		CONTINUE WHEN first_rows IS NULL;
 		RETURN QUERY
 			SELECT DISTINCT ON (r.id)
-				l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END, r.attempt,
+				l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END,
+				-- With leases and advisory locks, the claim has already stored the number of the next attempt.
+				GREATEST(r.attempt - CASE WHEN r.lease IS NULL AND r.key IS NULL THEN 0 ELSE 1 END, 1),
 				coalesce(a.xact_start, clock_timestamp()), nullif(r.lease, 'infinity'), 1
 			FROM jsonb_to_recordset(first_rows)
 					AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)

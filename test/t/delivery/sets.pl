@@ -100,6 +100,16 @@ for my $name (qw(postgres plain))
 	is(sql($statements), '1', "$name: it needs one statement on the queue for 50 rows");
 	is(sql('SELECT count(*) FROM ruststream.running_delivery WHERE id::int > 6'), '0', "$name: they no longer run");
 
+	is( sql(refill(2)
+			  . "UPDATE jobs SET id = id + 100, attempt = id; $claim
+			SELECT attempt FROM ruststream.running_delivery WHERE id::int > 100 ORDER BY id"),
+		"1\n2",
+		"$name: running_delivery shows the running attempt of a leased task");
+	is( sql("UPDATE jobs SET group_name = 'other';
+			SELECT FROM held, ruststream.settle('jobs', id, lease => lease); $outcomes"),
+		'completed completed',
+		"$name: a task keeps its lease if it moves to another group while it runs");
+
 	is(errors_of(<<'SQL'), '22004 22004 22004 22023 22P02 22P02 42704 22023 42501', "$name: it refuses bad calls");
 SELECT ruststream.ack_many(NULL, '{}', '{}');
 SELECT ruststream.ack_many('jobs', NULL, '{}');
