@@ -11,6 +11,7 @@
 DO $$
 DECLARE
 	schemas pg_catalog.oid[] := ARRAY[to_regnamespace('ruststream'), to_regnamespace('ruststream_internal')];
+	ours pg_catalog.text[];
 	object pg_catalog.text;
 	follows boolean;
 	grantee pg_catalog.text;
@@ -36,12 +37,18 @@ BEGIN
 			HINT = 'Drop it, or move it to another schema.';
 	END IF;
 
-	-- A role named ruststream creates its objects in our schema.  As members of the extension, its tables would be
+	-- A role named ruststream creates its objects in our schema.  As members of the extension, its objects would be
 	-- missing from dumps, and its SECURITY DEFINER functions would run as a superuser.
+	ours := ruststream_internal.public_objects();
 	SELECT pg_describe_object(o.class, o.id, 0) INTO object
 	FROM (SELECT tableoid, oid, relnamespace FROM pg_class
 			WHERE relkind IN ('r', 'p', 'm', 'f', 'S') AND relname <> 'schedule'
-			UNION ALL SELECT tableoid, oid, pronamespace FROM pg_proc WHERE prosecdef) AS o (class, id, schema)
+				OR relkind IN ('v', 'c') AND (pg_identify_object(tableoid, oid, 0)).identity <> ALL (ours)
+			UNION ALL SELECT tableoid, oid, pronamespace FROM pg_proc
+			WHERE prosecdef OR (pg_identify_object(tableoid, oid, 0)).identity <> ALL (ours)
+			UNION ALL SELECT tableoid, oid, typnamespace FROM pg_type
+			WHERE typelem = 0 AND typrelid = 0 AND (pg_identify_object(tableoid, oid, 0)).identity <> ALL (ours))
+			AS o (class, id, schema)
 	WHERE o.schema = 'ruststream'::regnamespace
 	ORDER BY o.id DESC LIMIT 1; -- a table rather than its sequence
 	IF FOUND THEN

@@ -68,6 +68,8 @@ DECLARE
 	schemas pg_catalog.oid[] := ARRAY['ruststream'::regnamespace, internal];
 	old_objects pg_catalog.oid[] := '{}';
 	old_routines pg_catalog.tid[]; -- a routine gets a new TID in pg_proc when it is replaced
+	public_objects pg_catalog.text[] := '{}'; -- the identities of our routines and types in the schema ruststream
+	namesake pg_catalog.text; -- a user's routine with one of our names
 	executors pg_catalog.text; -- the roles that may execute all routines
 	command pg_catalog.text;
 BEGIN

@@ -1,12 +1,40 @@
 
 /*
- * Drop the routines that this version has not replaced, before comments.sql finds routines by their names.
- * Keep those of users, because a role named ruststream creates its functions in this schema.
+ * Tell our public objects from those of users, because a role named ruststream creates its objects in our schema.
+ * Then drop the routines that this version has not replaced, before comments.sql finds routines by their names.
  */
+
+-- An object is ours if this run or an earlier one has created it.  A table or a view is found by its row type.
+public_objects := ARRAY(
+	SELECT i.identity
+	FROM (SELECT p.tableoid, p.oid, p.pronamespace FROM pg_proc AS p
+			UNION ALL SELECT t.tableoid, t.oid, t.typnamespace FROM pg_type AS t WHERE t.typelem = 0)
+			AS o (class, id, schema)
+		CROSS JOIN pg_identify_object(o.class, o.id, 0) AS i
+	WHERE o.schema = 'ruststream'::regnamespace AND (o.id <> ALL (old_objects) OR i.identity = ANY (public_objects))
+	ORDER BY 1);
+
+-- Keep the list for upgrades and for the move to the extension.  A function also survives a dump without data.
+EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() RETURNS text[] '
+	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
+	format('SELECT %L::pg_catalog.text[]', public_objects));
+
+SELECT p.oid::regprocedure INTO namesake FROM pg_proc AS p
+WHERE p.pronamespace = 'ruststream'::regnamespace
+	AND (pg_identify_object(p.tableoid, p.oid, 0)).identity <> ALL (public_objects)
+	AND p.proname IN (
+		SELECT o.proname FROM pg_proc AS o WHERE o.pronamespace = p.pronamespace AND o.ctid <> ALL (old_routines))
+	AND p.proname !~ '^([a-z]+_[0-9]+|install)$' -- old_routines omits these names
+ORDER BY p.oid LIMIT 1;
+IF FOUND THEN
+	RAISE duplicate_function USING
+		MESSAGE = format('routine %s has a name that ruststream uses', namesake),
+		HINT = 'Rename it, or move it to another schema.';
+END IF;
+
 command := (SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ') FROM pg_proc AS p
-	WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects) AND (p.pronamespace = internal
-		OR p.proname IN (SELECT o.proname FROM pg_proc AS o
-			WHERE o.pronamespace = p.pronamespace AND o.ctid <> ALL (old_routines))));
+	WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects)
+		AND (p.pronamespace = internal OR (pg_identify_object(p.tableoid, p.oid, 0)).identity = ANY (public_objects)));
 IF command IS NOT NULL THEN
 	EXECUTE command;
 END IF;

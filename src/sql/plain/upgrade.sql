@@ -29,6 +29,7 @@ ELSE
 		EXECUTE command;
 	END LOOP;
 
+	public_objects := ruststream_internal.public_objects();
 	old_objects := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.pronamespace = ANY (schemas)
 		UNION ALL SELECT c.oid FROM pg_class AS c WHERE c.relnamespace = ANY (schemas)
 		UNION ALL SELECT t.oid FROM pg_type AS t WHERE t.typnamespace = ANY (schemas)) || schemas;
@@ -46,8 +47,8 @@ ELSE
 	/*
 	 * The steps of each version belong here, oldest first: IF installed < '{0,4}' THEN ALTER TABLE ..; END IF;
 	 *
-	 * A step changes tables and types.  It also drops what CREATE OR REPLACE cannot change, and public routines whose
-	 * names are no longer used.  A running CALL finishes its time slice with the old code, so only append columns.
+	 * A step changes tables and types.  It also drops what CREATE OR REPLACE cannot change.  A running CALL finishes
+	 * its time slice with the old code, so only append columns.
 	 */
 END IF;
 

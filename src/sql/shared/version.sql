@@ -32,6 +32,8 @@ BEGIN
 				SELECT c.oid::regclass AS name, c.relkind = 'v' AS is_view,
 					c.oid = awaited OR c.relkind = 'v' AND views_first AS waits
 				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v')
+					-- Skip the objects that other roles have created there, because we cannot lock them.
+					AND pg_has_role(c.relowner, 'USAGE')
 					-- A role named ruststream creates its views in our schema.  They must keep this option.
 					AND NOT EXISTS (
 						SELECT FROM pg_options_to_table(c.reloptions) AS o WHERE o.option_name = 'check_option')

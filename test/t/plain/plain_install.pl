@@ -219,6 +219,19 @@ $next =~
   s/^(?=CREATE OR REPLACE FUNCTION ruststream.version)/CREATE OR REPLACE FUNCTION ruststream_internal.added() RETURNS int RETURN 1;\n/m
   or die;
 $next =~ s/FUNCTION ruststream_internal.publishing\(.*?^BEGIN\n\K/PERFORM ruststream_internal.added();\n/ms or die;
+my $variant = 'CREATE FUNCTION ruststream.pause(int) RETURNS int RETURN 1';
+is( run_as('app', 'BEGIN', $variant, $script),
+	'ERROR:  routine ruststream.pause(integer) has a name that ruststream uses',
+	"the file does not drop a user's function that has one of our names");
+my $previous = $script =~ s/^(?=CREATE OR REPLACE FUNCTION ruststream.version)/$variant;\n/mr;
+$previous =~ s/^COMMENT ON FUNCTION ruststream.pause\K(?=\s)/(text)/m;
+is(run_as('app', $previous, 'SELECT ruststream.pause(1)'), '1', 'the previous version has a variant of pause');
+is( run_as(
+		$superuser, 'BEGIN',
+		'CREATE VIEW ruststream.report AS SELECT 1',
+		'ALTER VIEW ruststream.report OWNER TO stranger', $script),
+	'',
+	"the file skips another role's view");
 run_as(
 	'app',
 	'TRUNCATE handled',
@@ -226,7 +239,7 @@ run_as(
 		(   "CREATE FUNCTION $_ RETURNS int RETURN 1",
 			"REVOKE ALL ON FUNCTION $_ FROM PUBLIC, stranger",
 			"GRANT EXECUTE ON FUNCTION $_ TO publisher, monitor")
-	} qw{ruststream_internal.obsolete() ruststream.pause(int) ruststream.of_the_user()});
+	} qw{ruststream_internal.obsolete() ruststream.of_the_user()});
 run_as(
 	'app',
 	'CREATE VIEW ruststream.checked AS TABLE handled WITH CHECK OPTION',

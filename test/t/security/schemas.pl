@@ -120,7 +120,12 @@ for my $statement ($plant, 'CREATE TABLE ruststream_internal.derived ()', 'CREAT
 		qr/ERROR: .* belongs to another role/,
 		"the move refuses a stranger's $statement");
 }
-for my $statement ('CREATE TABLE ruststream.invoice ()',
+for my $statement (
+	'CREATE TABLE ruststream.invoice ()',
+	'CREATE VIEW ruststream.invoice AS SELECT 1',
+	'CREATE TYPE ruststream.invoice AS (i int)',
+	'CREATE DOMAIN ruststream.invoice AS int',
+	'CREATE FUNCTION ruststream.pause(int) RETURNS int RETURN 1',
 	'CREATE FUNCTION ruststream.total() RETURNS int SECURITY DEFINER RETURN 1')
 {
 	like(
