@@ -111,3 +111,22 @@ def test_conflicts_in_a_handler_are_bounded(db, work, caplog):
     db.until(lambda: len(db.failures()) == 2)
     assert (starts, db.tasks("outcome")) == (["once"] + ["twice"] * 10, ["dead", None])
     assert "no attempt: its transaction had a conflict (40P01)" in caplog.text
+
+
+def test_conflicts_with_row_locks_cost_no_attempt_but_are_bounded(db, work):
+    db.execute(
+        "SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL,"
+        " retry_delay => '1 h'); INSERT INTO q (payload) VALUES ('2'), ('99')"
+    )
+    starts = []
+
+    @pg_ruststream.handler("q")
+    def handle(connection, row):
+        starts.append(row["id"])
+        if starts.count(row["id"]) <= row["payload"]:
+            connection.execute("DO 'BEGIN RAISE deadlock_detected; END'")
+
+    work(concurrency=1)
+    db.until("bool_and(outcome IS NOT NULL OR attempt > 1) FROM q")
+    assert sorted(starts) == [1] * 3 + [2] * 10
+    assert db.failures("sqlstate") == ["40P01"]

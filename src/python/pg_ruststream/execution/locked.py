@@ -2,7 +2,8 @@
 
     BEGIN; claim; SAVEPOINT; guard; handler; ack; RELEASE; COMMIT
 
-A failure is settled after the rollback to the savepoint.
+A failure is settled after the rollback to the savepoint.  After a conflict with another
+session, the whole transaction rolls back, so the task loses no attempt.
 """
 
 from typing import Any
@@ -11,9 +12,15 @@ from psycopg.pq import TransactionStatus
 
 from ..database.adapters import AsyncAdapter, sqlstate
 from ..database.pool import Permits, wait
+from ..logs import log
 from .attempts import Attempt, Observer
-from .deliveries import READ_ONLY, Subscription
+from .conflicts import Conflicts
+from .deliveries import READ_ONLY, Subscription, label
 from .failures import Failure, fail, log_failure
+
+
+class _HandBack(Exception):
+    """Rolls back the transaction of a claim."""
 
 
 class LockedQueue:
@@ -24,6 +31,7 @@ class LockedQueue:
         # Failures that the row's next delivery reports, because they ended the transaction.
         self.unreported: dict[str, BaseException] = {}
         self.running: dict[str, Attempt] = {}
+        self.conflicts = Conflicts()
 
     async def deliver(
         self, adapter: AsyncAdapter, permits: Permits, observer: Observer
@@ -76,13 +84,32 @@ class LockedQueue:
                         return attempt, await self.settle(adapter, connection, attempt)
                     finally:
                         del self.running[id]
+        except _HandBack:
+            assert attempt
+            return attempt, False
         except Exception as error:
             if not attempt or not attempt.is_acked or sqlstate(error) is None:
                 raise
             # COMMIT has failed, for example on a deferred constraint on a node of Citus.
-            attempt.error = self.unreported[attempt.delivery.id] = error
+            attempt.error = error
+            if not self.excuse(attempt):
+                self.unreported[attempt.delivery.id] = error
             return attempt, False
         return None
+
+    def excuse(self, attempt: Attempt) -> bool:
+        """Count and log a conflict.  Return false if the error is an ordinary failure."""
+        delivery, code = attempt.delivery, sqlstate(attempt.error)
+        if delivery.id in self.unreported or not attempt.may_repeat_after(code):
+            return False
+        if not self.conflicts.excuse(delivery):
+            return False
+        log.warning(
+            "%s loses no attempt: its transaction had a conflict (%s)",
+            label(delivery),
+            code,
+        )
+        return True
 
     async def settle(
         self, adapter: AsyncAdapter, connection: Any, attempt: Attempt
@@ -93,6 +120,8 @@ class LockedQueue:
             return True
         if attempt.is_stopped:  # The rollback hands the row back.
             raise RuntimeError("the worker has stopped the task")
+        if self.excuse(attempt):
+            raise _HandBack
         self.unreported[delivery.id] = error
         if adapter.status(connection) != TransactionStatus.INTRANS:
             return False

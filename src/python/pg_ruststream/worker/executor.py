@@ -15,6 +15,7 @@ from collections.abc import Hashable
 from concurrent.futures import Future
 from typing import Any
 
+from ..execution.conflicts import MAX_CONFLICTS, Conflicts
 from ..execution.failures import Failure
 from ..logs import log
 from .jobs import Ending, Interrupted, Job, Reason, State
@@ -36,9 +37,6 @@ CLEANUP = 3  # between the exception that stops a task and SIGKILL
 _TICK = 0.1  # the precision of timeouts
 _EXTENSION_WAIT = 2
 
-_MAX_CONFLICTS = 10  # The tenth conflict of an attempt is an ordinary failure.
-_MAX_COUNTED_ATTEMPTS = 10_000
-
 
 class Executor(ABC):
     """The rules that do not depend on where the runners are."""
@@ -48,7 +46,7 @@ class Executor(ABC):
         self.jobs: dict[int, Job] = {}
         self.waiting: list[Job] = []  # for their keys, or for a runner
         self.held_keys: Counter[Hashable] = Counter()
-        self.conflicts: dict[Hashable, int] = {}  # by attempt, the latest one last
+        self.conflicts = Conflicts()
         # The statements that record interruptions, with the name of their subscription.
         self.interruptions: deque[tuple[str, str]] = deque()
         self.ticked_at = time.monotonic()
@@ -186,16 +184,12 @@ class Executor(ABC):
 
     def on_conflict(self, job: Job, failure: Failure) -> None:
         """Hand back a task whose transaction has failed because of another session."""
-        attempt = job.subscription.name, job.delivery.id, job.delivery.attempt
-        count = self.conflicts.pop(attempt, 0) + 1
-        if count == _MAX_CONFLICTS:
-            job.error = RuntimeError(f"{count} conflicts in a row: {failure.reason}")
+        if not self.conflicts.excuse(job.delivery):
+            reason = f"{MAX_CONFLICTS} conflicts in a row: {failure.reason}"
+            job.error = RuntimeError(reason)
             job.failure = failure
             self.finish(job, Ending.FAILED)
             return
-        self.conflicts[attempt] = count
-        if len(self.conflicts) > _MAX_COUNTED_ATTEMPTS:
-            del self.conflicts[next(iter(self.conflicts))]
         self.hand_back(job, f"its transaction had a conflict ({failure.sqlstate})")
 
     def on_stopped(self, job: Job) -> None:
