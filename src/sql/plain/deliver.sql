@@ -596,6 +596,7 @@ DECLARE
 	has_leases boolean := queue.locked_until_column IS NOT NULL;
 	result ruststream_internal.state;
 	error ruststream_internal.error;
+	violated pg_catalog.text;
 BEGIN
 	state.is_undone := false;
 	state.is_idle := false;
@@ -676,7 +677,8 @@ BEGIN
 EXCEPTION
 	WHEN OTHERS OR assert_failure OR query_canceled THEN
 		GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
-			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
+			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT,
+			violated = CONSTRAINT_NAME;
 		state.is_undone := true;
 		state.recorded_rows := NULL;
 		IF error.code = '55P03' AND state.step = 'settle' AND NOT is_open THEN
@@ -702,6 +704,7 @@ EXCEPTION
 			END IF;
 		ELSE
 			state.error := error;
+			state.is_caller_refused := violated = 'ruststream_no_superuser';
 		END IF;
 		IF state.step <> 'handle' THEN
 			state.deliveries := NULL;

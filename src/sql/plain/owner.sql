@@ -61,6 +61,7 @@ BEGIN
 		CONTINUE WHEN foreign_object.owner = role OR ruststream_internal.may_be_superuser(foreign_object.owner);
 		RAISE insufficient_privilege USING
 			MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			CONSTRAINT = 'ruststream_no_superuser', -- step() recognizes the error by this name
 			DETAIL = format('Role %I is or can become a superuser, but %s belongs to %I.', role,
 				pg_describe_object(foreign_object.catalog, foreign_object.id, 0), foreign_object.owner),
 			HINT = CASE WHEN ruststream_internal.may_be_superuser(ruststream_internal.owner())

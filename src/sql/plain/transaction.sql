@@ -40,7 +40,26 @@ BEGIN
 	END IF;
 END $$;
 
--- Raise the extension's error if our procedure "name" cannot commit.  Otherwise this COMMIT fails with another message.
+-- Return the message, in the session's language, with which the server refuses a COMMIT in a function or a block.
+CREATE OR REPLACE FUNCTION ruststream_internal.commit_refusal()
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+	RETURN NULL;
+EXCEPTION
+	WHEN invalid_transaction_termination THEN
+		RETURN SQLERRM;
+END $$;
+
+/*
+ * Raise the extension's error if our procedure "name" cannot commit.
+ *
+ * SQL cannot ask whether it may commit, so try it.  This COMMIT always fails, if only because of its subtransaction.
+ * Both causes have the same SQLSTATE, so compare the error with one whose cause is known.
+ */
 CREATE OR REPLACE PROCEDURE ruststream_internal.refuse_block(name text)
 LANGUAGE plpgsql
 AS $$
@@ -48,7 +67,7 @@ BEGIN
 	COMMIT;
 EXCEPTION
 	WHEN invalid_transaction_termination THEN
-		IF SQLERRM OPERATOR(pg_catalog.=) 'invalid transaction termination' THEN
+		IF SQLERRM OPERATOR(pg_catalog.=) ruststream_internal.commit_refusal() THEN
 			RAISE active_sql_transaction USING
 				MESSAGE = pg_catalog.format('ruststream.%s cannot be called inside a transaction block', name),
 				HINT = 'CALL it outside of BEGIN .. COMMIT and functions.';

@@ -53,7 +53,7 @@ BEGIN
 		END IF;
 		-- If this caller is refused, other roles can still deliver.
 		IF problem IS DISTINCT FROM ruststream_internal.recall(id, 'problem')
-			AND problem NOT LIKE '%must not run as a superuser'
+			AND state.is_caller_refused IS NOT true
 		THEN
 			PERFORM ruststream_internal.remember(id, 'problem', problem);
 		END IF;
@@ -63,6 +63,7 @@ BEGIN
 		state.cursor := NULL;
 		state.broken_at := clock_timestamp();
 		state.error := NULL;
+		state.is_caller_refused := NULL;
 	ELSIF problem IS NULL AND state.has_claimed AND ruststream_internal.recall(id, 'problem') IS NOT NULL THEN
 		PERFORM ruststream_internal.remember(id, 'problem', NULL);
 	END IF;

@@ -380,11 +380,35 @@ is( run_as(
 	"it is refused once an ordinary role owns $_"
 ) for 'TABLE jobs', 'TABLE part', 'SCHEMA ruststream_internal', 'FUNCTION handle';
 
+like(run_as($superuser, <<'SQL'), qr/\At\nWARNING: .* as a superuser/, 'work shows its refusal to no other role');
+ALTER TABLE jobs OWNER TO stranger;
+CALL ruststream.work('0 s');
+ALTER TABLE jobs OWNER TO CURRENT_USER;
+SELECT ruststream_internal.recall(id, 'problem') IS NULL FROM ruststream_internal.subscription WHERE name = 'jobs';
+SQL
+
 is(run_as($superuser, <<'SQL'), $refused, "a superuser's redrive refuses an ordinary role's queue");
 SELECT FROM ruststream.subscribe('lent', ruststream.create_queue('lent', groups => true, retention => '0'), NULL, dead_letter => 'lost');
 INSERT INTO lent (group_name) VALUES ('lost');
 ALTER TABLE lent OWNER TO stranger;
 SELECT ruststream.redrive('lent');
 SQL
+
+# ---------------------------------------------------------- translated messages
+
+SKIP:
+{
+	# With LANGUAGE, the server needs no German locale.
+	local $ENV{LANGUAGE} = 'de';
+	$node->restart;
+	my $in_german = sub { return ($node->psql('postgres', "SET lc_messages = 'C.UTF-8'; $_[0]"))[2] };
+	skip 'the server does not translate its messages', 2 if $in_german->('SELECT 1 / 0') !~ /FEHLER/;
+
+	is($in_german->(q{CALL ruststream.drain('jobs')}), '', 'drain works in another language');
+	like(
+		$in_german->(q{BEGIN; CALL ruststream.drain('jobs')}),
+		qr/cannot be called inside a transaction block/,
+		'drain recognizes a transaction block in another language');
+}
 
 done_testing();
