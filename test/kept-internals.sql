@@ -12,6 +12,7 @@ SELECT subscription, kind, queue, owner, state, explanation, workers, workers_wa
 	capped, oldest, rate, delivered, failed, last_error, last_error_at, progress, time_left, last_periodic_refresh_at
 FROM ruststream_internal.full_status;
 SELECT subscription, target, view, key, target_lag, refresh_interval FROM ruststream_internal.visible_target;
+SELECT subscription_id, statement, missing FROM ruststream_internal.definition;
 SELECT id, name, kind, queue, workers, paused, owner, is_own, is_claimed, is_reassigned, address, target
 FROM ruststream_internal.visible_subscription;
 SELECT ready FROM ruststream_internal.depth(1) WHERE false;

@@ -16,6 +16,8 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import connection
 
+from ..api.extension import HAS_VIEWS
+
 # The views that read a relation, or only one of its columns.
 READERS = """
 SELECT DISTINCT c.oid::regclass::text
@@ -72,13 +74,14 @@ UNION ALL SELECT format('GRANT %%s %%s ON %%s TO %%s %%s', privilege_type, colum
     FROM ({PRIVILEGES}) AS p, v
 """
 
-# The targets of a view, each with its statement of ruststream.definitions().
+# Each derived view and its target, with the statement of ruststream.definitions().
 DERIVED = """
-SELECT s.target::text, d
-FROM ruststream_internal.visible_subscription AS s, unnest(%(calls)s::text[]) AS d
-WHERE strpos(d, format('ruststream.derive(target => %%L,', s.target)
-    || CASE WHEN s.target = %(name)s::regclass THEN ''
-        ELSE format(' view => %%L,', %(name)s::text) END) > 0
+SELECT t.view::text, t.target::text, d.statement
+FROM ruststream_internal.visible_target AS t
+    JOIN ruststream_internal.visible_subscription AS s ON s.target = t.target
+    JOIN ruststream_internal.definition AS d ON d.subscription_id = s.id
+WHERE d.missing IS NULL
+ORDER BY s.id
 """
 
 
@@ -115,14 +118,17 @@ def _keeping_settings() -> Iterator[None]:
         query("SELECT set_config(%(name)s, %(value)s, false)", name=name, value=value)
 
 
-def _save(name: str, calls: list[str], saved: dict[str, View]) -> None:
-    """Add a view to `saved`, behind all views that depend on it."""
+def _save(name: str, calls: list[tuple[str, str, str]], saved: dict[str, View]) -> None:
+    """Add a view to `saved`, behind all views that depend on it.
+
+    `calls` has the rows of DERIVED.
+    """
     if name in saved:
         return
     [(kind, owner, is_own, create)] = query(VIEW, name=name)
     if not is_own:
         raise CommandError(f"Only its owner {owner} can create the view {name} again.")
-    derived = query(DERIVED, name=name, calls=calls)
+    derived = [(target, call) for view, target, call in calls if name in (view, target)]
     # derive may convert the columns of a target, so its readers must be dropped too.
     for relation in [name, *(target for target, _ in derived)]:
         for reader in readers(relation):
@@ -147,9 +153,11 @@ def dropped(columns: list[tuple[int, str]]) -> Iterator[None]:
     """Surround a change of these columns, each given by its table's OID and its name."""
     saved: dict[str, View] = {}
     with _keeping_settings():
-        # The server then qualifies all names, as definitions does.
+        # The server then qualifies all names and writes intervals as definitions does.
         query("SET search_path = pg_catalog, pg_temp")
-        calls = [call for (call,) in query("SELECT ruststream.definitions()")]
+        query("SET IntervalStyle = postgres")
+        [(has_views,)] = query(HAS_VIEWS)
+        calls = query(DERIVED) if has_views else []
         for oid, column in columns:
             [(table,)] = query("SELECT %(oid)s::regclass::text", oid=oid)
             for name in readers(table, column):
