@@ -21,6 +21,7 @@ else:
     (here / "pg_ruststream" / "ruststream.sql").write_bytes(script)
     control = (top / "ruststream.control").read_text()
     version = re.findall(r"default_version = '(.*)'", control)[0]
+    (here / "pg_ruststream" / "version.txt").write_text(version)
 
 # In pyproject.toml, setuptools 77 and its predecessors want different forms of the licence.
 setup(version=version, license="PostgreSQL")

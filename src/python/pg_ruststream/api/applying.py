@@ -49,14 +49,14 @@ def install(connection: Any) -> None:
     )
     if has_extension:
         return
-    script = files("pg_ruststream").joinpath("ruststream.sql").read_text("utf-8")
+    package = files("pg_ruststream")
     if is_installed:
         # The script waits for all running deliveries, so do not run it needlessly.
         [(installed,)] = execute(connection, "SELECT ruststream.version()")
-        packaged = re.findall(r"installing .*?'(.*?)'", script)[0]
+        packaged = package.joinpath("version.txt").read_text("utf-8")
         if _numbers(installed) >= _numbers(packaged):
             return
-    execute(connection, script)
+    execute(connection, package.joinpath("ruststream.sql").read_text("utf-8"))
 
 
 def _numbers(version: str) -> list[int]:
