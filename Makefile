@@ -75,7 +75,6 @@ REGRESS_PREP = refuse-root
 endif
 
 PG_CONFIG ?= pg_config
-PGXS := $(shell $(PG_CONFIG) --pgxs)
 
 # Do not build bitcode, because inlining these functions into JIT code gains nothing.  So clang
 # is not needed.  "make with_llvm=yes" builds it anyway.
@@ -88,6 +87,7 @@ endif
 CLIENT_GOALS = client install-client uninstall-client clean-client deb dist plain print-plain
 .PHONY: $(CLIENT_GOALS)
 ifneq ($(filter-out $(CLIENT_GOALS),$(or $(MAKECMDGOALS),all)),)
+PGXS := $(shell $(PG_CONFIG) --pgxs)
 include $(PGXS)
 endif
 
