@@ -28,7 +28,12 @@ def mail(customer):
 PYTHON
 close $module;
 
-$ENV{PYTHONPATH} = "$directory:$FindBin::Bin/../../src/python";
+# pip builds in the source tree, so take the lock of PythonTest.pm.
+my @pip = qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --target);
+system('flock', "$ENV{RUSTSTREAM_TEMPLATES}/python.lock", @pip, "$directory/packages", "$FindBin::Bin/../../src/python")
+  == 0
+  or die "pip has failed\n";
+$ENV{PYTHONPATH} = "$directory:$directory/packages";
 $ENV{DATABASE_URL} = server->url =~ s/postgres\@/app\@/r;
 my %workers;    # the pid of each worker, with the pid of its parent
 
