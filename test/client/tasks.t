@@ -476,7 +476,8 @@ sub race
 	my (%is_cancelled, %seen);
 
 	queue($form, @options);
-	subscribe('--handler', takes(':headers') . obeys(), qw(--workers 2 --poll-interval 5ms));
+	# With a reason, retry_after would be a failure.
+	subscribe('--handler', takes(':headers') . (obeys() =~ s/'why'/NULL/gr), qw(--workers 2 --poll-interval 5ms));
 	my $worker = start({}, 'work', $url, '--trace');
 	my $last = 0;
 
