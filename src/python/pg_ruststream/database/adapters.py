@@ -26,10 +26,18 @@ OPTIONS: dict[str, Any] = {"prepare_threshold": None}
 
 
 def sqlstate(error: BaseException | None) -> str | None:
-    """Return the SQLSTATE of an error, which a framework may have wrapped."""
-    if error is None:
-        return None
-    return getattr(error, "sqlstate", None) or sqlstate(error.__cause__)
+    """Return the SQLSTATE of an error, which a framework may have wrapped.
+
+    A task's exception can be its own cause, or have attributes that fail.
+    """
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        with suppress(Exception):
+            if code := getattr(error, "sqlstate", None):
+                return str(code)
+        error = error.__cause__
+    return None
 
 
 def check_url(url: str) -> None:

@@ -113,9 +113,7 @@ class Failure:
                 return cls("failed", text, path, detail, is_unknown=True)
             code = sqlstate(error)
             reason = f"{type(error).__name__}: {text.lstrip()}"
-            return cls(
-                "failed", reason, path, detail, None, code and str(code), is_final
-            )
+            return cls("failed", reason, path, detail, None, code, is_final)
         except Exception as second:
             reason = f"cannot record {path}: {second!a}"
             return cls("failed", reason, path, is_final=is_final)
