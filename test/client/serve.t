@@ -117,10 +117,8 @@ is_deeply(
 	'.. and the tasks of each Python function');
 app(q{SELECT ruststream.publish('ruststream_tasks.task', '{}', 'defualt')});
 $metrics = (ask('GET', "${place}metrics"))[1];
-is_deeply(
-	[ $metrics =~ /^ruststream_unsubscribed_group\{queue="ruststream_tasks.task",(.*)/mg ],
-	['group="defualt"} 1'],
-	'.. and the groups without a subscription');
+is_deeply([ $metrics =~ /^ruststream_unsubscribed_group\{queue="ruststream_tasks.task",(.*)/mg ],
+	['group="defualt"} 1'], '.. and the groups without a subscription');
 
 # Return the answer for the tasks of a Python function in a state.
 sub of_function

@@ -423,7 +423,11 @@ sub test_refusals
 		[ 'max_rows must not be .*negative', q{SELECT ruststream.claim('outside', -1)} ],
 		[ '"timeout" must not be null', q{CALL ruststream.wait('outside', NULL)} ],
 		[ '"outcome" must not be null', @claimed, q{SELECT ruststream.settle('outside', '3', NULL)} ],
-		[ 'unknown outcome "later"', @claimed, q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL, NULL, NULL, NULL, NULL, NULL))} ],
+		[
+			'unknown outcome "later"',
+			@claimed,
+			q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL, NULL, NULL, NULL, NULL, NULL))}
+		],
 		[ 'row 3 is settled already', @claimed, (q{SELECT ruststream.settle('outside', '3', ruststream.retry())}) x 2 ],
 		[ 'timeout needs a handler', q{SELECT ruststream.alter_subscription('outside', timeout => '1 s')} ],
 		[ 'batch_size needs a handler', queue('unbatched', '', ', batch_size => 5, transactional => false') ],
