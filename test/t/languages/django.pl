@@ -61,7 +61,6 @@ tea = Product.objects.create(title="Green Tea", price=3)
 for _ in range(40):
     confirm.enqueue(Order.objects.create(product=tea).pk)
 PYTHON
-	$sql->(q{SELECT ruststream.run_now('shop.tasks.report')});
 
 	my $waits = q{FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND datname = current_database()};
 	my $terminate = sub { $sql->("SELECT pg_terminate_backend(pid, 60000) $waits") };
@@ -85,6 +84,9 @@ PYTHON
 	$terminate->();
 	$reach_gate->('after their sessions were terminated');
 	$sql->(q{ROLLBACK PREPARED 'gate'});
+
+	# An extra run has only one attempt, so it must not begin before the kills.
+	$sql->(q{SELECT ruststream.run_now('shop.tasks.report')});
 
 	wait_for(
 		$node, q{
