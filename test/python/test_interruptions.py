@@ -130,3 +130,23 @@ def test_conflicts_with_row_locks_cost_no_attempt_but_are_bounded(db, work):
     db.until("bool_and(outcome IS NOT NULL OR attempt > 1) FROM q")
     assert sorted(starts) == [1] * 3 + [2] * 10
     assert db.failures("sqlstate") == ["40P01"]
+
+
+def test_an_outcome_that_follows_a_conflict_is_obeyed_with_row_locks(db, work):
+    db.execute(
+        "SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL);"
+        " INSERT INTO q (payload) VALUES ('1')"
+    )
+    starts = []
+
+    @pg_ruststream.handler("q")
+    def handle(connection, row):
+        starts.append(row["id"])
+        try:
+            connection.execute("DO 'BEGIN RAISE deadlock_detected; END'")
+        except Exception as error:
+            raise pg_ruststream.DeadLetter("the mail was already sent") from error
+
+    work()
+    db.until("outcome = 'dead' FROM q")
+    assert starts == [1]

@@ -99,7 +99,9 @@ class LockedQueue:
 
     def excuse(self, attempt: Attempt) -> bool:
         """Count and log a conflict.  Return false if the error is an ordinary failure."""
-        delivery, code = attempt.delivery, sqlstate(attempt.error)
+        assert attempt.error is not None
+        # An outcome such as DeadLetter has no SQLSTATE, even if a conflict is its cause.
+        delivery, code = attempt.delivery, Failure.of(attempt.error).sqlstate
         if delivery.id in self.unreported or not attempt.may_repeat_after(code):
             return False
         if not self.conflicts.excuse(delivery):
