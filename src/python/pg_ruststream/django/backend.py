@@ -256,9 +256,8 @@ class Backend(BaseTaskBackend):
         """Return the TaskResult of a new task, or None if its unique key is taken."""
         own = self._publisher(task)
         result = _result(task, "", args, kwargs, attempts=0)
-        return self._publish(own, [result], [own.payload(result.args, result.kwargs)])[
-            0
-        ]
+        payload = own.payload(result.args, result.kwargs)
+        return self._publish(own, [result], [payload])[0]
 
     def enqueue_many(self, task: Any, items: Iterable[tasks.Arguments]) -> list[Any]:
         """Return the TaskResults of a new task for each dict or tuple of arguments."""
