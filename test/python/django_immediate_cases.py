@@ -161,6 +161,21 @@ class Cases:
 
 @immediately
 class RolledBack(Cases, TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        fail.enqueue("DeadLetter")  # This error belongs to none of the tests.
+
+    def test_run_pending_raises_the_first_error_once(self):
+        fail.enqueue("Discard")
+        run_pending()
+        fail.enqueue()
+        fail.enqueue("DeadLetter")
+        self.assertRaises(IntegrityError, run_pending)
+        run_pending()
+        fail.enqueue()
+        run_pending(raise_errors=False)
+        run_pending()
+
     @skipIf(connection.vendor != "postgresql", "needs PostgreSQL")
     @override_settings(RUSTSTREAM_IMMEDIATE=False)
     def test_without_the_setting_a_test_asks_for_delayed_tasks(self):

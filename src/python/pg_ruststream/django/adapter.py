@@ -170,10 +170,19 @@ def run_pending(*, delayed: bool = False, raise_errors: bool = True) -> int:
 
     If delayed is true, also run the tasks that wait for a later time, earliest first.
     If those delay further tasks, only the next call runs them.
+
+    With RUSTSTREAM_IMMEDIATE, enqueued tasks have already run, and are not counted.  In
+    a TestCase, this function still raises the error of the first dead one.
     """
-    if immediate.replaces_postgresql():
-        return 0  # The tasks have already run.
-    with wrapper.cursor() as cursor:
-        # The databases of "test --parallel" are copies, which deliver nothing until then.
-        cursor.execute("SELECT ruststream.resume()")
-    return testing.run_pending(Django(), delayed=delayed, raise_errors=raise_errors)
+    succeeded = 0
+    if not immediate.replaces_postgresql():
+        with wrapper.cursor() as cursor:
+            # The databases of "test --parallel" are copies, which deliver nothing until then.
+            cursor.execute("SELECT ruststream.resume()")
+        succeeded = testing.run_pending(
+            Django(), delayed=delayed, raise_errors=raise_errors
+        )
+    error = immediate.take_error()
+    if error is not None and raise_errors:
+        raise error
+    return succeeded

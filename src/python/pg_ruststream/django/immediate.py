@@ -58,6 +58,9 @@ class _Thread(threading.local):
         self.due: deque[Row] = deque()
         self.is_holding = False
         self.lineage: frozenset[str] = frozenset()  # of the running task
+        # The first error that run_pending has to raise, and the block of its test.
+        self.error: Exception | None = None
+        self.error_block: Any = None
 
 
 _thread = _Thread()
@@ -144,17 +147,18 @@ def _publish(values: Any, is_debounced: bool) -> list[Any]:
     if new and (delay or run_at) and new[0]["lineage"] == _thread.lineage:
         # Without its delay, a task that polls would keep the caller waiting forever.
         log.warning("RUSTSTREAM_IMMEDIATE does not let a task repeat itself later")
-    elif wrapper.in_atomic_block and not _is_in_test_case():
+    elif wrapper.in_atomic_block and not _test_block():
         transaction.on_commit(partial(_make_due, new))
     else:
         _make_due(new)
     return [(str(row["id"]), has_coalescing) for row in new]
 
 
-def _is_in_test_case() -> bool:
-    """Return true inside the transaction of a TestCase, which never commits."""
+def _test_block() -> Any:
+    """Return the atomic block of the running TestCase, which never commits, or None."""
     # Django has no public way to ask.  It reads this flag for atomic(durable=True).
-    return any(block._from_testcase for block in wrapper.atomic_blocks)
+    blocks = [block for block in wrapper.atomic_blocks if block._from_testcase]
+    return blocks[-1] if blocks else None
 
 
 def _insert(payload: Any, queue: str, headers: str | None) -> Row:
@@ -204,7 +208,8 @@ def holding() -> Iterator[None]:
     """Hold back this thread's due tasks, and run them after the outermost such block.
 
     So a task never runs inside another one, and a long chain needs no deep stack.  If
-    the setting is "raise", finally raise the error of the first dead task.
+    the setting is "raise", finally raise the error of the first dead task.  Otherwise
+    keep that error for take_error.
     """
     if _thread.is_holding:
         yield
@@ -220,8 +225,24 @@ def holding() -> Iterator[None]:
         _thread.is_holding = False
         _thread.lineage = frozenset()
         _thread.due.clear()
-    if errors and settings.RUSTSTREAM_IMMEDIATE == "raise":
+    if not errors:
+        return
+    if settings.RUSTSTREAM_IMMEDIATE == "raise":
         raise errors[0]
+    block = _test_block()
+    if block and block is not _thread.error_block:
+        _thread.error, _thread.error_block = errors[0], block
+
+
+def take_error() -> Exception | None:
+    """Return the error of this test's first dead task since the last call, if any.
+
+    This works only in a TestCase.  Other tests have no atomic block that identifies them,
+    so one test's error could fail the next test.
+    """
+    error = _thread.error if _thread.error_block is _test_block() else None
+    _thread.error = _thread.error_block = None
+    return error
 
 
 def _run(row: Row) -> Exception | None:
