@@ -193,6 +193,7 @@ DECLARE
 	is_transactional boolean := s.transactional;
 	began pg_catalog.timestamptz := clock_timestamp();
 	version pg_catalog.tid := (SELECT o.ctid FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
+	-- The source of an error: the "claim", the "call" of handle(), our code around the "handler", or the "settlement".
 	stage pg_catalog.text := 'claim';
 	call_began pg_catalog.timestamptz;
 	has_records boolean := NOT locks_rows;
@@ -220,7 +221,9 @@ BEGIN
 			IF state.traces AND locks_rows THEN
 				PERFORM ruststream_internal.trace_step('SAVEPOINT ruststream_claim');
 			END IF;
+			stage := 'call';
 			call := ruststream_internal.handle(state, s.id, call, ends => state.traces IS NOT true);
+			stage := 'handler';
 			IF s.batch_size IS NOT NULL OR (call[1]).outcome IS NULL THEN
 				call := ruststream_internal.note_worker(call, clock_timestamp() - call_began);
 			END IF;
@@ -234,6 +237,9 @@ BEGIN
 			-- An earlier handler has changed this row, so the next claim must read it again.
 			EXIT WHEN locks_rows AND d.status = 'lost' AND s.batch_size IS NULL;
 			IF error.code IS NOT NULL THEN
+				IF d.status = 'read_error' THEN
+					RAISE USING ERRCODE = error.code, MESSAGE = error.message, DETAIL = error.detail, HINT = error.hint;
+				END IF;
 				state := ruststream_internal.note_interruption(state, s, d, error, call_began, is_first => i = 1);
 				IF d.is_overdue THEN
 					call := ruststream_internal.fail_overdue(s, call);
@@ -293,17 +299,18 @@ BEGIN
 		WHEN OTHERS OR assert_failure OR query_canceled THEN
 			IF stage = 'claim' THEN
 				RAISE;
-			ELSIF SQLSTATE <> 'RS000' OR stage = 'settlement' THEN
+			ELSIF SQLSTATE <> 'RS000' OR stage <> 'handler' THEN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
 					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT,
 					error.context = PG_EXCEPTION_CONTEXT;
 			END IF;
-			IF stage = 'handler' AND SQLSTATE <> 'RS000' THEN
-				-- Unless the ack has failed, it was our own code around the handler, and no row is at fault.
-				-- Only the context tells them apart.  A separate call for the ack would slow down each task.
-				IF SQLSTATE NOT IN ('57014', '40001') AND error.context !~ ('ruststream_internal[.]operate_' || s.id)
-				THEN
-					RAISE;
+			IF stage = 'call' OR stage = 'handler' AND SQLSTATE <> 'RS000' THEN
+				IF SQLSTATE NOT IN ('57014', '40001') THEN
+					IF stage = 'handler' THEN
+						RAISE; -- no row is at fault
+					END IF;
+					-- The ack has failed, unless handle_N cannot run at all.  Then a call without rows fails too.
+					PERFORM ruststream_internal.handle(state, s.id, '{}', ends => false);
 				END IF;
 				stage := 'settlement';
 				d := call[1];

@@ -108,6 +108,40 @@ like($error, qr/WARNING: .*stays as it is/, 'a drain warns of a row that cannot 
 is(run_as('app', $waiting), 'stuck', 'that drain delivers the other rows');
 run_as('app', 'DROP TRIGGER refuse ON app.jobs', 'DELETE FROM app.jobs', 'TRUNCATE app.done');
 
+# The ack and the read of a row happen in the same call, but only a failed ack is the task's failure.
+# A constraint refuses the ack, because a table with a trigger gets its ack in a separate call.
+run_as('app', <<'SQL');
+SET search_path = app;
+SELECT ruststream.create_queue('blamed', retention => '1 h');
+CREATE FUNCTION ignore(task jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('blamed', 'blamed', 'ignore', retry_delay => '1 h');
+CREATE FUNCTION refuse_ack() RETURNS boolean LANGUAGE plpgsql AS $$BEGIN RAISE SQLSTATE 'RS000'; END$$;
+ALTER TABLE blamed ADD CHECK (processed_at IS NULL OR refuse_ack());
+INSERT INTO blamed (payload) VALUES ('1');
+CREATE FUNCTION refuse_read() RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+	stack text;
+BEGIN
+	GET DIAGNOSTICS stack = PG_CONTEXT;
+	ASSERT stack !~ 'ruststream_internal[.]read_[0-9]', 'not readable';
+	RETURN true;
+END $$;
+CREATE POLICY refuse ON blamed USING (refuse_read());
+ALTER TABLE blamed ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY
+SQL
+my @drain_blamed = (
+	q{CALL ruststream.drain('blamed', 1)},
+	q{SELECT attempt, ARRAY(SELECT sqlstate FROM ruststream.failure WHERE subscription = 'blamed') FROM app.blamed});
+(my $blame, $error) = run_as('app', @drain_blamed);
+like($error, qr/ERROR:  not readable/, 'a drain stops if it cannot read a claimed row');
+is($blame, '1|{}', '.. and the task has not failed');
+is(run_as('app', 'ALTER TABLE app.blamed DISABLE ROW LEVEL SECURITY', @drain_blamed),
+	'2|{RS000}', 'a failed ack is a failure of the task, whatever its SQLSTATE is');
+run_as(
+	'app',
+	q{SELECT ruststream.unsubscribe('blamed'), ruststream.detach_queue('app.blamed')},
+	'DROP TABLE app.blamed');
+
 run_as('app', insert('delete next', 'deleted', 'g'), q{CALL ruststream.drain('jobs')});
 is( run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}),
 	'delete next,g',
