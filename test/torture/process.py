@@ -101,6 +101,9 @@ class Trace:
 class Service:
 	"""A program that is started again when it has ended, as a service manager would do."""
 
+	# In its own process group, the program does not get the Ctrl-C that ends the kills.
+	separation = {'process_group': 0}
+
 	def __init__(self, command, log, **environment):
 		self.command = command
 		self.log = log
@@ -108,10 +111,9 @@ class Service:
 		self.start()
 
 	def start(self):
-		# In its own process group, the program does not get the Ctrl-C that ends the kills.
 		with open(self.log, 'ab') as log:
 			self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.environment,
-				process_group=0)
+				**self.separation)
 		self.pid = self.process.pid
 		self.started_at = time.monotonic()
 

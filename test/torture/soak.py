@@ -5,21 +5,19 @@ The first sixth of the time has ordinary materialized views, and the rest has de
 and has a backlog that never empties.  The exit status is 1 if a statement fails, a task is lost, repeated or starved, the
 history or a view is wrong at the end, or a resource keeps growing.
 
-A third database, the depot, has the plain SQL edition.  Some of its Python tasks hang or crash, and deployments replace
-its worker.  Its other tasks must commit once, in time, and in their first attempt.
+Two more databases have the plain SQL edition: the depot with Python tasks, and the warehouse with SQL handlers.
+soak_plain.py describes them.
 
 The environment names a fresh server and its superuser, as for psql.  "script/torture soak" starts one.  The Python
-workers need the package pg_ruststream, and write their logs to the current directory.
+workers need the package pg_ruststream, and RUSTSTREAM names the command line.  Workers log to the current directory.
 """
 
 import argparse
 import contextlib
 import itertools
 import math
-import os
 import random
 import re
-import signal
 import subprocess
 import sys
 import threading
@@ -28,15 +26,14 @@ from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import psycopg
-from process import Service, family_of
+from process import family_of
+from soak_common import STARVATION, Result, Worker, ask, connect, python_command, python_environment, remaining
+from soak_plain import Depot, Warehouse
 
 CLIENTS = 2  # per database
 REQUESTS_PER_SECOND = 10  # per client
-DEPOT_TASKS_PER_SECOND = 5
 QUEUES = ['row_lock', 'lease', 'advisory_lock', 'python']
 BACKLOG = 25  # tasks per queue, which take a few seconds
-STARVATION = 60  # the seconds from publishing within which each task must end
 INTERVALS = 24  # the rows of the report
 BASELINE_INTERVALS = 4
 PERIODS = 3  # the partitions that are kept
@@ -65,31 +62,8 @@ VIEWS = {
 	],
 }
 
-Result = namedtuple('Result', 'database tasks lost repeated starved wrong longest_wait')
-DepotResult = namedtuple('DepotResult', 'deployments lost_attempts hanging crashing not_dead')
-
 # The resources that must not keep growing, each with a growth that is only noise.
 NOISE = {'memory, MB': 20, "Python's memory, MB": 10, 'our tables, MB': 2, 'process starts per minute': 10}
-
-
-def connect(database, role=None):
-	return psycopg.connect(dbname=database, user=role, autocommit=True)
-
-
-def ask(database, role, *statements):
-	"""Run statements in a new session, and return the first value of the last one, or None."""
-	with connect(database, role) as session:
-		for statement in statements:
-			cursor = session.execute(statement)
-		return cursor.fetchone()[0] if cursor.description else None
-
-
-def remaining(count, seconds):
-	"""Wait until the function "count" returns 0, or the seconds have passed.  Return its last result."""
-	deadline = time.monotonic() + seconds
-	while (left := count()) and time.monotonic() < deadline:
-		time.sleep(0.2)
-	return left
 
 
 def keeps_growing(values, noise):
@@ -103,15 +77,6 @@ def milliseconds(times):
 	"""Return the median, the 99th percentile and the maximum."""
 	times = sorted(times) or [math.nan]
 	return [1000 * times[math.ceil(len(times) * share) - 1] for share in (0.5, 0.99, 1)]
-
-
-def python_command(*arguments):
-	return [sys.executable, '-m', 'pg_ruststream', *arguments]
-
-
-def python_environment(database):
-	path = os.pathsep.join([str(Path(__file__).with_name('programs')), *sys.path])
-	return {'DATABASE_URL': f'postgresql://migration@/{database}', 'PYTHONPATH': path}
 
 
 class Database:
@@ -140,7 +105,7 @@ class Database:
 	@contextlib.contextmanager
 	def python_worker(self):
 		"""Run the worker, and yield its process id.  Nothing restarts it, so its tasks are lost if it exits."""
-		worker = Service(python_command('work', 'soak_worker', '--quiet'), f'{self.name}-worker.log', **python_environment(self.name))
+		worker = Worker(python_command('work', 'soak_worker', '--quiet'), f'{self.name}-worker.log', **python_environment(self.name))
 		try:
 			yield worker.pid
 		finally:
@@ -223,108 +188,14 @@ class Database:
 		return Result(self.name, tasks, lost, repeated, starved, wrong, longest_wait)
 
 
-class Depot:
-	"""A database with the plain SQL edition, the tasks of soak_tasks.py, and a snapshot that stays open.
-
-	Its growth is not judged, because the snapshot keeps all its dead rows, and its workers live only for minutes.  The
-	snapshot has no transaction id, so vacuum still removes dead rows in the other databases.  But on PostgreSQL 15, their
-	indexes reuse no deleted page meanwhile.
-	"""
-
-	name = 'depot'
-
-	def __init__(self, cleanup):
-		# test_counting.py imports this file without the package pg_ruststream.
-		import soak_tasks
-
-		self.tasks = soak_tasks
-		self.cleanup = cleanup
-		self.release = 0
-		ask('postgres', None, f'CREATE DATABASE {self.name} OWNER migration')
-		self.ask('CREATE TABLE published (id bigint, kind text, published_at timestamptz DEFAULT clock_timestamp())',
-			'CREATE TABLE handled (id bigint, attempt bigint, handled_at timestamptz DEFAULT clock_timestamp())')
-		self.apply()
-		self.worker = self.start_worker()
-		self.snapshot = cleanup.enter_context(connect(self.name))
-		self.snapshot.execute('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM published')
-
-	def ask(self, *statements):
-		return ask(self.name, 'migration', *statements)
-
-	def environment(self):
-		return {**python_environment(self.name), 'RELEASE': str(self.release)}
-
-	def apply(self):
-		subprocess.run(python_command('apply', 'soak_tasks'), env={**os.environ, **self.environment()}, check=True, timeout=STARVATION)
-
-	def start_worker(self):
-		worker = Service(python_command('work', 'soak_tasks', '--quiet', '--grace', '1'), f'{self.name}-worker.log', **self.environment())
-		self.cleanup.callback(worker.end)
-		return worker
-
-	def enqueue(self, session, kind, task, *arguments):
-		"""Enqueue and record a task, and return its id."""
-		with session.transaction():
-			task_id = task.enqueue(session, *arguments)
-			session.execute('INSERT INTO published VALUES (%s, %s)', [task_id, kind])
-		return task_id
-
-	def add_innocent_task(self, session):
-		self.enqueue(session, 'innocent', random.choice([self.tasks.innocent, self.tasks.innocent_async]))
-
-	def add_guilty_tasks(self, session):
-		self.enqueue(session, 'hanging', self.tasks.hang)
-		self.enqueue(session, 'crashing', self.tasks.crash)
-		self.enqueue(session, 'crashing', self.tasks.crash_async)
-
-	def deploy(self, session):
-		"""Replace the worker while it runs a task that it will have to hand back."""
-		task_id = self.enqueue(session, 'innocent', self.tasks.outlast, self.release)
-		is_waiting = f"SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'outlast {self.release}'"
-		if remaining(lambda: self.ask(is_waiting), STARVATION):
-			raise RuntimeError(f'the worker of release {self.release} did not start its long task')
-		self.release += 1
-		self.apply()
-		# The task has been held on purpose, so its wait begins only now.
-		session.execute('UPDATE published SET published_at = DEFAULT WHERE id = %s', [task_id])
-		old = self.worker.process
-		old.send_signal(signal.SIGTERM)
-		self.worker = self.start_worker()
-		if status := old.wait(STARVATION):
-			raise RuntimeError(f'the worker exited with status {status} after SIGTERM')
-
-	def finish(self):
-		"""Let the worker finish, and return the Result of the innocent tasks and the DepotResult.  A guilty task's row is wrong."""
-		def count(rows):
-			return self.ask(f'SELECT count(*) FROM {rows}')
-
-		remaining(lambda: count('ruststream_tasks.task WHERE outcome IS NULL'), 120)
-		# This fails if the snapshot's session has ended early.
-		self.snapshot.execute('COMMIT')
-		innocent = "published LEFT JOIN handled USING (id) WHERE kind = 'innocent'"
-		wait = "date_part('epoch', handled_at - published_at)"
-		result = Result(self.name,
-			tasks=count("published WHERE kind = 'innocent'"),
-			lost=count(f'{innocent} AND handled_at IS NULL'),
-			repeated=self.ask('SELECT count(*) - count(DISTINCT id) FROM handled'),
-			starved=count(f'{innocent} AND {wait} > {STARVATION}'),
-			wrong=count("published JOIN handled USING (id) WHERE kind <> 'innocent'"),
-			longest_wait=self.ask(f'SELECT max({wait}) FROM {innocent}'))
-		return result, DepotResult(
-			deployments=self.release,
-			lost_attempts=self.ask(f'SELECT sum(attempt - 1) FROM {innocent}'),
-			hanging=count("published WHERE kind = 'hanging'"),
-			crashing=count("published WHERE kind = 'crashing'"),
-			not_dead=count("published LEFT JOIN ruststream_tasks.task USING (id) WHERE kind <> 'innocent' AND outcome IS DISTINCT FROM 'dead'"))
-
-
 class Soak:
 	def __init__(self, seconds, cleanup):
-		"""Create the application.  The ExitStack "cleanup" ends its Python workers."""
+		"""Create the application.  The ExitStack "cleanup" ends its workers."""
 		ask('postgres', None, *(f'CREATE ROLE {role} LOGIN' for role in ('migration', 'application', 'reports')))
 		self.databases = [Database(name, retention=max(seconds // 60, 5)) for name in VIEWS]
 		self.python_workers = [cleanup.enter_context(database.python_worker()) for database in self.databases]
-		self.depot = Depot(cleanup)
+		self.warehouse = Warehouse(cleanup)
+		self.plain_databases = [Depot(cleanup), self.warehouse]
 		self.interval = seconds / INTERVALS
 		self.end = threading.Event()
 		self.latencies = [[]]  # the seconds of each request, by interval
@@ -361,9 +232,9 @@ class Soak:
 				session.execute('COMMIT')
 				self.end.wait(3 * self.interval)
 
-	def repeat_in_depot(self, action, pause):
+	def repeat(self, database, action, pause):
 		"""Call an action at least once, and again after each pause, which has that many seconds on average."""
-		with connect(self.depot.name, 'migration') as session:
+		with connect(database.name, 'migration') as session:
 			action(session)
 			while not self.end.wait(pause * random.uniform(0.5, 1.5)):
 				action(session)
@@ -388,14 +259,16 @@ class Soak:
 		for database in self.databases:
 			database.fill_backlog()
 		activities = [self.serve_requests] * CLIENTS + [self.operate, self.hold_snapshots]
-		pauses = {
-			self.depot.add_innocent_task: 1 / DEPOT_TASKS_PER_SECOND,
-			self.depot.add_guilty_tasks: 20,
-			self.depot.deploy: max(self.interval, 10),
-		}
-		with ThreadPoolExecutor(len(activities) * len(self.databases) + len(pauses)) as pool, connect('postgres') as session:
+		repetitions = []
+		for database in self.plain_databases:
+			repetitions += [
+				(database, database.add_innocent_task, 1 / database.tasks_per_second),
+				(database, database.add_guilty_tasks, 20),
+				(database, database.deploy, max(self.interval, 10)),
+			]
+		with ThreadPoolExecutor(len(activities) * len(self.databases) + len(repetitions)) as pool, connect('postgres') as session:
 			futures = [pool.submit(activity, database) for database in self.databases for activity in activities]
-			futures += [pool.submit(self.repeat_in_depot, action, pause) for action, pause in pauses.items()]
+			futures += [pool.submit(self.repeat, *repetition) for repetition in repetitions]
 			for future in futures:
 				future.add_done_callback(lambda _: self.end.set())
 			try:
@@ -420,13 +293,14 @@ class Soak:
 			['with ten derived views', *milliseconds(itertools.chain(*self.latencies[BASELINE_INTERVALS:]))]])
 		with ThreadPoolExecutor() as pool:
 			results = list(pool.map(Database.finish, self.databases))
-		innocent, depot = self.depot.finish()
-		results.append(innocent)
+		results += [database.finish() for database in self.plain_databases]
+		attempts = [database.count_attempts() for database in self.plain_databases]
 		print_table(['database', 'tasks', 'lost', 'repeated', 'starved', 'wrong rows', 'longest wait, s'], results)
-		print_table(["the depot's deployments", 'attempts that innocent tasks lost', 'hanging tasks', 'crashing tasks', 'of these, not dead'], [depot])
+		print_table(['database', 'deployments', 'attempts that innocent tasks lost', 'hanging tasks', 'crashing tasks', 'of these, not dead'], attempts)
+		is_warehouse_right = self.warehouse.report()
 		print(f'\nThe smallest backlog had {min(self.backlogs)} due tasks.')
 		is_right = all(self.backlogs) and not any(result.lost or result.repeated or result.starved or result.wrong for result in results)
-		is_right = is_right and not depot.lost_attempts and not depot.not_dead
+		is_right = is_right and is_warehouse_right and not any(row.lost_attempts or row.not_dead for row in attempts)
 
 		# Tables reach their steady size only after several rounds of autovacuum, which come once per minute.
 		if self.interval < 30:

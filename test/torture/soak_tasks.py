@@ -1,4 +1,4 @@
-"""The Python tasks of the depot in soak.py.  Each one writes a row, which only an innocent task may commit."""
+"""The Python tasks of the depot in soak_plain.py.  Each one writes a row, which only an innocent task may commit."""
 
 import asyncio
 import os

@@ -6,6 +6,7 @@ import unittest
 from process import next_step
 from server import find_defects
 from soak import keeps_growing
+from soak_plain import allowed_starts
 from subject import examine
 
 
@@ -64,6 +65,16 @@ class Growth(unittest.TestCase):
 	def test_warming_up_a_step_and_a_sawtooth_do_not(self):
 		for values in [10, 20, 40] + [80] * 17, [50] * 12 + [90] * 8, [10, 30, 50, 70, 90] * 4:
 			self.assertFalse(keeps_growing(values, noise=20))
+
+
+class Starts(unittest.TestCase):
+	def test_only_row_locks_may_miss_a_lost_session(self):
+		for queue, starts in {'row_lock': [2, 3], 'lease': [2], 'advisory_lock': [2]}.items():
+			self.assertEqual(list(allowed_starts('crashing', queue, deployments=1, short_starts=3)), starts)
+
+	def test_only_a_few_short_starts_of_a_hanging_task_are_free(self):
+		self.assertEqual(list(allowed_starts('hanging', 'timed_row_lock', deployments=1, short_starts=0)), [2])
+		self.assertEqual(list(allowed_starts('hanging', 'timed_row_lock', deployments=1, short_starts=9)), [2, 3, 4, 5])
 
 
 unittest.main()

@@ -18,10 +18,13 @@ ok(IPC::Run::run([ python_with(), source_dir() . '/test/torture/soak.py', 24 ], 
 like(
 	$report,
 	qr/^\| $_ \| [1-9]\d* \| 0 \| 0 \| 0 \| 0 \|/m,
-	"$_: no task is lost, repeated or starved, and no row is wrong") for qw(shop outlet depot);
+	"$_: no task is lost, repeated or starved, and no row is wrong") for qw(shop outlet depot warehouse);
 like(
 	$report,
-	qr/^\| [1-9]\d* \| 0 \| [1-9]\d* \| [1-9]\d* \| 0 \|$/m,
-	'deployments, hangs and crashes cost innocent tasks no attempt, and the guilty tasks are dead');
+	qr/^\| $_ \| [1-9]\d* \| 0 \| [1-9]\d* \| [1-9]\d* \| 0 \|$/m,
+	"$_: deployments, hangs and crashes cost innocent tasks no attempt, and the guilty tasks are dead"
+) for qw(depot warehouse);
+like($report, qr/ 0 of these tasks had a wrong number of starts/, 'max_attempts bounds the starts of SQL handlers');
+like($report, qr/command ran [1-9]\d* times: 0 repeated, 0 failed, 0 starved/, 'the scheduled command keeps running');
 
 done_testing();
