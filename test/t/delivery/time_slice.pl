@@ -67,5 +67,11 @@ like($errors, qr/can be drained by its owner only/, 'a session of another role d
 sql(q{SELECT ruststream.pause('jobs')});
 is_deeply([ $node->psql('postgres', $serve, @low) ], [ 0, 100, '' ], 'a paused subscription is idle');
 
+# An error at the start of a time slice must not leave the session in an aborted transaction.
+my (undef, $output) =
+  $node->psql('postgres', q{CALL ruststream_internal.drain_slice('jobs', 1, '{}'); SELECT :'SQLSTATE'},
+	@low, on_error_stop => 0);
+is($output, '55000', 'the session is usable after a refused time slice');
+
 $node->stop;
 done_testing();
