@@ -11,6 +11,7 @@ from unittest.mock import patch
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
+from django.db import connection
 from django.test import TestCase
 
 from pg_ruststream.django.views import query
@@ -139,3 +140,17 @@ class Admin(TestCase):
             self.assertEqual(list(self.rows(f"{TASKS}?{search}")), ids, search)
             self.assertLess(query(reads)[0][0] - before, 1000, search)
         self.assertContains(self.client.get(TASKS), "search the 20 newest tasks")
+
+    def test_the_error_of_an_action_needs_view_details(self):
+        # The violation of a constraint quotes the row.
+        query("""UPDATE ruststream_tasks.task SET payload = '"secret"' WHERE id = 5""")
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "ALTER TABLE ruststream_tasks.task ADD CHECK (outcome <> 'cancelled')"
+            )
+        form = {"action": "cancel", "_selected_action": [5], "index": 0}
+        self.assertContains(self.client.post(TASKS, form, follow=True), "secret")
+        self.permit(ALL - {"view_details"})
+        page = self.client.post(TASKS, form, follow=True)
+        self.assertNotContains(page, "secret")
+        self.assertContains(page, "IntegrityError")

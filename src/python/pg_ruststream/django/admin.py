@@ -142,7 +142,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):
                     if has_changed:
                         self.log_change(request, row, f"{verb}.")
             except DatabaseError as error:
-                self.message_user(request, f"{row}: {error}", messages.ERROR)
+                if request.user.has_perm("ruststream.view_details"):
+                    text = str(error)
+                else:
+                    text = f"{type(error).__name__}. You need view_details to see more."
+                self.message_user(request, f"{row}: {text}", messages.ERROR)
                 break
             changed += has_changed
         level = messages.SUCCESS if 0 < changed == len(rows) else messages.WARNING
