@@ -37,9 +37,17 @@ BEGIN
 			HINT = 'Drop it, or move it to another schema.';
 	END IF;
 
+	-- Read the list of plain/obsolete.sql as data, because the edition's owner can replace the function.
+	ours := (SELECT nullif(split_part(prosrc, '$list$', 2), '') FROM pg_proc
+		WHERE oid = to_regprocedure('ruststream_internal.public_objects()'));
+	IF ours IS NULL THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = 'function ruststream_internal.public_objects() was changed or dropped',
+			HINT = 'Restore the function from a dump, and check that the edition has no other changes.';
+	END IF;
+
 	-- A role named ruststream creates its objects in our schema.  As members of the extension, its objects would be
 	-- missing from dumps, and its SECURITY DEFINER functions would run as a superuser.
-	ours := ruststream_internal.public_objects();
 	SELECT pg_describe_object(o.class, o.id, 0) INTO object
 	FROM (SELECT tableoid, oid, relnamespace FROM pg_class
 			WHERE relkind IN ('r', 'p', 'm', 'f', 'S') AND relname <> 'schedule'

@@ -133,6 +133,14 @@ for my $statement (
 		qr/ERROR: .* is not part of the plain SQL edition/,
 		"the move refuses the owner's $statement");
 }
+my $trap = <<'SQL';
+CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() RETURNS text[] LANGUAGE plpgsql
+AS $$ BEGIN RAISE 'called as %', current_user; END $$
+SQL
+like(
+	outcome("SET ROLE app; $trap; RESET ROLE; $adopt"),
+	qr/ERROR: .*public_objects\(\) was changed/,
+	"the move does not call the owner's list of objects");
 like(outcome("$adopt; $creators; ALTER EXTENSION ruststream UPDATE; $creators"),
 	qr/\A0\n0\n/, 'its first step already revokes CREATE');
 
