@@ -66,6 +66,16 @@ BEGIN
 			HINT = 'Move all your tables, views, functions and types from the schema ruststream to another one.';
 	END IF;
 
+	-- The second step drops the spares, which may be the only copies of some rows: see plain/restore.sql.
+	IF (SELECT count(DISTINCT key) FROM ruststream_internal.spare)
+		> (SELECT count(*) FROM ruststream_internal.queue) + (SELECT count(*) FROM ruststream_internal.subscription)
+	THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = 'the restore of the plain SQL edition is incomplete',
+			DETAIL = 'The move would lose the queues and subscriptions that the restore could not load.',
+			HINT = 'Run SELECT ruststream.resume() as the owner of the edition first.';
+	END IF;
+
 	-- A role that was granted CREATE must not create an object before the second step either.
 	FOR grantee IN SELECT DISTINCT CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END
 		FROM pg_namespace AS n, aclexplode(n.nspacl) AS g WHERE n.oid = ANY (schemas) AND g.grantee <> n.nspowner

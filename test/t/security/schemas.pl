@@ -141,6 +141,17 @@ like(
 	outcome("SET ROLE app; $trap; RESET ROLE; $adopt"),
 	qr/ERROR: .*public_objects\(\) was changed/,
 	"the move does not call the owner's list of objects");
+
+# The restore of a dump that excludes a queue leaves spares without their rows.
+my $lose_queue = <<'SQL';
+SET ROLE app;
+SELECT ruststream.create_queue('public.jobs');
+CREATE TABLE public.saved AS TABLE ruststream_internal.spare;
+DELETE FROM ruststream_internal.queue;
+INSERT INTO ruststream_internal.spare TABLE public.saved;
+RESET ROLE
+SQL
+like(outcome("$lose_queue; $adopt"), qr/ERROR: .* is incomplete/, 'the move refuses an incomplete restore');
 like(outcome("$adopt; $creators; ALTER EXTENSION ruststream UPDATE; $creators"),
 	qr/\A0\n0\n/, 'its first step already revokes CREATE');
 
