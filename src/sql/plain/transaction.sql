@@ -58,7 +58,11 @@ END $$;
  * Raise the extension's error if our procedure "name" cannot commit.
  *
  * SQL cannot ask whether it may commit, so try it.  This COMMIT always fails, if only because of its subtransaction.
- * Both causes have the same SQLSTATE, so compare the error with one whose cause is known.
+ * The server reports both causes with the SQLSTATE 2D000 and without a detail or hint, so only the messages differ.
+ * We compare the message with one whose cause is known, which works in any language and with any wording.
+ *
+ * No other probe helps.  A COMMIT outside of an exception block fails only if it should, but we could not catch that
+ * error to add a hint.  Commands such as VACUUM or LOCK treat every procedure like a transaction block.
  */
 CREATE OR REPLACE PROCEDURE ruststream_internal.refuse_block(name text)
 LANGUAGE plpgsql

@@ -185,6 +185,18 @@ SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message)
 FROM ruststream.failure AS f WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
 $$;
 
+/*
+ * Return the command that one of our hints advises, or NULL.  A check cannot pass the command separately, because
+ * RAISE has no field for it, and the rollback would undo a setting.  Our hints are never translated.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.hint_remedy(hint text)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT substring(hint FROM '^Run (.*)[.]$');
+$$;
+
 -- Return the reason why a subscription does not claim a task, in the form of cause(), or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.subscription_cause(s ruststream_internal.subscription, id text)
 RETURNS text[]
@@ -203,7 +215,7 @@ BEGIN
 		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];
 	ELSIF broken.problem IS NOT NULL THEN
 		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem),
-			substring(broken.hint FROM '^Run (.*)[.]$')];
+			ruststream_internal.hint_remedy(broken.hint)];
 	ELSIF ruststream_internal.is_hidden(s) THEN
 		RETURN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. '
@@ -501,7 +513,7 @@ BEGIN
 			GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
 			cause := 'broken';
 			explanation := upper(left(SQLERRM, 1)) || substr(SQLERRM, 2) || '.';
-			remedy := coalesce(substring(hint FROM '^Run (.*)[.]$'), ruststream_internal.nullable_remedy(queue,
+			remedy := coalesce(ruststream_internal.hint_remedy(hint), ruststream_internal.nullable_remedy(queue,
 				ruststream_internal.if_nullable(queue, found_queue.priority_column),
 				ruststream_internal.if_nullable(queue, found_queue.retry_after_column)));
 			RETURN;
