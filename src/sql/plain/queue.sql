@@ -107,9 +107,12 @@ BEGIN
 					AND ruststream_internal.index_compares(i, n - 1, columns[n])));
 END $$;
 
--- Return the indexes that claims need, so that they never sort and never read finished rows.  Number 1 is the main one.
+/*
+ * Return the indexes that claims need, so that they never sort and never read finished rows.  Number 1 is the main one.
+ * A definition is the part of CREATE INDEX that follows the table's name.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.indexes(queue ruststream_internal.queue)
-RETURNS TABLE (number integer, statement text, is_present boolean)
+RETURNS TABLE (number integer, definition text, is_present boolean)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
@@ -119,7 +122,7 @@ DECLARE
 	ordering_group pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 BEGIN
 	RETURN QUERY
-	SELECT v.number, format('CREATE INDEX ON %s (%s)%s', queue.relation, k.list,
+	SELECT v.number, format('(%s)%s', k.list,
 			' WHERE (' || quote_ident(v.tested) || CASE WHEN v.is_null THEN ' IS NULL)' ELSE ' IS NOT NULL)' END),
 		ruststream_internal.has_index(queue.relation, k.columns, k.options, v.tested, v.is_null)
 	FROM (VALUES
@@ -159,28 +162,27 @@ BEGIN
 			AND ruststream_internal.index_compares(i, place + 1, queue.partition_key_column));
 END $$;
 
--- Add CONCURRENTLY to a CREATE INDEX that we advise, so that it blocks no writer.  A partitioned table refuses that.
-CREATE OR REPLACE FUNCTION ruststream_internal.index_remedy(relation regclass, statement text)
+-- Return the CREATE INDEX that we advise.  CONCURRENTLY blocks no writer, but a partitioned table refuses it.
+CREATE OR REPLACE FUNCTION ruststream_internal.index_remedy(relation regclass, definition text)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT CASE c.relkind WHEN 'p' THEN statement ELSE regexp_replace(statement, ' ON ', ' CONCURRENTLY ON ') END
+SELECT format('CREATE INDEX %sON %s %s', CASE WHEN c.relkind <> 'p' THEN 'CONCURRENTLY ' END, relation, definition)
 FROM pg_class AS c WHERE c.oid = relation;
 $$;
 
--- Return CREATE INDEX commands for the indexes that claims need, and that the table lacks.
+-- Return the definitions of the indexes that claims need, and that the table lacks.
 CREATE OR REPLACE FUNCTION ruststream_internal.missing_indexes(queue ruststream_internal.queue)
-RETURNS TABLE (statement text, kind text, reader text)
+RETURNS TABLE (definition text, kind text, reader text)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN QUERY SELECT i.statement, 'serves its claims', 'claim'
+	RETURN QUERY SELECT i.definition, 'serves its claims', 'claim'
 		FROM ruststream_internal.indexes(queue) AS i WHERE NOT i.is_present;
 	-- Settlements find a row by its id.  The claim index does that if it has no other role.
-	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column),
-			'begins with its id', 'settlement'
+	RETURN QUERY SELECT format('(%I)', queue.id_column), 'begins with its id', 'settlement'
 		FROM ruststream_internal.id_indexes(queue) AS i
 		WHERE NOT i.is_first AND num_nonnulls(
 			queue.group_column, queue.priority_column, queue.retry_after_column, queue.processed_at_column) > 0;
@@ -716,8 +718,8 @@ BEGIN
 	THEN
 		EXECUTE format('ALTER TABLE %s OWNER TO %I', queue.relation, ruststream_internal.owner());
 	END IF;
-	FOR missing IN SELECT m.statement FROM ruststream_internal.missing_indexes(queue) AS m LOOP
-		EXECUTE missing;
+	FOR missing IN SELECT m.definition FROM ruststream_internal.missing_indexes(queue) AS m LOOP
+		EXECUTE format('CREATE INDEX ON %s %s', queue.relation, missing);
 	END LOOP;
 	IF queue.partition_key_column IS NOT NULL AND NOT ruststream_internal.has_delay_index(queue) THEN
 		EXECUTE ruststream_internal.delay_index(queue.relation);
@@ -769,7 +771,7 @@ BEGIN
 		RAISE NOTICE USING
 			MESSAGE = format('queue %s has no index that %s', ruststream_internal.label(queue.relation), missing.kind),
 			HINT = format('Before you subscribe, run %s.',
-				ruststream_internal.index_remedy(queue.relation, missing.statement));
+				ruststream_internal.index_remedy(queue.relation, missing.definition));
 	END LOOP;
 END $$;
 
