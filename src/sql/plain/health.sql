@@ -139,7 +139,7 @@ BEGIN
 END $$;
 
 -- Return the ids of a subscription's first and last unfinished task.  "path" is the caller's search path.
-CREATE OR REPLACE FUNCTION ruststream_internal.outer_tasks(path text, s ruststream_internal.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.first_and_last_task(path text, s ruststream_internal.subscription)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -194,7 +194,7 @@ BEGIN
 		remaining := array_remove(coalesce(nullif(current_setting(setting, true), ''), '{}')::text[], task_id);
 		IF remaining = '{}' THEN
 			remaining := CASE WHEN ruststream_internal.has_score(s.id, minimum => 1)
-				THEN ruststream_internal.outer_tasks(path, s) ELSE '{NULL}' END;
+				THEN ruststream_internal.first_and_last_task(path, s) ELSE '{NULL}' END;
 		END IF;
 		IF remaining = '{}' THEN
 			PERFORM ruststream_internal.clear_score(s.id, is_resume => false);

@@ -539,7 +539,7 @@ rewrite_coalesce(CoalesceExpr *coalesce, const Use *use)
 
 /* Return true if a call reads no row, like that of a calendar.  No route joins such a series. */
 static bool
-is_series(Node *call)
+is_series_call(Node *call)
 {
 	return call != NULL && IsA(call, FuncExpr) && ((FuncExpr *) call)->funcretset &&
 		   bms_is_empty(rs_term_relations(call));
@@ -555,7 +555,7 @@ needs_clock(Node *term, const RsFacts *facts)
 	const OpExpr *test = (OpExpr *) term;
 	Bitmapset *relations;
 
-	if (!rs_has_clock(term) || is_series(term))
+	if (!rs_has_clock(term) || is_series_call(term))
 		return false;
 	/* A route can compute one side of an equality without the other. */
 	if (IsA(term, OpExpr) && get_mergejoin_opfamilies(test->opno) != NIL &&
@@ -564,7 +564,7 @@ needs_clock(Node *term, const RsFacts *facts)
 	relations = rs_term_relations(term);
 	for (int id = -1; (id = bms_next_member(relations, id)) >= 0;)
 	{
-		if (is_series(rs_trace_call(facts, id)))
+		if (is_series_call(rs_trace_call(facts, id)))
 			return false;
 	}
 	return true;

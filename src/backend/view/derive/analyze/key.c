@@ -131,7 +131,7 @@ is_independent(const RsTree *tree, const RsPart *part)
 
 /* Return true if a value reads columns, but only those of independent parts. */
 static bool
-is_series(const RsTree *tree, const RsPart *level, Node *value)
+is_series_value(const RsTree *tree, const RsPart *level, Node *value)
 {
 	List *inputs = pull_vars_of_level(value, 0);
 	ListCell *cell;
@@ -229,7 +229,7 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 		columns->limited = bms_add_member(columns->limited, column);
 	if (is_generated(part, value))
 		columns->generated = bms_add_member(columns->generated, column);
-	if (is_series(columns->tree, level, value))
+	if (is_series_value(columns->tree, level, value))
 		columns->series = bms_add_member(columns->series, column);
 	if (part == NULL && !IsA(output->expr, Var) && !is_constant(value))
 		columns->computed = bms_add_member(columns->computed, column);
