@@ -215,6 +215,23 @@ sub connections
 	return;
 }
 
+# nginx retires an HTTP/2 connection after 1,000 requests, which would fail the requests that are under way.  The first
+# record of a TLS handshake lists the client's protocols in clear text.
+sub protocols
+{
+	fresh('lease', 1, map { s/^http:/https:/r } @URL);
+	my $worker = work();
+	my $socket = $listener->accept // die "no connection has arrived\n";
+	read($socket, my $header, 5);
+	read($socket, my $hello, unpack('x3 n', $header));
+	close $socket;
+	finish($worker);
+
+	my $only_http_1 = pack('n/a', pack('C/a', 'http/1.1'));
+	ok(index($hello, $only_http_1) >= 0, 'an HTTPS request offers only HTTP/1.1');
+	return;
+}
+
 sub file_limit
 {
 	fresh('lease', 1, @URL, qw(--concurrency 100 --timeout 1s));
@@ -253,5 +270,6 @@ on_each_engine
 ($url, $sql, $is_postgres) = (server()->url =~ s/postgres@/app@/r, \&app, 1);
 with_leases();
 connections();
+protocols();
 
 done_testing();

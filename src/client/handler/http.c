@@ -311,6 +311,11 @@ start(const rs_receiver *receiver, CURLM *connections, transfer *one,
 	curl_easy_setopt(one->easy, CURLOPT_HEADERDATA, one);
 	curl_easy_setopt(one->easy, CURLOPT_ERRORBUFFER, one->error);
 	curl_easy_setopt(one->easy, CURLOPT_PRIVATE, one);
+	/*
+	 * A healthy HTTP/2 server refuses the requests that are under way when it retires a connection,
+	 * and expects the client to repeat them.  send_once would turn each of them into a failure.
+	 */
+	curl_easy_setopt(one->easy, CURLOPT_HTTP_VERSION, (long) CURL_HTTP_VERSION_1_1);
 #if CURL_AT_LEAST_VERSION(7, 80, 0)
 	curl_easy_setopt(one->easy, CURLOPT_PREREQFUNCTION, send_once);
 	curl_easy_setopt(one->easy, CURLOPT_PREREQDATA, one);
