@@ -88,6 +88,12 @@ for my $name (qw(plain postgres))
 	$psql->finish;
 	$node->start;
 	stays('failed', 'a crash');
+
+	sql("SELECT ruststream.pause('pay')");
+	my (undef, undef, $notice) = $node->psql($database, "SELECT ruststream.run_now('pay')", @as_app);
+	like($notice, qr/is paused, so the run waits.*resume\('pay'\)/s, "$database: run_now reports a pause");
+	sql("SELECT ruststream.resume('pay'); $drain");
+	is(sql('DELETE FROM payout RETURNING n'), 1, '.. and the run starts after resume');
 }
 
 add_run($hang, "'50 ms'");
