@@ -76,6 +76,9 @@ for my $command ('VACUUM log', 'REINDEX TABLE CONCURRENTLY log', 'DO $$ BEGIN CO
 	is(run_job(), 'failed|', "$command fails in its run");
 	like(last_failure(), qr/^(25001|2D000)\|Use the extension/, '.. with a hint');
 }
+define("BEGIN; $insert; COMMIT");
+is(run_job(), 'failed|', 'a command with BEGIN fails in its run');
+like(last_failure(), qr/^0A000\|Remove BEGIN/, '.. with a hint');
 like(
 	error_of(q{SELECT ruststream.alter_subscription('job', transactional => false)}),
 	qr/needs the extension/,
