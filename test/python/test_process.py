@@ -406,6 +406,7 @@ def test_webhooks_beside_a_customer_that_hangs(db, receiver, webhooks):
     from standardwebhooks import Webhook
 
     paths = ["hang"] * 3 + ["301", "307", "410", "429/1800", "429/99999", "flaky"]
+    paths.append("502/soon")
     patient = {"timeout=10": "timeout=3600", "timeout=30": "timeout=3600"}
     webhooks(paths, LOOPBACK | patient)
 
@@ -413,11 +414,11 @@ def test_webhooks_beside_a_customer_that_hangs(db, receiver, webhooks):
         return db.tasks(column)[paths.index(path)]
 
     db.until(lambda: task("flaky", "outcome") == "completed")
-    db.until("count(DISTINCT id) = 6 FROM ruststream.failure")
+    db.until("count(DISTINCT id) = 7 FROM ruststream.failure")
     db.until(lambda: receiver.requests["hang"])
     assert len(receiver.requests["hang"]) == 1
     statuses = {message[-3:] for message in db.failures()}
-    assert statuses == {"301", "307", "410", "429", "503"}
+    assert statuses == {"301", "307", "410", "429", "502", "503"}
     assert "200" not in receiver.requests
     assert db.tasks("outcome")[3:8] == [None, None, "dead", None, None]
     half_hours = "round(extract(epoch FROM retry_after - now()) / 1800)"
@@ -425,7 +426,7 @@ def test_webhooks_beside_a_customer_that_hangs(db, receiver, webhooks):
     assert task("429/99999", half_hours) == 2
 
     ids = [headers["webhook-id"] for _, headers in receiver.requests["flaky"]]
-    assert ids == [task("flaky", "id::text")] * 2
+    assert ids == [str(task("flaky", "id"))] * 2
     stored = str(db.tasks("task::text") + db.failures("failure::text"))
     for path in paths:
         event = Webhook(secret_of(path)).verify(*receiver.requests[path][0])
