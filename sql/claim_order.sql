@@ -157,7 +157,7 @@ BEGIN
 		WHEN 'dead_letter' THEN ruststream.dead_letter() ELSE ruststream.retry_after('1 hour') END;
 END $$;
 CREATE VIEW parts_dead AS SELECT * FROM parts WHERE outcome = 'dead';
-SELECT ruststream.subscribe('parts', 'parts', 'handle_part', workers => 0);
+SELECT ruststream.subscribe('parts', 'parts', 'handle_part', workers => 0, retry_delay => '1 hour');
 INSERT INTO parts (id, payload) VALUES (12, '{"do": "ack"}'), (2, '{"do": "ack"}'), (11, '{"do": "retry"}'),
 	(1, '{"do": "retry"}'), (3, '{"do": "dead_letter"}'), (13, '{"do": "dead_letter"}');
 CALL ruststream.drain('parts');

@@ -204,7 +204,7 @@ SELECT id, CASE id WHEN 1 THEN retry_after - '2 hours'::interval WHEN 2 THEN ret
 	FROM waits ORDER BY id;
 -- an attempt with the largest possible value does not overflow
 DELETE FROM waits;
-SELECT ruststream.alter_subscription('waits', handler => 'fail', retry_delay => '100 ms');
+SELECT ruststream.alter_subscription('waits', handler => 'fail');
 INSERT INTO waits VALUES (1, now(), 2147483647);
 CALL ruststream.drain('waits', 1);
 SELECT id, attempt, retry_after > clock_timestamp() AS waits FROM waits;

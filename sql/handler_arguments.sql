@@ -129,7 +129,7 @@ CREATE FUNCTION take_strict(jsonb) RETURNS void
 LANGUAGE sql STRICT AS $$ SELECT rs_payload.given($1::text) $$;
 CREATE FUNCTION take_strict_text(text, ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql STRICT AS $$ BEGIN PERFORM rs_payload.given($1); RETURN ruststream.ack(); END $$;
-SELECT ruststream.subscribe('empty', 'empty', 'take_any', workers => 0);
+SELECT ruststream.subscribe('empty', 'empty', 'take_any', workers => 0, retry_delay => '1 hour');
 INSERT INTO empty VALUES (1, DEFAULT, NULL), (2, DEFAULT, 'null');
 CALL ruststream.drain('empty');
 SELECT ruststream.alter_subscription('empty', handler => 'take_strict');
