@@ -184,6 +184,8 @@ RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	patience interval;
 BEGIN
 	IF claim.pid IS NULL THEN
 		RETURN 'released';
@@ -201,9 +203,12 @@ BEGIN
 	-- A process releases its locks shortly before it leaves pg_stat_activity, and SQL cannot wait for that event.
 	LOOP
 		PERFORM pg_stat_clear_snapshot();
-		IF NOT EXISTS (SELECT FROM pg_stat_get_activity(claim.pid)) THEN
+		-- An exiting process stays active without a transaction.  On a busy server, its exit can take much longer.
+		SELECT CASE WHEN a.state = 'active' AND a.xact_start IS NULL THEN interval '2 s' ELSE interval '50 ms' END
+			INTO patience FROM pg_stat_get_activity(claim.pid) AS a;
+		IF NOT FOUND THEN
 			RETURN 'lost';
-		ELSIF clock_timestamp() > transaction_timestamp() + interval '50 ms' THEN
+		ELSIF clock_timestamp() > transaction_timestamp() + patience THEN
 			RETURN 'released';
 		END IF;
 		PERFORM pg_sleep(0.01);
