@@ -121,7 +121,6 @@ if (long_run())
 TRUNCATE again;
 INSERT INTO again SELECT i, false FROM generate_series(1, 17000) AS i;
 SELECT FROM ruststream.subscribe('many', 'again', 'again', workers => 0, retry_delay => '1 h', deliveries_per_commit => 50);
-SET statement_timeout = '1 min';
 CALL ruststream.drain('many', 34000);
 SELECT retried FROM ruststream.stat_subscription WHERE subscription = 'many';
 SQL

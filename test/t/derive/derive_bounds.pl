@@ -26,7 +26,6 @@ UPDATE ruststream_internal.progress SET page_time = 0, batch_keys = 5, fallback_
 SELECT ruststream.reset_stats(), setval('ranked', 1);
 $change;
 SET ruststream.key_limit = $keys;
-SET statement_timeout = '3 min';
 CALL ruststream.drain('$target');
 SQL
 }

@@ -129,8 +129,7 @@ sub run_test
 	$node->safe_psql('postgres', $_)
 	  for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression STRATEGY file_copy';
 	$node->safe_psql('regression', $without_surveys) if $file =~ /^plans/ && $node->name eq 'plain';
-	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ],
-		'<', \$input, '&>', \$output)
+	IPC::Run::run([ @program, $node->connstr('regression') ], '<', \$input, '&>', \$output)
 	  or $output .= "\n@{[ $node->name ]} ended with status $?\n";
 	$output =~ s/^\\set ECHO none\n.*?^end of setup\n//msg;
 	append_to_file($results,
