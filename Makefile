@@ -177,7 +177,8 @@ format:
 
 format-check:
 	$(CLANG_FORMAT) --dry-run -Werror $(FORMATTED)
-	printf '%s\n' $(PERL_FILES) | xargs -n 1 $(PERLTIDY) --assert-tidy --standard-error-output --standard-output >/dev/null
+	tidied=$$(mktemp -d) && trap 'rm -rf "$$tidied"' EXIT && \
+		$(PERLTIDY) --assert-tidy --standard-error-output --output-path="$$tidied/" $(PERL_FILES)
 
 # See test/precompiled/postgres.h.
 test/precompiled/postgres.h.gch: test/precompiled/postgres.h
