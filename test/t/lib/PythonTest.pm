@@ -6,6 +6,7 @@ use warnings;
 
 use Exporter 'import';
 use Fcntl qw(LOCK_EX);
+use FindBin ();
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
@@ -45,6 +46,15 @@ sub python_with
 	return $python;
 }
 
+# Return pytest's options that choose the tests.  The long run has all tests that the main run does not have.
+sub selection
+{
+	return ('-m', 'not long') unless long_run();
+
+	my ($main_tests) = run_command([ source_dir() . '/test/select', 'main' ]);
+	return $main_tests =~ /^tap \Q$FindBin::Script\E$/m ? ('-m', 'long') : ();
+}
+
 # Run files of test/python on a new server, and report each of their tests.
 sub run_pytest
 {
@@ -60,8 +70,7 @@ sub run_pytest
 	# Another file installs pytest-django, which has fixtures with the names of ours.
 	local $ENV{PYTEST_DISABLE_PLUGIN_AUTOLOAD} = 1;
 
-	# The long run does not repeat the tests of the short one.
-	my @selection = ('-m', long_run() ? 'long' : 'not long');
+	my @selection = selection();
 	my $passed = IPC::Run::run([ $python, qw(-m pytest -v --tb=short -p no:cacheprovider), @selection, @files ],
 		'<', \undef, '>&', \my $output);
 

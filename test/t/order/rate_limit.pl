@@ -163,8 +163,6 @@ DO $$ BEGIN RAISE NOTICE 'attempt %', (SELECT attempt FROM again); END $$;
 SELECT ruststream.unsubscribe('again');
 SQL
 	}
-	done_testing();
-	exit;
 }
 
 $database = 'plain';
