@@ -1,5 +1,5 @@
 # No view is estimated to cost so much that the server compiles it with JIT, which would take up to seconds.
-# status fits a terminal.
+# status fits a terminal, and healthy queues do not pay for its diagnoses.
 use strict;
 use warnings;
 
@@ -10,6 +10,9 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('view_costs');
+
+# The blocks that status read for the ten queues below at commit 1ab45318, before it explained failures.
+my %earlier_blocks = (extension => 1643, plain => 1153);
 
 for my $edition (qw(extension plain))
 {
@@ -42,6 +45,31 @@ SQL
 			$edition, q{SELECT capped, workers_wanted FROM ruststream.stat_subscription WHERE subscription = 'mails'}),
 		'f|1',
 		"$edition: stat_subscription has the other columns");
+
+	my ($state, $blocks) = $node->safe_psql($edition, <<'SQL') =~ /^(.*)\|(\d+)$/m;
+SELECT FROM ruststream.unsubscribe('mails') AS a, ruststream.unsubscribe('jobs') AS b;
+SELECT FROM generate_series(1, 10) AS i,
+	ruststream.subscribe('q' || i, ruststream.create_queue('q' || i, 'lease'), NULL);
+SELECT count(ruststream.publish('q' || i, '{}')) FROM generate_series(1, 10) AS i, generate_series(1, 20);
+CREATE FUNCTION blocks_of_status() RETURNS integer LANGUAGE plpgsql AS $$
+DECLARE
+	plan json;
+BEGIN
+	-- The first runs also fill the session's caches.
+	FOR i IN 1 .. 3 LOOP
+		EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) TABLE ruststream.status INTO plan;
+	END LOOP;
+	plan := plan -> 0 -> 'Plan';
+	RETURN (plan ->> 'Shared Hit Blocks')::integer + (plan ->> 'Shared Read Blocks')::integer;
+END $$;
+VACUUM ANALYZE;
+SELECT ruststream.heartbeat('web', 1, 'epoch',
+	jsonb_object_agg(name, '{"slots": 1, "free_slots": 1, "tasks": []}'::jsonb))
+FROM ruststream.subscriptions;
+SELECT string_agg(DISTINCT state, ','), blocks_of_status() FROM ruststream.status;
+SQL
+	is($state, 'external', "$edition: the ten queues are healthy");
+	cmp_ok($blocks, '<=', 1.2 * $earlier_blocks{$edition}, "$edition: status reads few blocks for them ($blocks)");
 }
 
 done_testing();
