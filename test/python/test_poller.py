@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
-from conftest import SESSION_STATE, Database
+from conftest import PATIENCE, SESSION_STATE, Database
 
 import pg_ruststream
 from pg_ruststream.worker.poller import Poller
@@ -223,9 +223,10 @@ def test_a_long_handler_causes_few_further_slices(db, work, monkeypatch):
 def test_a_rate_limit_needs_no_regular_poll_for_each_task(db, work, monkeypatch):
     # At one task per second, the test would run out of patience.
     monkeypatch.setattr("pg_ruststream.worker.poller._MIN_POLL", 1)
-    subscribe(db, "q", *[1] * 100, form="lease", settings="rate_limit => 40")
+    count = int(PATIENCE) + 20
+    subscribe(db, "q", *[1] * count, form="lease", settings="rate_limit => 40")
     work()
-    db.until("count(*) = 100 FROM done")
+    db.until(f"count(*) = {count} FROM done")
 
 
 @long
