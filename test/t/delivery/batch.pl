@@ -98,12 +98,19 @@ SQL
 }
 ask('CREATE TABLE wait (); INSERT INTO wait DEFAULT VALUES');
 
+# By default, each row is due from its own insertion.  A claim that reads the clock meanwhile takes only the first rows.
+sub publish_together
+{
+	my ($queue, $count) = @_;
+	return ask("INSERT INTO $queue (payload, retry_after) SELECT NULL, now() FROM generate_series(1, $count)");
+}
+
 sub start_slow
 {
 	my ($queue) = @_;
 	# Remove the dead letters too, because the views may run out of time if they have many rows to count.
 	ask("TRUNCATE handled, $queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
-	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 8)");
+	publish_together($queue, 8);
 	# The view can still show the previous batch after its commit, so look for a sleeping handler.
 	wait_until($node,
 			'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'
@@ -160,7 +167,7 @@ foreach my $queue (sort keys %queues)
 # takes only as many rows as it gets leases.
 ask("SELECT ruststream.alter_subscription('leased', batch_size => 1000)");
 ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
-ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 800)');
+publish_together('leased', 800);
 wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'leased'");
 is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'),
 	'751', 'the batch has as many rows as its role gets leases');
@@ -191,7 +198,7 @@ is(ask('SELECT count(*), count(DISTINCT id) FROM handled'), '800|800', 'each row
 foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 {
 	ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
-	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
+	publish_together('leased', 100);
 	wait_until($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE subscription = 'leased'");
 	ask("SELECT $how FROM ruststream.running_delivery WHERE subscription = 'leased'");
 	ask('UPDATE leased SET locked_until = now() WHERE processed_at IS NULL') if $how =~ /terminate/;
@@ -199,7 +206,7 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	wait_for_empty($node, 'leased', "all rows end after $how");
 	ask("SELECT ruststream.alter_subscription('leased', workers => 1)");
 	ask('TRUNCATE handled; INSERT INTO wait DEFAULT VALUES');
-	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 800)');
+	publish_together('leased', 800);
 	# Until the supervisor has applied workers => 1, a second worker can add its own lease.
 	wait_for(
 		$node,
