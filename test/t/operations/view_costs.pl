@@ -9,7 +9,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('view_costs');
+# After an automatic ANALYZE, new plans would read further blocks.
+my $node = new_node('view_costs', conf => 'autovacuum = off');
 
 # The blocks that status read for the ten queues below at commit 1ab45318, before it explained failures.
 my %earlier_blocks = (extension => 1643, plain => 1153);
