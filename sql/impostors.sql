@@ -62,7 +62,8 @@ CREATE SEQUENCE tries;
 CREATE FUNCTION rename_id(jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF nextval('tries') = 1 THEN
-		ALTER TABLE moving RENAME id TO number;
+		-- A handler's ALTER TABLE would be refused.
+		UPDATE pg_attribute SET attname = 'number' WHERE attrelid = 'moving'::regclass AND attname = 'id';
 	END IF;
 END $$;
 SELECT ruststream.subscribe('moving', 'moving', 'rename_id', workers => 0);
