@@ -5,6 +5,10 @@
  *
  *     SELECT cron.schedule('expire-sessions', '30 seconds',
  *         $$DELETE FROM session WHERE expires_at < now()$$);
+ *
+ * If your role does not own the database, a superuser must first allow it to schedule commands:
+ *
+ *     GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app;
  */
 CREATE TABLE session (session_id bigint PRIMARY KEY, expires_at timestamptz);
 INSERT INTO session VALUES (1, now() - interval '1 hour'), (2, now() + interval '1 hour');

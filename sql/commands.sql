@@ -6,6 +6,7 @@ CREATE EXTENSION IF NOT EXISTS ruststream;
 DROP ROLE IF EXISTS regress_rs_sql_text;
 CREATE ROLE regress_rs_sql_text LOGIN;
 CREATE SCHEMA rs_sql_text AUTHORIZATION regress_rs_sql_text;
+GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO regress_rs_sql_text;
 \c - regress_rs_sql_text
 SET search_path = rs_sql_text;
 SET client_min_messages = error;

@@ -30,6 +30,7 @@ $server->sql(
 if (has_extension())
 {
 	$server->sql('postgres', 'CREATE EXTENSION ruststream');
+	$server->sql('postgres', 'GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app');
 }
 else
 {

@@ -5,6 +5,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use RuststreamTest;
+use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('command_runs', conf => "autovacuum = off\n");
@@ -88,6 +89,39 @@ CREATE TABLE part_2 PARTITION OF parted FOR VALUES IN (2);
 CREATE FUNCTION close_all() RETURNS integer LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'CLOSE ALL'; RETURN 1; END $$;
 CREATE FUNCTION prunes() RETURNS integer LANGUAGE plpgsql STABLE AS $$ BEGIN RETURN close_all(); END $$;
 SQL
+
+# The privilege
+
+my $grant = 'GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app';
+my $refusal = qr/ERROR:  42501: .*\nHINT:  Run \Q$grant/;
+my $state = q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'guarded'};
+my $run = q{SELECT ruststream.run_now('guarded'); CALL ruststream.wait_for('guarded');};
+my $guarded = definition('guarded', 'INSERT INTO note VALUES (1)');
+
+like(messages($guarded), $refusal, 'a command needs a grant');
+sql(q{CREATE FUNCTION nothing() RETURNS void LANGUAGE sql AS ''});
+is(messages(q{SELECT ruststream.schedule('guarded', '@yearly', 'nothing');} . $run), '', 'a handler needs none');
+like(messages($_), $refusal, "the handler cannot be replaced: $_")
+  for $guarded, q{SELECT ruststream.alter_subscription('guarded', handler => 'ruststream_internal.run_command')};
+
+$node->safe_psql('postgres', $grant);
+sql($guarded . $run);
+$node->safe_psql('postgres', 'CREATE DATABASE restored');
+$node->safe_psql('restored', (run_command([ 'pg_dump', '--no-acl', $node->connstr('postgres') ]))[0]);
+like($node->safe_psql('restored', "SELECT ruststream.resume(); $state"),
+	qr/^copied\|.*\Q$grant\E$/m, 'a restore without the grant keeps the schedule, and status names the grant');
+$node->safe_psql('restored', "ALTER DATABASE restored OWNER TO app; SELECT ruststream.resume(); $run");
+is($node->safe_psql('restored', 'SELECT count(*) FROM note'), 2, 'the owner of the database needs no grant');
+$node->safe_psql('postgres', 'DROP DATABASE restored WITH (FORCE)');
+
+$node->safe_psql('postgres', 'REVOKE EXECUTE ON FUNCTION ruststream_internal.run_command() FROM app');
+like(sql($state), qr/^broken\|.*\Q$grant\E$/, 'status names a revoked grant');
+sql(q{SELECT ruststream.run_now('guarded')});
+like(messages(q{CALL ruststream.drain('guarded')}), $refusal, 'drain then refuses the command');
+wait_until($node, q{SELECT bool_or(broken ~ 'run_command') FROM ruststream_internal.counters()});
+is(sql('SELECT count(*) FROM note'), 1, '.. and so does a worker');
+$node->safe_psql('postgres', $grant);
+wait_until($node, 'SELECT count(*) = 2 FROM note');
 
 # The definition
 
@@ -193,6 +227,15 @@ foreach my $case (
 	like(result($name), qr/^$expected/, "$what finishes the run");
 	is(sql('SELECT count(*) FROM note'), 1, "$what does not start the command again");
 }
+
+# The guide's steps to stop all work of a role
+
+my ($stop) = slurp_file(source_dir() . '/docs/operations/privileges.md') =~ /<<'SQL'\n(ALTER ROLE .*?)^SQL$/ms;
+start('worker', 'SELECT pg_sleep(3600)');
+wait_until($node, "SELECT count(*) = 1 $sleeper");
+$node->safe_psql('postgres', $stop =~ s/reports/app/gr);
+wait_until($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE usename = 'app'});
+is($node->safe_psql('postgres', 'SELECT DISTINCT state FROM ruststream.status'), 'paused', 'the guide stops a role');
 
 # The state of other extensions.  Only a superuser can open a dblink without a password.
 

@@ -152,6 +152,8 @@ while (defined(my $name = shift @called))
 {
 	push @called, @{ $callees{$name} } if $callees{$name} && !$is_needed{$name}++;
 }
+# Only the owner of the database may schedule commands without a further grant.
+delete $is_needed{run_command};
 my @granted = column(
 	q{SELECT proname FROM pg_proc
 	WHERE pronamespace = 'ruststream_internal'::regnamespace AND has_function_privilege('public', oid, 'EXECUTE')});

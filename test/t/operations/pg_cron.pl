@@ -19,6 +19,7 @@ SQL
 $node->safe_psql('shop', 'CREATE EXTENSION ruststream');
 $node->open_session('plain', 'app')->do(slurp_file(plain_script()));
 my $cron = $node->open_session('postgres');
+my $recipe = slurp_file(source_dir() . '/examples/move-from-pg-cron.sql');
 
 # No job becomes due during the test.
 my $times = '0 3 1 ' . (((gmtime)[4] + 6) % 12 + 1) . ' *';
@@ -40,7 +41,6 @@ sub add_job
 sub section
 {
 	my ($database, $user, @options) = @_;
-	my $recipe = slurp_file(source_dir() . '/examples/move-from-pg-cron.sql');
 
 	$node->psql('postgres', $recipe, stdout => \my $output, extra_params => \@options, on_error_die => 1);
 	return join '', grep { /\A-- In database '$database', as user '$user':/ } split /^(?=-- In database)/m, $output;
@@ -136,6 +136,8 @@ like(
 $node->psql('shop', $section, on_error_stop => 0, extra_params => ['--set=ON_ERROR_ROLLBACK=on']);
 is($node->safe_psql('shop', q{SELECT count(*) FROM ruststream.schedules WHERE name = 'atomic'}),
 	0, '.. even if the client continues the transaction after an error');
+like(paste('shop', 'other', $section), qr/may not execute/, 'a user that does not own the database needs the grant');
+$node->safe_psql('shop', $section =~ /^-- (GRANT .*)$/m);
 is(paste('shop', 'other', $section), '', 'hostile names and texts stay in their quotes');
 is(paste('shop', 'app', section('shop', 'app')), '', 'two users can move jobs of the same name');
 like(paste('shop', 'other', $section), qr/already has the name/, 'no existing schedule is replaced');
@@ -148,6 +150,11 @@ is_deeply(
 		WHERE name IN ('atomic', ?) ORDER BY name}, undef, $name),
 	[ [ 'CALL p(); SELECT 1', 'Asia/Tokyo', 'true' ], [ $text, 'Asia/Tokyo', 'false' ] ],
 	'jobs keep their text and time zone, and an inactive job is paused');
+
+$cron->do(qq{ALTER ROLE other RENAME TO "a\\""\nb"});
+$cron->do(q{UPDATE cron.job SET username = ? WHERE username = 'other'}, undef, qq{a\\"\nb});
+my ($grant) = $node->safe_psql('postgres', $recipe) =~ /^-- (GRANT .* TO U&.*)$/m;
+is($node->psql('shop', $grant // 'missing'), 0, "a user's name cannot leave the comment with the grant");
 $_->disconnect for $cron, $other;
 
 done_testing();
