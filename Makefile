@@ -24,9 +24,8 @@ listed = $(SQL)/$(1).list $(addprefix $(SQL)/,$(shell cat $(SQL)/$(1).list))
 
 EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 DERIVE_SCRIPT = ruststream_derive--$(EXTVERSION).sql
-FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
-DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT) $(FROM_PLAIN_SCRIPT)
+DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT)
 EXTRA_CLEAN = $(PLAIN_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_SCRIPT) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
 DATA = $(call files,src/sql/extension/ruststream--*.sql src/sql/view/ruststream_derive--*.sql)
@@ -117,10 +116,6 @@ plain: $(PLAIN_SCRIPT)
 $(PLAIN_SCRIPT) print-plain: $(call listed,plain)
 $(EXTENSION_SCRIPT): $(call listed,extension)
 $(DERIVE_SCRIPT): $(call listed,derive)
-# The move from the plain edition keeps the schemas and the tables.
-$(FROM_PLAIN_SCRIPT): $(SQL)/extension/from_plain_begin.sql \
-	$(filter-out %/extension/begin.sql %/shared/schema.sql %/shared/tables.sql,$(call listed,extension)) \
-	$(SQL)/extension/from_plain_end.sql
 concatenate = sed 's/@VERSION@/$(EXTVERSION)/; s/@EXTENSION@/$(firstword $(subst --, ,$@))/' $(filter %.sql,$^)
 $(PLAIN_SCRIPT) $(DATA_built): $(top)/ruststream.control
 	$(concatenate) >$@.new

@@ -239,28 +239,5 @@ my @clients = map { server()->session($pooled) } 1, 2;
 is(($_->try("BEGIN; SHOW statement_timeout;"))[0], "0\n", 'the timer does not reach other clients') for @clients;
 $_->close for @clients;
 
-# ------------------------------------------------------ moving to the extension
-
-if (has_extension())
-{
-	my $moved = server()->url('moved') =~ s/postgres@/app@/r;
-	my $count = sub { (server()->sql($moved, completed('jobs')))[0] };
-
-	server()->sql('postgres', 'CREATE DATABASE moved OWNER app');
-	must('install', $moved);
-	server()->sql(
-		$moved,
-		'CREATE SCHEMA app',
-		q{CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS ''},
-		q{SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), 'handle', timeout => '1 h')},
-		q{INSERT INTO jobs (payload) VALUES ('1')});
-	$worker = start({}, 'work', $moved);
-	eventually { $count->() == 1 };
-	server()->sql('moved', q{CREATE EXTENSION ruststream VERSION 'plain'}, 'ALTER EXTENSION ruststream UPDATE');
-	server()->sql($moved, q{INSERT INTO jobs (payload) VALUES ('2')});
-	becomes($count, 2, 'a worker continues after the move from the plain SQL edition to the extension');
-	stop($worker);
-}
-
 $gate->close;
 done_testing();

@@ -45,12 +45,10 @@ def test_another_role_gets_the_command(empty):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("has_queues", [False, True], ids=["from_sql", "from_queues"])
-def test_the_second_extension_is_named(empty, has_queues):
+def test_the_second_extension_is_named(empty):
     url = f"{empty} user=needy"
-    if has_queues:
-        with psycopg.connect(empty) as admin:
-            admin.execute("CREATE EXTENSION ruststream")
+    with psycopg.connect(empty) as admin:
+        admin.execute("CREATE EXTENSION ruststream")
     pg_ruststream.apply(url)
     apply = ["-m", "pg_ruststream", "apply", "json", "--derive", "--database", url]
     result = subprocess.run([sys.executable, *apply], stderr=subprocess.PIPE, text=True)
@@ -97,5 +95,5 @@ def test_a_member_of_the_owner_does_not_take_the_queues(db, url, edition):
 @pytest.mark.long
 def test_a_superuser_does_not_move_the_plain_edition_unasked(empty):
     pg_ruststream.apply(f"{empty} user=needy")
-    with pytest.raises(pg_ruststream.MissingExtension, match="VERSION 'plain'"):
+    with pytest.raises(pg_ruststream.MissingExtension, match="Move to the extension"):
         pg_ruststream.apply(empty, extension=True)

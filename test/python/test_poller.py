@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
-from conftest import PATIENCE, SESSION_STATE, Database
+from conftest import PATIENCE, SESSION_STATE
 
 import pg_ruststream
 from pg_ruststream.worker.poller import Poller
@@ -261,33 +261,3 @@ def test_lost_connections_open_again(db, work):
         db.until(lambda: n in db.done())
         db.execute(f"SELECT pg_terminate_backend(pid, 10000) {SESSIONS}")
     assert db.failures() == []
-
-
-@long
-def test_the_worker_continues_after_the_move_to_the_extension(work, admin):
-    url = "dbname=moving user=app"
-    admin.execute("DROP DATABASE IF EXISTS moving (FORCE)")
-    admin.execute("CREATE DATABASE moving OWNER app")
-    pg_ruststream.apply(url)
-    with psycopg.connect(url, autocommit=True) as connection:
-        db = Database(connection)
-        db.execute(f"CREATE TABLE done (n int); {HANDLERS}")
-        subscribe(db, "q", 1, settings="timeout => '1 h'")
-        work(url)
-        db.until(lambda: db.done() == [1])
-        # Otherwise a worker of the server could take the next task.
-        admin.execute("ALTER SYSTEM SET ruststream.workers = off")
-        admin.execute("SELECT pg_reload_conf()")
-        try:
-            with psycopg.connect(dbname="moving") as superuser:
-                # In a deadlock with a poll, let the worker be the victim.
-                superuser.execute(
-                    """SET deadlock_timeout = '1 h';
-                    CREATE EXTENSION ruststream VERSION 'plain';
-                    ALTER EXTENSION ruststream UPDATE"""
-                )
-            publish(db, "q", 2)
-            db.until(lambda: db.done() == [1, 2])
-        finally:
-            admin.execute("ALTER SYSTEM RESET ruststream.workers")
-            admin.execute("SELECT pg_reload_conf()")

@@ -223,7 +223,7 @@ installed_version(const char *extension)
 	return version;
 }
 
-/* Compare two versions by their numbers.  A missing number counts as 0, so "plain" is oldest. */
+/* Compare two versions by their numbers.  A missing number counts as 0. */
 static int
 compare_versions(const char *left, const char *right)
 {

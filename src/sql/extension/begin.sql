@@ -10,8 +10,7 @@ BEGIN
 	IF to_regclass('ruststream_internal.memo') IS NOT NULL THEN
 		RAISE duplicate_schema USING
 			MESSAGE = 'this database has the plain SQL edition of ruststream',
-			HINT = 'If you trust its owner, stop its workers, and run '
-				'CREATE EXTENSION ruststream VERSION ''plain''; ALTER EXTENSION ruststream UPDATE.';
+			HINT = 'Follow "Move to the extension" in docs/editions/plain-sql.md.';
 	END IF;
 END $$;
 

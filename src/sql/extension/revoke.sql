@@ -17,9 +17,8 @@ BEGIN
 			SELECT 'SCHEMA ' || nspname, nspowner, nspacl
 			FROM pg_namespace WHERE (tableoid, oid) IN (TABLE member)
 			UNION ALL
-			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass,
-				relowner, relacl || attacl
-			FROM pg_class AS c JOIN pg_attribute ON attrelid = oid WHERE (c.tableoid, oid) IN (TABLE member)
+			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass, relowner, relacl
+			FROM pg_class WHERE (tableoid, oid) IN (TABLE member)
 			UNION ALL
 			SELECT 'ROUTINE ' || oid::regprocedure, proowner,
 				coalesce(proacl, acldefault('f', proowner))

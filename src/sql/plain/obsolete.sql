@@ -14,11 +14,10 @@ public_objects := ARRAY(
 	WHERE o.schema = 'ruststream'::regnamespace AND (o.id <> ALL (old_objects) OR i.identity = ANY (public_objects))
 	ORDER BY 1);
 
--- Keep the list for upgrades and for the move to the extension.  A function also survives a dump without data.
--- The move must not call the function, so it reads the literal between the two dollar quotes.
+-- Keep the list for upgrades and for examples/move-to-extension.sql.  A function also survives a dump without data.
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() RETURNS text[] '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
-	format('SELECT $list$%s$list$::pg_catalog.text[]', public_objects));
+	format('SELECT %L::pg_catalog.text[]', public_objects));
 
 SELECT p.oid::regprocedure INTO namesake FROM pg_proc AS p
 WHERE p.pronamespace = 'ruststream'::regnamespace

@@ -127,7 +127,7 @@ SELECT NULL::text AS subscription, NULL::regclass AS target, NULL::regclass AS v
 	NULL::interval AS target_lag, NULL::interval AS refresh_interval
 WHERE false;
 
--- The move to the extension replaces these views by those of extension/bridge.sql, so they need the same columns.
+-- The shared files read these views, so they need the same columns as those of extension/bridge.sql.
 CREATE OR REPLACE VIEW ruststream_internal.view_retry_state AS
 SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
 	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at,

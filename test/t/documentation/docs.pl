@@ -67,9 +67,9 @@ is_deeply(
 	'second-server.md shows the SQL of its example');
 
 # The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
-# pg_cron.pl runs the recipe that needs pg_cron.
+# pg_cron.pl runs the recipe that needs pg_cron, and plain_move.pl runs the move to the extension.
 my @files = grep { !m{/(?:sql/\w+|client-reference|second-server)\.md$} } @pages,
-  grep { !/move-from-pg-cron/ } glob(source_dir() . '/examples/*.sql');
+  grep { !/move-from-pg-cron|move-to-extension/ } glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');
@@ -125,8 +125,6 @@ foreach my $file (@files)
 	next if $sql eq '';
 
 	push @with_tabs, $name if $sql =~ /\t/;
-	# The move from the plain SQL edition is the only step for which a page asks for a superuser.
-	$sql =~ s/^(CREATE EXTENSION ruststream VERSION 'plain'.*\n)/\\connect - $superuser\n$1\\connect - app\n/m;
 	my ($script, @expected) = mark_outputs($sql);
 	my ($status, $output, $error) = $node->psql(
 		'postgres',

@@ -156,10 +156,13 @@ test_pooler('plain');
 # Without a Derive, only the setting asks for the extension.
 my $has_extension = q{SELECT count(*) FROM pg_extension WHERE extname ~ '^ruststream'};
 is($node->safe_psql('plain', $has_extension), '0', 'a project that does not need the extension gets the plain edition');
-follow_advice(
-	'migrate on the plain edition',
-	qr/has the plain SQL edition/,
-	start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
+my ($migrate, $refusal) = start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate));
+ok(!$migrate->finish, 'migrate on the plain edition fails');
+like($$refusal, qr/^CommandError: .*has the plain SQL edition.*Move to the extension/m, '.. and points to the guide');
+my @psql = ('env', '-C', $project, qw(psql -Xq -v ON_ERROR_STOP=1 -U app), $node->connstr('plain'));
+system_or_bail(@psql, '-f', source_dir() . '/examples/move-to-extension.sql');
+$node->safe_psql('plain', 'CREATE EXTENSION ruststream');
+system_or_bail(@psql, qw(-1 -f restore-plain.sql));
 succeeds('migrate after the move', start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
 $node->safe_psql('template1', 'DROP EXTENSION ruststream_derive');
 succeeds('a project with only tasks is tested without ruststream_derive',

@@ -1,5 +1,4 @@
 # Add and drop ruststream_derive beside running workers, and dump a database with one extension and with both.
-# upgrade.pl has the move from the plain edition.
 use strict;
 use warnings;
 

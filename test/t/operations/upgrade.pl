@@ -1,5 +1,5 @@
-# The upgrade to an invented next version, and the move from the plain SQL edition.  Both must keep the tasks, and end
-# with the catalog of a new installation.  Both editions must also have the same interface.
+# The upgrade to an invented next version must keep the tasks, and end with the catalog of a new installation.  Both
+# editions must also have the same interface.
 #
 # In the long run, an application with Python workers of the old version keeps running during the upgrade.
 use strict;
@@ -104,8 +104,7 @@ my $stage_setting = $node->safe_psql('postgres',
 	"SELECT min(name) FROM pg_settings WHERE name IN ('extension_control_path', 'extension_destdir')");
 $node->safe_psql('postgres', "CREATE DATABASE $_") for qw(fresh plain next);
 $node->safe_psql('fresh', 'CREATE EXTENSION ruststream_derive CASCADE');
-my $fresh = $node->safe_psql('fresh', $members);
-cmp_ok(length $fresh, '>', 10_000, 'the query of the catalog returns something');
+cmp_ok(length $node->safe_psql('fresh', $members), '>', 10_000, 'the query of the catalog returns something');
 
 # Writers of a followed table must continue to work while the table of the subscriptions has another version.
 $node->safe_psql('fresh', <<'SQL');
@@ -129,117 +128,25 @@ SQL
 
 # ------------------------------------------------------------ the plain edition
 
-# Replace the plain SQL edition, which an ordinary role has installed, by the extension.
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
-$node->safe_psql('postgres', 'CREATE DATABASE from_plain OWNER app');
-$node->safe_psql('from_plain', $script, extra_params => [ '-U', 'app' ]);
+$node->safe_psql('postgres', 'CREATE DATABASE fresh_plain OWNER app');
+$node->safe_psql('fresh_plain', $script, extra_params => [ '-U', 'app' ]);
 
 # Only C can take "any".
 $extension_interface =~ s/^f autonomous .*"any".*\n//m;
 is_deeply(
-	[ split /\n/, $node->safe_psql('from_plain', $interface) ],
+	[ split /\n/, $node->safe_psql('fresh_plain', $interface) ],
 	[ split /\n/, $extension_interface ],
 	'both editions have the same signatures, defaults, strictness, types and columns');
 
-$node->safe_psql('from_plain', <<'SQL', extra_params => [ '-U', 'app' ]);
-CREATE SCHEMA app;
-SET search_path = app;
-SELECT ruststream.create_queue('jobs', retention => '0');
-CREATE TABLE handled (id bigint);
-CREATE FUNCTION handle(task jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS
-	'BEGIN INSERT INTO handled VALUES (task.id); RETURN ruststream.ack(); END';
-SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
-SELECT ruststream.publish('jobs', '{}');
-CALL ruststream.drain('jobs');
-SELECT ruststream.publish('jobs', '{}');
-
--- A table that can be followed only after the move.
-CREATE TABLE article (id int PRIMARY KEY, title text);
-CREATE TABLE indexed (id int PRIMARY KEY, title text);
-CREATE FUNCTION index_article(changed int) RETURNS void LANGUAGE sql AS $$
-	INSERT INTO indexed SELECT * FROM article WHERE id = changed ON CONFLICT (id) DO UPDATE SET title = excluded.title $$;
-INSERT INTO article VALUES (1, 'old'), (3, 'old');
-
--- Rows that share a run, a schedule, and a queue for workers in other languages.
-SELECT ruststream.create_queue('keyed', partition_key => true, retention => '0'), ruststream.create_queue('outside', retention => '0');
-CREATE TABLE run (id bigint);
-CREATE FUNCTION run(task keyed) RETURNS void LANGUAGE sql AS 'INSERT INTO run VALUES (task.id)';
-SELECT ruststream.subscribe('keyed', 'keyed', 'run', coalescing => true), ruststream.subscribe('outside', 'outside', NULL);
-INSERT INTO keyed (partition_key) VALUES ('a'), ('a'), ('a');
-INSERT INTO outside (payload) VALUES ('1');
-CREATE TABLE tick (at timestamptz);
-CREATE FUNCTION tick(at timestamptz) RETURNS void LANGUAGE sql AS 'INSERT INTO tick VALUES (at)';
-SELECT ruststream.schedule('tick', '1 s', 'tick');
-SQL
-like(
-	(   $node->psql('from_plain',
-			<<'SQL'))[2], qr/the plain SQL edition has version 0\.1, but/, 'the move needs the same version');
-BEGIN;
-CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text RETURN '0.1';
-CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
-SQL
-like(($node->psql('from_plain', <<'SQL'))[2], qr/batch_size cannot be -1/, 'the move checks the options');
-BEGIN;
-UPDATE ruststream_internal.subscription SET batch_size = -1;
-CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
-SQL
 like(
 	($node->psql('fresh', $script))[2],
 	qr/ERROR:  this database has the extension ruststream/,
 	'the plain SQL edition does not replace the extension');
 like(
-	($node->psql('from_plain', 'CREATE EXTENSION ruststream_derive CASCADE'))[2],
-	qr/has the plain SQL edition.*HINT: .*VERSION 'plain'/s,
+	($node->psql('fresh_plain', 'CREATE EXTENSION ruststream_derive CASCADE'))[2],
+	qr/has the plain SQL edition.*HINT: .*Move to the extension/s,
 	'CREATE EXTENSION names the move');
-
-# The subscriptions have the owner of the schema, even if that has changed.
-$node->safe_psql('from_plain',
-	'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
-
-# The reader stands for a supervisor that has read the first of its two tables.
-my ($mover, $reader) = map { $node->open_session('from_plain') } 1 .. 2;
-$mover->do("CREATE EXTENSION ruststream VERSION 'plain'");
-$reader->do('BEGIN; TABLE ruststream_internal.subscription');
-$mover->do('ALTER EXTENSION ruststream UPDATE', { pg_async => DBD::Pg::PG_ASYNC() });
-wait_until($node, "SELECT $reader->{pg_pid} = ANY (pg_blocking_pids($mover->{pg_pid}))");
-ok(eval { $reader->do('LOCK ruststream_internal.queue IN ACCESS SHARE MODE NOWAIT') },
-	'the move cannot deadlock with the supervisor');
-$reader->disconnect;
-$mover->pg_result;
-$mover->disconnect;
-wait_for(
-	$node,
-	'SELECT count(*) = 2 FROM app.handled',
-	'workers deliver the tasks that the plain SQL edition has left',
-	't', 'from_plain');
-is( $node->safe_psql(
-		'from_plain', q{SELECT num_nonnulls(to_regproc('ruststream.derive'), to_regclass('ruststream.sources'))}),
-	'0',
-	'the move leaves no placeholders');
-$node->safe_psql('from_plain', 'CREATE EXTENSION ruststream_derive');
-is($node->safe_psql('from_plain', $members),
-	$fresh, 'after replacing the plain SQL edition, the catalog is that of a new installation');
-
-sub from_plain { return $node->safe_psql('from_plain', $_[0], extra_params => [ '-U', 'app' ]) }
-from_plain(q{SELECT ruststream.on_change('app.article', 'app.index_article')});
-from_plain(q{INSERT INTO app.article VALUES (2, 'new'); UPDATE app.article SET title = 'changed' WHERE id = 1});
-from_plain(q{CALL ruststream.wait_for('index_article')});
-is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}),
-	'changed,new,old', 'on_change works after the move');
-wait_for($node, 'SELECT count(*) > 0 FROM app.tick', 'schedules run', 't', 'from_plain');
-wait_for(
-	$node,
-	q{SELECT string_agg(id::text, ',') = '3' FROM app.run},
-	'rows that coalesce share a run',
-	't', 'from_plain');
-is( from_plain(
-		q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}
-	),
-	"t\n0",
-	'workers in other languages can still claim');
-from_plain('DROP TABLE app.article');
-is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription = 'index_article'}),
-	'0', 'dropping a followed table deletes its subscription');
 
 # ------------------------------------------------------------- the next version
 
@@ -365,7 +272,7 @@ SKIP:
 			$stage_setting eq 'extension_destdir'
 			? "extension_destdir = '$stage'"
 			: "extension_control_path = '$stage$share:\$system'"));
-	$node->safe_psql('postgres', "DROP DATABASE $_ WITH (FORCE)") for qw(fresh from_plain);
+	$node->safe_psql('postgres', "DROP DATABASE $_ WITH (FORCE)") for qw(fresh fresh_plain);
 	$node->restart;
 
 	$node->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive CASCADE');

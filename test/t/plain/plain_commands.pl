@@ -119,8 +119,11 @@ continue_in_copy('postgres', 'moved');
 is(run_job(), $success, '.. and a dump');
 
 my $definitions = sql('SELECT ruststream.definitions()');
-$node->safe_psql('moved', q{CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE});
+$session->do('SET client_min_messages = warning; DROP SCHEMA ruststream, ruststream_internal CASCADE');
+$node->safe_psql('moved',
+	'CREATE EXTENSION ruststream; GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app');
 $session = $node->open_session('moved', 'app');
+$session->do($definitions);
 is(run_job(), $success, '.. and the move to the extension');
 is(sql('SELECT ruststream.definitions()'), $definitions, '.. with the same definition');
 

@@ -18,10 +18,7 @@ CONF
 my $plain = 'SET ROLE app; ' . slurp_file(plain_script()) . 'RESET ROLE;';
 my %install = (
 	extension => 'CREATE EXTENSION ruststream_derive CASCADE',
-	plain => $plain,
-	moved =>
-	  "$plain CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE; CREATE EXTENSION ruststream_derive"
-);
+	plain => $plain);
 my $guard = qr/only its owner can write table/;
 
 $node->safe_psql('postgres', <<'SQL');

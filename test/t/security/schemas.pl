@@ -15,7 +15,6 @@ CREATE ROLE admin SUPERUSER;
 CREATE ROLE app;
 CREATE ROLE guest;
 CREATE DATABASE extension OWNER app;
-CREATE DATABASE plain OWNER app;
 SQL
 
 my $database = 'extension';
@@ -103,56 +102,5 @@ for my $case (
 }
 is(outcome("$plant; SET ROLE app; CREATE SCHEMA a; ALTER SCHEMA a RENAME TO b; CREATE EXTENSION tcn SCHEMA b"),
 	"\n", 'superusers and other schemas are not affected');
-
-# ------------------------------------------------- the move from the plain edition
-
-$database = 'plain';
-$node->safe_psql($database, 'SET ROLE app;' . slurp_file(plain_script()) . <<'SQL');
-GRANT ALL ON SCHEMA ruststream, ruststream_internal TO guest WITH GRANT OPTION;
-SET ROLE guest;
-GRANT ALL ON SCHEMA ruststream, ruststream_internal TO PUBLIC;
-SQL
-my $adopt = "CREATE EXTENSION ruststream VERSION 'plain'";
-for my $statement ($plant, 'CREATE TABLE ruststream_internal.derived ()', 'CREATE DOMAIN ruststream.why AS int')
-{
-	like(
-		outcome("SET ROLE guest; $statement; RESET ROLE; $adopt"),
-		qr/ERROR: .* belongs to another role/,
-		"the move refuses a stranger's $statement");
-}
-for my $statement (
-	'CREATE TABLE ruststream.invoice ()',
-	'CREATE VIEW ruststream.invoice AS SELECT 1',
-	'CREATE TYPE ruststream.invoice AS (i int)',
-	'CREATE DOMAIN ruststream.invoice AS int',
-	'CREATE FUNCTION ruststream.pause(int) RETURNS int RETURN 1',
-	'CREATE FUNCTION ruststream.total() RETURNS int SECURITY DEFINER RETURN 1')
-{
-	like(
-		outcome("SET ROLE app; $statement; RESET ROLE; $adopt"),
-		qr/ERROR: .* is not part of the plain SQL edition/,
-		"the move refuses the owner's $statement");
-}
-my $trap = <<'SQL';
-CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() RETURNS text[] LANGUAGE plpgsql
-AS $$ BEGIN RAISE 'called as %', current_user; END $$
-SQL
-like(
-	outcome("SET ROLE app; $trap; RESET ROLE; $adopt"),
-	qr/ERROR: .*public_objects\(\) was changed/,
-	"the move does not call the owner's list of objects");
-
-# The restore of a dump that excludes a queue leaves spares without their rows.
-my $lose_queue = <<'SQL';
-SET ROLE app;
-SELECT ruststream.create_queue('public.jobs');
-CREATE TABLE public.saved AS TABLE ruststream_internal.spare;
-DELETE FROM ruststream_internal.queue;
-INSERT INTO ruststream_internal.spare TABLE public.saved;
-RESET ROLE
-SQL
-like(outcome("$lose_queue; $adopt"), qr/ERROR: .* is incomplete/, 'the move refuses an incomplete restore');
-like(outcome("$adopt; $creators; ALTER EXTENSION ruststream UPDATE; $creators"),
-	qr/\A0\n0\n/, 'its first step already revokes CREATE');
 
 done_testing();

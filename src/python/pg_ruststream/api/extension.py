@@ -17,7 +17,6 @@ _CREATE = {
     QUEUES: f"CREATE EXTENSION IF NOT EXISTS {QUEUES}",
     VIEWS: f"CREATE EXTENSION IF NOT EXISTS {VIEWS} CASCADE",
 }
-_MOVE = "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE"
 
 
 class MissingExtension(Exception):
@@ -50,19 +49,17 @@ def create(connection: Any, name: str, template: str | None = None) -> None:
         ) from None
     except (errors.InsufficientPrivilege, errors.DuplicateSchema) as error:
         if has_schema and QUEUES not in present:
-            # Workers must stop for the move, and the superuser must trust the owner.
-            reason = "the database has the plain SQL edition. Stop its workers, and run"
-            move = _MOVE if name == QUEUES else f"{_MOVE}; {_CREATE[name]}"
-            raise _refusal(connection, name, template, reason, move) from None
+            raise MissingExtension(
+                f"The application needs the extension {name}, but the database has the"
+                ' plain SQL edition. Follow "Move to the extension" in'
+                " docs/editions/plain-sql.md."
+            ) from None
         if isinstance(error, errors.DuplicateSchema):
             raise
-        reason = f'role "{connection.info.user}" may not create it. Run'
-        raise _refusal(connection, name, template, reason, _CREATE[name]) from None
+        raise _refusal(connection, name, template) from None
 
 
-def _refusal(
-    connection: Any, name: str, template: str | None, reason: str, statement: str
-) -> MissingExtension:
+def _refusal(connection: Any, name: str, template: str | None) -> MissingExtension:
     """Return the error, whose last line is a command for a shell."""
     [(superuser,)] = execute(
         connection,
@@ -72,15 +69,14 @@ def _refusal(
     info = connection.info
     server = shlex.join(["-h", info.host, "-p", str(info.port), "-U", superuser])
     database = shlex.quote(template or info.dbname)
+    reason = f'role "{info.user}" may not create it. Run this as a superuser'
     first = ""
     if template == "template0":  # It accepts no connections.
         database = "template_ruststream"
-        reason = f"{reason} this as a superuser, and use {database} as the template"
+        reason += f", and use {database} as the template"
         first = f'psql {server} -d postgres -c "CREATE DATABASE {database}'
         first += ' TEMPLATE template0 IS_TEMPLATE true" && '
-    else:
-        reason = f"{reason} this as a superuser"
     return MissingExtension(
         f"The application needs the extension {name}, but {reason}:\n"
-        f'  {first}psql {server} -d {database} -c "{statement}"'
+        f'  {first}psql {server} -d {database} -c "{_CREATE[name]}"'
     )
