@@ -46,6 +46,13 @@
 #define rs_extension_ownercheck(extid, roleid) object_ownercheck(ExtensionRelationId, extid, roleid)
 #endif
 
+/* From PostgreSQL 16 on, a membership allows SET ROLE only if it has the SET option. */
+#if PG_VERSION_NUM < 160000
+#define rs_can_set_role(member, role) is_member_of_role(member, role)
+#else
+#define rs_can_set_role(member, role) member_can_set_role(member, role)
+#endif
+
 /* Return all settings of this session, and their number. */
 #if PG_VERSION_NUM < 160000
 #define rs_guc_variables(count) (*(count) = GetNumConfigOptions(), get_guc_variables())

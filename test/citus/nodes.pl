@@ -139,8 +139,9 @@ wait_for(
 $coordinator->safe_psql('postgres', $_)
   for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON SCHEMA public TO app', 'GRANT renamed TO app';
 sql($coordinator, 'REASSIGN OWNED BY renamed TO app');
-is(on_nodes('SELECT owner::regrole FROM ruststream_internal.subscription'),
-	'app app', 'REASSIGN OWNED reaches the nodes');
+is(on_nodes('SELECT owner::regrole FROM ruststream_internal.subscription WHERE paused'),
+	'app app', 'REASSIGN OWNED and its pause reach the nodes');
+sql($coordinator, q{SELECT ruststream.resume('work')});
 delivers('the nodes deliver as the new owner', 'tasks');
 is(on_nodes('SELECT id FROM ruststream_internal.subscription'),
 	$ids, 'each node has kept its subscription, and so its counters');

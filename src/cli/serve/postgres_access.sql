@@ -44,7 +44,7 @@ SELECT CASE
 			'error', 'only the owner of the subscription can list its tasks or act on it',
 			'hint', format('Start ruststream serve with the user %s in its URL.', s.owner))
 	WHEN s.is_reassigned
-		THEN jsonb_build_object('refused', true, 'error', 'REASSIGN OWNED gave this subscription to a superuser',
+		THEN jsonb_build_object('refused', true, 'error', 'REASSIGN OWNED gave this subscription to a new owner',
 			'hint', 'Review its code, then resume it in SQL.')
 	WHEN me.is_superuser AND EXISTS (TABLE untrusted)
 		THEN (SELECT jsonb_build_object('refused', true,

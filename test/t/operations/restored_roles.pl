@@ -1,5 +1,5 @@
 # In a copy of a database, no role gains authority by a name, and no role's subscription costs that of another.
-# REASSIGN OWNED does not start a role's code as a superuser.
+# REASSIGN OWNED does not start a role's code with more privileges.
 use strict;
 use warnings;
 
@@ -175,10 +175,41 @@ is(names('dropped', q{owner = 'leaver'}), 'see tick', 'a dropped view leaves no 
 
 my $reasons =
   q{SELECT string_agg(subscription, ' ' ORDER BY subscription) FROM ruststream.status WHERE state = 'paused' AND explanation ~ 'REASSIGN OWNED'};
-sql($superuser, 'restored', 'REASSIGN OWNED BY leaver TO tenant');
+
+# Give the objects of "leaver" to "tenant", and roll back.  Return the paused subscriptions and the messages.
+sub try_reassign
+{
+	my ($preparation) = @_;
+	my (undef, $paused, $messages) =
+	  $node->psql('restored', "BEGIN; $preparation; REASSIGN OWNED BY leaver TO tenant; $reasons; ROLLBACK");
+
+	return "$paused|$messages";
+}
+
+my $paused = qr/^see tick total\|.*WARNING: .* paused the subscriptions of role "leaver".*"tenant".*resume/s;
+like(try_reassign($_), $paused, "REASSIGN OWNED pauses and warns after $_")
+  foreach 'ALTER ROLE tenant CREATEROLE', 'GRANT leaver TO tenant; SET ROLE tenant',
+  'GRANT tenant TO leaver; ALTER ROLE tenant SUPERUSER', qq{GRANT tenant TO leaver; GRANT "$superuser" TO tenant};
+is(try_reassign($_), '|', "it does neither after $_")
+  foreach 'ALTER ROLE leaver NOINHERIT; GRANT tenant TO leaver', 'ALTER ROLE leaver SUPERUSER';
+if ($node->pg_version >= 16)
+{
+	like(try_reassign('GRANT tenant TO leaver WITH SET FALSE'), $paused, 'inheriting does not avoid the pause');
+
+	# This role owns no object for which PostgreSQL would check the SET option.
+	my $member = 'BEGIN; CREATE ROLE member LOGIN; GRANT tenant TO member WITH SET FALSE; SET ROLE member';
+	my @reassign = ('REASSIGN OWNED BY member TO tenant', 'ROLLBACK');
+	is(error_of($superuser, 'restored', $member, @reassign), 'no error', 'without subscriptions, inheriting suffices');
+	like(
+		error_of($superuser, 'restored', $member, q{SELECT ruststream.schedule('gift', '@yearly', 'tick')}, @reassign),
+		qr/must be able to SET ROLE "tenant".*subscriptions of role "member"/s,
+		'to move a subscription, the caller needs the SET option');
+}
+
+sql($superuser, 'restored', 'GRANT tenant TO leaver; REASSIGN OWNED BY leaver TO tenant; REVOKE tenant FROM leaver');
 is( names('restored', q{owner = 'tenant' AND NOT paused}),
 	'see tick total',
-	'subscriptions continue for an ordinary role');
+	'subscriptions continue if the old owner could become the new one');
 is( sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER', $reasons),
 	'see tick total',
 	'for a superuser, status says why they are paused');

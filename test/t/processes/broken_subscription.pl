@@ -412,6 +412,7 @@ $handler = 'CREATE FUNCTION leaver.handle(job leaver.jobs) RETURNS void LANGUAGE
   . ' $$ INSERT INTO leaver.done (id) VALUES (job.id) $$';
 $node->safe_psql('postgres',
 	'CREATE ROLE heir LOGIN; REASSIGN OWNED BY leaver TO heir; GRANT ALL ON SCHEMA leaver TO leaver');
+as('heir', q{SELECT ruststream.resume('leaver')});
 as('heir', 'DROP FUNCTION leaver.handle');
 as('leaver', $handler);
 stops('leaver', 'role "leaver" cannot replace the dropped handler %', 'a handler by the former owner');

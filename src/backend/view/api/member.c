@@ -48,7 +48,7 @@ rs_refuse_reassigned(int32 id)
 	name = rs_views->unambiguous_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 			errmsg("subscription \"%s\" is paused", name),
-			errdetail("REASSIGN OWNED gave it to a superuser."),
+			errdetail("REASSIGN OWNED gave it to a new owner."),
 			errhint("Review its code, then run SELECT ruststream.resume(%s).",
 					quote_literal_cstr(name)));
 }

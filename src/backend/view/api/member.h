@@ -30,7 +30,7 @@ extern int32 rs_follower(const char *name);
  */
 extern RsSubscription *rs_load_as_member(int32 id);
 
-/* Raise 55000 if a superuser has got a subscription by REASSIGN OWNED, and has not resumed it. */
+/* Raise 55000 if REASSIGN OWNED has paused a subscription, and its owner has not resumed it. */
 extern void rs_refuse_reassigned(int32 id);
 
 /* Lock the sources of a subscription and what else its runs read. */
