@@ -132,7 +132,8 @@ SELECT s.id,
 	m.is_member AND pg_catalog.pg_get_userbyid(s.owner) = current_user AS is_own,
 	s.handler_oid, s.is_reassigned, s.name AS label, '#' || s.id AS address,
 	(SELECT t.relation FROM ruststream_internal.target_names() AS t
-		WHERE s.kind = 'view' AND t.subscription_id = s.id) AS target
+		WHERE s.kind = 'view' AND t.subscription_id = s.id) AS target,
+	s.database = 0 AS is_restored
 FROM ruststream_internal.subscription AS s
 	CROSS JOIN LATERAL (SELECT pg_catalog.pg_has_role(s.owner, 'USAGE') AS is_member) AS m
 	CROSS JOIN LATERAL (SELECT s.kind = 'queue' AND s.handler = '' AS is_claimed) AS c

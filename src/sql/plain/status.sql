@@ -18,7 +18,8 @@ SELECT s.id, s.name, s.kind, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.worke
 	coalesce(cardinality(s.quarantined), 0) AS quarantined,
 	s.handler = '' AS is_claimed,
 	pg_has_role(n.nspowner, 'USAGE') AS is_own,
-	s.handler_oid, s.is_reassigned, s.name AS label, s.name AS address, NULL::regclass AS target
+	s.handler_oid, s.is_reassigned, s.name AS label, s.name AS address, NULL::regclass AS target,
+	false AS is_restored -- this edition cannot tell a restore from another copy
 FROM ruststream_internal.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
 -- Hide a subscription that sweep() will delete, because its queue was dropped.
 -- With Citus, it stays: see keeps_orphans().

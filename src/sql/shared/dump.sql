@@ -96,6 +96,9 @@ END $$;
  * resume: start all copied subscriptions of whose owner the caller is a member.  A subscription that was paused in the
  * original database stays paused.  If resume(name) refuses a subscription, warn and start the others.  Only
  * resume(name) accepts a subscription that REASSIGN OWNED has paused.
+ *
+ * Skip a derived table from a dump, and warn.  The restore has found that table by name, so it may be an unrelated one,
+ * whose rows a run would delete.  A template and pg_upgrade keep the OID of the table.
  */
 CREATE OR REPLACE FUNCTION ruststream.resume()
 RETURNS void
@@ -109,9 +112,18 @@ BEGIN
 	IF to_regclass('ruststream_internal.spare') IS NOT NULL THEN
 		PERFORM ruststream_internal.restore_spares();
 	END IF;
-	FOR s IN SELECT v.name, v.address, v.paused FROM ruststream_internal.visible_subscription AS v
+	FOR s IN SELECT v.name, v.address, v.paused, v.target, v.is_restored AND c.relkind <> 'm' AS needs_confirmation
+		FROM ruststream_internal.visible_subscription AS v LEFT JOIN pg_class AS c ON c.oid = v.target
 		WHERE v.copied AND v.is_member AND NOT v.is_reassigned ORDER BY v.id
 	LOOP
+		IF s.needs_confirmation THEN
+			RAISE WARNING 'derived table % was not resumed', s.target
+				USING ERRCODE = 'object_not_in_prerequisite_state',
+					DETAIL = 'The restore has found the table only by its name, and a worker would replace its rows.',
+					HINT = format('Check that it is the right table, then run SELECT ruststream.resume(%L)%s.',
+						s.name, CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END);
+			CONTINUE;
+		END IF;
 		BEGIN
 			PERFORM ruststream.resume(s.address);
 			IF s.paused THEN

@@ -193,7 +193,9 @@ $node->run_log([ 'pg_dump', '-U', 'app', '-Fc', '-f', "$directory/dump", 'shop' 
 $node->run_log([ 'pg_restore', '--exit-on-error', '-d', 'restored', "$directory/dump" ])
   or die 'the restore has failed';
 my $copy = $node->open_session('restored', 'app');
-ask($copy, $_) for 'INSERT INTO item VALUES (3, 2)', 'BEGIN', 'SELECT ruststream.resume()';
+ask($copy, $_)
+  for 'INSERT INTO item VALUES (3, 2)', 'BEGIN',
+  'SELECT ruststream.resume(name) FROM ruststream.subscriptions';
 is(ask($copy, "SELECT count(*) FROM ruststream.sources WHERE subscription = 'comparison'"),
 	2, 'resume finds the sources that are materialized views');
 ask($copy, $_) for 'COMMIT', "CALL ruststream.drain('listing')";

@@ -137,9 +137,12 @@ foreach my $case ([ 'restored', '--no-comments' ], [ 'bare', '--schema-only' ])
 	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
 	$node->safe_psql($database, slurp_file($dump));
 }
-succeeds('migrate in a copy', start('restored', qw(manage.py migrate)));
+my ($restored, $advice) = start('restored', qw(manage.py migrate));
+ok(!$restored->finish, 'migrate does not confirm a restored derived table');
+like($$advice, qr/SELECT ruststream.resume\('shop_sales'\)/, 'it names the statement');
+$node->safe_psql('restored', q{SELECT ruststream.resume('shop_sales')});
 is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE state = 'copied'}),
-	'0', 'it starts the derived table');
+	'0', 'it has started the other subscriptions');
 my ($bare, $complaint) = start('bare', qw(manage.py migrate --fake));
 ok(!$bare->finish, 'migrate fails if a derived table has lost its subscription');
 like($$complaint, qr/shop_sales is broken/, 'it names that table');

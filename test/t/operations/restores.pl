@@ -102,8 +102,9 @@ $writer->disconnect;
 
 create_database('parallel', 'app', 'blank');
 shell('pg_restore --jobs=3 --no-acl --dbname=parallel dump', 'parallel');
-is( sql('app', 'parallel',
-		'SELECT ruststream.resume()',
+is( sql('app',
+		'parallel',
+		q{SELECT ruststream.resume('a.report'), ruststream.resume()},
 		q{INSERT INTO b.item VALUES ('old', 2)},
 		'SELECT ruststream.run_pending()',
 		'TABLE a.report UNION ALL SELECT kind::text::a.kind, amount FROM b.total'),
@@ -111,7 +112,30 @@ is( sql('app', 'parallel',
 	'resume suffices, also for the pending source');
 is_repaired('app', 'parallel');
 
+# An unrelated table has the name of the derived one.
+my $copied = q{SELECT subscription FROM ruststream.status WHERE state = 'copied'};
+create_database('occupied', 'app', 'blank');
+shell('pg_restore --section=pre-data --dbname=occupied dump', 'occupied');
+sql('app', 'occupied', q{INSERT INTO a.report VALUES ('new', 700)});
+shell('pg_restore --section=data --section=post-data --dbname=occupied dump', 'occupied');
+like(
+	($node->psql('occupied', 'SELECT ruststream.resume()'))[2],
+	qr/WARNING: +derived table a.report was not resumed.*run SELECT ruststream.resume\('a.report'\)\.\z/s,
+	'resume() warns of a restored derived table');
+is(sql('app', 'occupied', $copied), 'a.report', 'it starts only the materialized views');
+like(eval { sql('app', 'occupied', "SELECT ruststream.$_") } // $@, qr/must be resumed first/, "$_ does not confirm it")
+  foreach q{run_pending('a.report')}, q{verify('a.report', repair => true)};
+is(sql('app', 'occupied', 'TABLE a.report'), 'new|700', 'the table keeps its rows');
+like(
+	($node->psql('occupied', q{BEGIN; SELECT ruststream.pause('a.report'), ruststream.resume(); ROLLBACK}))[2],
+	qr/resume\('a.report'\), ruststream.pause\('a.report'\)/,
+	'the statement in the warning keeps a pause');
+is(sql('app', 'occupied', $calls{a}, 'SELECT ruststream.run_pending()', 'TABLE a.report'),
+	'old|1', 'repeating derive confirms the table');
+
 create_database('cloned', 'app', 'shop');
+is($node->safe_psql('cloned', "BEGIN; SELECT FROM ruststream.resume(); $copied; ROLLBACK"),
+	'', 'resume() starts a derived table in the copy of a template');
 is_repaired('app', 'cloned');
 
 # The partial aggregates of "deltas" depend on a type that these restores drop.

@@ -138,9 +138,19 @@ def check(functions: list[str]) -> None:
     """Raise an error if a derived table of this role, or one of these functions, is stale."""
     deadline = time.monotonic() + PATIENCE
     while (rows := query(STOPPED, functions=functions)) and time.monotonic() < deadline:
+        if any(state == "copied" for _, state, *_ in rows):
+            break  # No worker changes that state.
         time.sleep(0.1)
     lines = [f"  {name} is {state}: {reason}" for name, state, reason, _ in rows]
-    if not all(is_function for *_, is_function in rows):
+    derived = {name: state for name, state, _, is_function in rows if not is_function}
+    for name, state in derived.items():
+        if state == "copied":
+            [(literal,)] = query("SELECT quote_literal(%(name)s::text)", name=name)
+            lines.append(
+                f"Check that a worker may replace the rows of {name},"
+                f" then run SELECT ruststream.resume({literal})."
+            )
+    if "broken" in derived.values():
         lines.append(
             "To repeat the call, add pg_ruststream.django.Derive to a new migration."
             " With a query and old_query, it keeps the table."
