@@ -334,6 +334,7 @@ sub outcome_of
 	my $session = $node->open_session($database, 'app');
 
 	return join "\n", map { RuststreamNode::rows_of($session, $_) } 'SELECT ruststream.resume()',
+	  q{SELECT ruststream.resume(name) FROM ruststream.subscriptions WHERE name = 'item_copy'},
 	  'INSERT INTO item VALUES (3)',
 	  'SELECT FROM ruststream.run_pending()', 'SELECT ruststream.definitions()',
 	  'SELECT subscription, state FROM ruststream.status ORDER BY 1',
