@@ -140,6 +140,17 @@ foreach my $case ([ 'restored', '--no-comments' ], [ 'bare', '--schema-only' ])
 my ($restored, $advice) = start('restored', qw(manage.py migrate));
 ok(!$restored->finish, 'migrate does not confirm a restored derived table');
 like($$advice, qr/SELECT ruststream.resume\('shop_sales'\)/, 'it names the statement');
+my ($rederive, $refusal) = start('restored', qw(manage.py shell -c), <<'PYTHON');
+from django.db import connection, migrations, models
+from django.db.migrations.loader import MigrationLoader
+from pg_ruststream.django import Rederive
+migration = migrations.Migration("0003", "shop")
+migration.operations = [Rederive(migrations.AlterField("order", "quantity", models.BigIntegerField()))]
+with connection.schema_editor() as editor:
+    migration.apply(MigrationLoader(connection).project_state(), editor)
+PYTHON
+$rederive->finish;
+like($$refusal, qr/restored dump.*resume\('public.shop_sales'\)/, 'Rederive does not confirm it either');
 $node->safe_psql('restored', q{SELECT ruststream.resume('shop_sales')});
 is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE state = 'copied'}),
 	'0', 'it has started the other subscriptions');

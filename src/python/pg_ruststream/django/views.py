@@ -84,6 +84,13 @@ WHERE d.missing IS NULL
 ORDER BY s.id
 """
 
+# The argument for resume, if a derived table comes from a dump and was not resumed.
+UNCONFIRMED = """
+SELECT quote_literal(s.name)
+FROM ruststream_internal.visible_subscription AS s JOIN pg_class AS c ON c.oid = s.target
+WHERE s.target = %(name)s::regclass AND s.is_restored AND c.relkind <> 'm'
+"""
+
 
 @dataclass
 class View:
@@ -129,6 +136,14 @@ def _save(name: str, calls: list[tuple[str, str, str]], saved: dict[str, View]) 
     if not is_own:
         raise CommandError(f"Only its owner {owner} can create the view {name} again.")
     derived = [(target, call) for view, target, call in calls if name in (view, target)]
+    for target, _ in derived:
+        # Repeating derive would confirm a table that the migration does not name.
+        if rows := query(UNCONFIRMED, name=target):
+            raise CommandError(
+                f"The derived table {target} comes from a restored dump. Check that a"
+                f" worker may replace its rows, run SELECT ruststream.resume({rows[0][0]}),"
+                " and migrate again."
+            )
     # derive may convert the columns of a target, so its readers must be dropped too.
     for relation in [name, *(target for target, _ in derived)]:
         for reader in readers(relation):
