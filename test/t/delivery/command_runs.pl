@@ -101,6 +101,10 @@ my $guarded = definition('guarded', 'INSERT INTO note VALUES (1)');
 like(messages($guarded), $refusal, 'a command needs a grant');
 sql(q{CREATE FUNCTION nothing() RETURNS void LANGUAGE sql AS ''});
 is(messages(q{SELECT ruststream.schedule('guarded', '@yearly', 'nothing');} . $run), '', 'a handler needs none');
+like(messages(<<'SQL'), qr/ERROR:  42P13: temporary function/, '.. so it cannot be temporary');
+CREATE FUNCTION pg_temp.nothing() RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.schedule('temporary', '@yearly', 'pg_temp.nothing');
+SQL
 like(messages($_), $refusal, "the handler cannot be replaced: $_")
   for $guarded, q{SELECT ruststream.alter_subscription('guarded', handler => 'ruststream_internal.run_command')};
 

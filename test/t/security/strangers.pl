@@ -154,11 +154,11 @@ is(outcome($root, "CALL ruststream.wait_for($_)"), '', "forged triggers do not f
 
 sub squat
 {
-	return "SELECT ruststream_internal.subscribe_to_changes('$_[0]', 'pg_temp.ignore', 0, NULL, NULL, NULL, NULL)";
+	return "SELECT ruststream_internal.subscribe_to_changes('$_[0]', 'do_nothing', 0, NULL, NULL, NULL, NULL)";
 }
 
 ask($guest,
-	q{CREATE FUNCTION pg_temp.ignore(int) RETURNS void LANGUAGE sql AS ''},
+	q{CREATE FUNCTION do_nothing(int) RETURNS void LANGUAGE sql AS ''},
 	map { squat($_) } qw(copy shop.copy 2_copy));
 is(outcome($root, 'CALL ruststream.wait_for()'), '', 'nor do subscriptions without a table');
 is( outcome(
