@@ -4,6 +4,7 @@ import multiprocessing
 import select
 import signal
 import socket
+import struct
 import threading
 from contextlib import suppress
 
@@ -89,7 +90,7 @@ class Relay(threading.Thread):
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.peers = {}
         self.silent = []
-        self.must_vanish = self.must_end = False
+        self.must_vanish = self.must_crash = self.must_end = False
 
     def run(self):
         while not self.must_end:
@@ -102,6 +103,8 @@ class Relay(threading.Thread):
                     self.forward(ready)
             if self.must_vanish:
                 self.vanish()
+            if self.must_crash:
+                self.crash()
         for each in self.listener, *self.peers, *self.silent:
             each.close()
 
@@ -112,6 +115,20 @@ class Relay(threading.Thread):
         for each in source, self.peers[source]:
             del self.peers[each]
             each.close()
+
+    def crash(self):
+        """Send a last warning, as a crashing server does, and refuse the next statement."""
+        warning = b"SWARNING\0C57P02\0Mterminating connection\0\0"
+        reset = struct.pack("ii", 1, 0)
+        for each in self.peers:
+            if each.family != socket.AF_UNIX:
+                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, reset)
+                with suppress(ConnectionError):
+                    each.sendall(b"N" + struct.pack("!i", 4 + len(warning)) + warning)
+            each.close()
+        self.peers = {}
+        self.must_crash = False
 
     def vanish(self):
         """Let the kernel drop each packet of the open connections, also keepalives."""
@@ -132,6 +149,18 @@ def relay(db):
     yield relay
     relay.must_end = True
     relay.join()
+
+
+def test_a_crash_of_the_server_fails_no_later_task(db, relay, stack, work):
+    insert = stack.inserter()
+    worker = work(stack.database("%s:%d" % relay.listener.getsockname()))
+    insert.enqueue(db.connection, 1)
+    db.until(lambda: db.done() and not worker.executor.jobs)
+    relay.must_crash = True
+    db.until(lambda: not relay.must_crash)
+    insert.enqueue(db.connection, 2)
+    db.until(lambda: db.done() == [1, 2] or db.failures())
+    assert db.failures() == []
 
 
 def test_a_server_that_vanishes(db, relay, stack, work, monkeypatch):

@@ -75,7 +75,12 @@ def command(connection: Any, statements: str) -> str | None:
     with connection.lock:
         result = connection.pgconn.exec_(statements.encode(encoding))
     if result.status == ExecStatus.FATAL_ERROR:
-        raise psycopg.errors.error_from_result(result, encoding)
+        error = psycopg.errors.error_from_result(result, encoding)
+        # An error without a SQLSTATE comes from libpq.  If libpq could not send, but has
+        # read the last warning of a crashed server, it still reports a good connection.
+        if error.sqlstate is None and not connection.closed:
+            connection.pgconn.finish()
+        raise error
     return result.get_value(0, 0).decode() if result.ntuples else None
 
 
