@@ -104,6 +104,34 @@ def test_idle_time_does_not_delay_an_unknown_task(monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("behind", ["the same key", "a later time", "a due task"])
+def test_a_rate_limit_lengthens_a_delay_only_for_a_backlog(
+    db, work, url, monkeypatch, behind
+):
+    delays = []
+
+    class IdlePace(unknown.Pace):
+        def __init__(self):
+            super().__init__()
+            self.released_at, self.has_progressed = time.monotonic() - 30, False
+
+        def next_delay(self, *arguments):
+            delays.append(super().next_delay(*arguments))
+            return delays[-1]
+
+    monkeypatch.setattr(unknown, "Pace", IdlePace)
+    pg_ruststream.queue(rate_limit=100)
+    pg_ruststream.apply(url)
+    for key in "a", "a" if behind == "the same key" else "b":
+        ADDED.using(partition_key=key).enqueue(db.connection)
+    if behind == "a later time":
+        db.execute(f"UPDATE {TABLE} SET retry_after = now() + '1 h' WHERE id = 2")
+    work()
+    db.until(lambda: delays)
+    assert (delays[0] > 60) == (behind == "a due task")
+
+
+@pytest.mark.long
 def test_a_known_task_gets_past_unknown_ones_on_a_slow_network(db, work, monkeypatch):
     def slow_release(*arguments, release=leases.release):
         time.sleep(0.05)

@@ -41,6 +41,25 @@ def age(delivery: Delivery) -> str:
     )
 
 
+def backlog(queue: str) -> str:
+    """Return a query that is true if released tasks could be holding up another task.
+
+    A released task keeps a lease.  A task behind a lease of its key cannot start anyway.
+    """
+    return f"""
+        SELECT EXISTS (
+            SELECT FROM {TABLE} AS due
+            WHERE due.group_name OPERATOR(pg_catalog.=) {quote(queue)}
+                AND due.processed_at IS NULL AND due.locked_until IS NULL
+                AND due.retry_after OPERATOR(pg_catalog.<=) pg_catalog.now()
+                AND (due.partition_key IS NULL OR NOT EXISTS (
+                    SELECT FROM {TABLE} AS held
+                    WHERE held.group_name OPERATOR(pg_catalog.=) due.group_name
+                        AND held.partition_key OPERATOR(pg_catalog.=) due.partition_key
+                        AND held.processed_at IS NULL AND held.locked_until IS NOT NULL)))
+    """
+
+
 def save_first_due(delivery: Delivery) -> list[str]:
     """Return the statements that follow a settlement which has not ended the task."""
     is_task = delivery.subscription in definitions.queues

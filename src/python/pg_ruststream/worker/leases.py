@@ -315,9 +315,7 @@ class Leases:
         with self.session.transaction():
             [(age,)] = self.session.run(unknown.age(job.delivery))
             if age < unknown.PATIENCE:
-                delay = self.paces[job.subscription.name].next_delay(
-                    float(age), lease.claimed_at, job.subscription.rate_interval
-                )
+                delay = self.delay_of_unknown(lease, float(age))
                 reason = job.subscription.storable(failure.reason)
                 self.session.run(
                     release(job.delivery, delay, reason),
@@ -329,6 +327,23 @@ class Leases:
                 return
         job.error = UnknownTask(failure.reason)
         self.settle_failure(job, failure)
+
+    def delay_of_unknown(self, lease: Lease, age: float) -> float:
+        """Return the seconds for which to release a task whose function is unknown."""
+        queue = lease.job.subscription
+        pace = self.paces[queue.name]
+        # With a rate limit, an empty claim does not show that the queue is idle.  If idle
+        # time counted as the cost of a task, each delay would lengthen the next one.
+        is_idle = False
+        if queue.rate_interval:
+            [(has_backlog,)] = self.session.run(unknown.backlog(queue.name))
+            is_idle = not has_backlog
+        if is_idle:
+            pace.note_progress()
+        delay = pace.next_delay(age, lease.claimed_at, queue.rate_interval)
+        if is_idle:
+            pace.note_progress()  # The time until the next claim is idle too.
+        return delay
 
     def settle_failure(self, job: Job, failure: Failure) -> None:
         def log_error() -> None:
