@@ -280,7 +280,7 @@ sub programs
 	};
 	my $answer = sub {
 		my ($command, @rows) = @_;
-		fresh([ '--exec', "exec >\$RUSTSTREAM_OUTCOME; $command" ]);
+		fresh([ '--exec', "exec >>\$RUSTSTREAM_OUTCOME; $command" ]);
 		unlink $log;
 		insert(@rows);
 		return run('work', $engine->url, '--drain');

@@ -20,6 +20,12 @@ my @CASES = (
 	[ "echo discard >$FILE; exit 1", 'dead', '%status 1' ],
 	[ "printf 'discard\\r\\n' >$FILE", 'discarded' ],
 	[ "printf discard >$FILE.new; mv $FILE.new $FILE", 'discarded' ],
+	[ "echo discard >>$FILE", 'discarded' ],
+	[ "printf ack 1<>$FILE", 'completed' ],
+	# With this limit, a write fails as it does on a full disk.
+	[ "trap '' XFSZ; ulimit -f 0; echo snooze 30 >$FILE; exit 0", 'dead', '%has emptied%' ],
+	[ ": >$FILE.new; mv $FILE.new $FILE", 'dead', '%has emptied%' ],
+	[ q{bash -o pipefail -c 'false | cat'}, 'dead', '%status 1' ],
 	[ "echo said; echo fail no address >$FILE", 'dead', 'no address', 'said' ],
 	[ "echo fail >$FILE", 'dead', 'the handler failed' ],
 	[ "echo undecodable >$FILE", 'dead', '%could not decode%' ],
@@ -30,7 +36,7 @@ my @CASES = (
 	[ "echo said; (echo discard; echo ack) >$FILE", 'dead', '%more than one line%', 'said' ],
 	[ "rm $FILE", 'dead', '%cannot be read%' ],
 	[ "rm $FILE; mkfifo $FILE", 'dead', '%not a regular file%' ],
-	[ qq{[ \$(stat -c %a.%s $FILE) = 600.0 ] && [ \$(stat -c %a "\$(dirname $FILE)") = 700 ]}, 'completed' ],
+	[ qq{[ \$(stat -c %a $FILE) = 600 ] && [ \$(stat -c %a "\$(dirname $FILE)") = 700 ]}, 'completed' ],
 	[ q{perl -e 'die "no route"'}, 'dead', 'no route at %' ],
 	# These are shortened from the output of Go, Java and Rust, whose compilers are too slow for this test.
 	[
@@ -73,6 +79,13 @@ sub check_programs
 
 	my ($code, undef, $log) = finish(start({ TMPDIR => "$place/missing" }, @work));
 	like("$code $log", qr/^4 .*Set TMPDIR/s, 'a worker without a temporary directory refuses to work');
+	# SQLite itself could not work with this limit.
+	if ($url !~ /^sqlite/)
+	{
+		open(my $output, '-|', 'sh', '-c', q{trap '' XFSZ; ulimit -f 0; exec "$@" 2>&1}, 'sh', program(), @work)
+		  or die "sh: $!";
+		like(join('', <$output>), qr/Set TMPDIR/, '.. and so does a worker that cannot write the marker');
+	}
 
 	($code, undef, $log) = finish(start({ TMPDIR => "$place/temporary files" }, @work));
 	is($code, 0, 'the worker runs all programs');

@@ -79,7 +79,7 @@ on_each_engine
 		qw(kinds jobs --dead-letter bin --retry-delay 1h --exec),
 		q{case $RUSTSTREAM_ID/$RUSTSTREAM_ATTEMPT in 10/1) echo retry;; 11/1) echo retry_after;; 12/1) echo discard fine;;
 			13/1) echo dead_letter;; 15/1) echo snooze 3600 fine;; 111/1) echo retry_after busy;;
-			3/1) printf 'Traceback\n  line 7\nValueError\n' >&2; exit 3;; esac >$RUSTSTREAM_OUTCOME});
+			3/1) printf 'Traceback\n  line 7\nValueError\n' >&2; exit 3;; esac >>$RUSTSTREAM_OUTCOME});
 	$add->('kinds', 3, 10 .. 13, 15, 111);
 	my $drain = start({}, 'work', $url, '--drain');
 	my $log = (finish($drain))[2];

@@ -3,10 +3,14 @@
  * outcome_file.c
  *	  The file to which a program writes its outcomes.
  *
- * An empty file acknowledges all rows.  Otherwise it has one line per row, in their order:
+ * An untouched file acknowledges all rows.  Otherwise it has one line per row, in their order:
  *
  *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
  *		dead_letter [reason] | undecodable [reason] | fail [reason] | snooze [seconds [reason]]
+ *
+ * A new file contains a marker, because a program that cannot write its outcome, as on a full disk,
+ * often empties the file and still exits with 0.  The marker is a single byte, so that it also
+ * disappears if a program overwrites the file without truncating it.
  *
  * Each attempt has a private directory for the file.  So no other user can replace the file, and a
  * process that outlives the attempt cannot create it again.  An inherited descriptor would need no
@@ -24,9 +28,12 @@
 /* The bytes that are kept of each line. */
 #define MAX_LINE 1024
 
+/* The content of a new file.  No outcome begins with it. */
+#define MARKER '?'
+
 static const char outcome_hint[] =
 	"Write one line such as \"ack\" or \"retry_after 30 busy\" for "
-	"each row, or leave the file empty. A delay is in seconds, and has no unit.";
+	"each row, or do not touch the file. A delay is in seconds, and has no unit.";
 
 /* --------------------------------------------------------------- the file */
 
@@ -41,41 +48,52 @@ temporary_directory(void)
 
 /* Set the error from errno, and return false. */
 static bool
-cannot_create(rs_error *error, ruststream_code code)
+cannot_create(rs_error *error)
 {
-	return rs_error_set(error, code, "", "Set TMPDIR to a directory that the worker can write.",
+	return rs_error_set(error, RUSTSTREAM_SYSTEM, "",
+						"Set TMPDIR to a writable directory with free space.",
 						"the file for a program's outcome cannot be created in \"%s\": %s",
 						temporary_directory(), strerror(errno));
 }
 
-/* Check that this process may create outcome files. */
+/* Check that this process can create outcome files, which takes a permission and free space. */
 bool
 rs_outcome_file_check(rs_error *error)
 {
-	return access(temporary_directory(), W_OK | X_OK) == 0 ||
-		   cannot_create(error, RUSTSTREAM_REFUSED);
+	rs_outcome_file file;
+
+	if (!rs_outcome_file_create(&file, error))
+	{
+		error->code = RUSTSTREAM_REFUSED;
+		return false;
+	}
+	rs_outcome_file_remove(&file);
+	return true;
 }
 
-/* Create an empty file.  After a success, the caller must remove it. */
+/* Create a file with the marker.  After a success, the caller must remove it. */
 bool
 rs_outcome_file_create(rs_outcome_file *file, rs_error *error)
 {
+	const char marker = MARKER;
 	int descriptor;
+	bool done;
 
 	(void) snprintf(file->directory, sizeof(file->directory), "%s/ruststream.XXXXXX",
 					temporary_directory());
 	if (mkdtemp(file->directory) == NULL)
-		return cannot_create(error, RUSTSTREAM_SYSTEM);
+		return cannot_create(error);
 	(void) snprintf(file->path, sizeof(file->path), "%s/outcome", file->directory);
 	descriptor = open(file->path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
-	if (descriptor < 0)
+	done = descriptor >= 0 && write(descriptor, &marker, 1) == 1;
+	if (descriptor >= 0 && close(descriptor) != 0)
+		done = false;
+	if (!done)
 	{
-		(void) cannot_create(error, RUSTSTREAM_SYSTEM);
+		(void) cannot_create(error);
 		rs_outcome_file_remove(file);
-		return false;
 	}
-	(void) close(descriptor);
-	return true;
+	return done;
 }
 
 /* Remove the file, and also the directory unless the program has left other files there. */
@@ -194,7 +212,17 @@ read_outcomes(FILE *in, const rs_call *call, rs_error *error)
 {
 	char line[MAX_LINE];
 	int count = 0;
+	int first = getc(in);
 
+	if (ferror(in))
+		return cannot_read(error);
+	if (first == EOF)
+		return rs_error_set(
+			error, RUSTSTREAM_DATABASE, "", outcome_hint,
+			"the program has emptied RUSTSTREAM_OUTCOME, but has written no outcome");
+	/* If the program has appended its lines, they follow the marker. */
+	if (first != MARKER)
+		(void) ungetc(first, in);
 	for (; read_line(in, line); count++)
 	{
 		if (count == call->count)
@@ -214,7 +242,7 @@ read_outcomes(FILE *in, const rs_call *call, rs_error *error)
 }
 
 /*
- * Read the outcomes into the call's answers.  An empty file changes none.  After an error, the
+ * Read the outcomes into the call's answers.  An untouched file changes none.  After an error, the
  * caller must reset all answers.
  */
 bool
