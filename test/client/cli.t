@@ -487,13 +487,13 @@ is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'),
 	'10', '.. the lease is cleared, and the attempt is taken back');
 is(sql('SELECT count(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 
-# If a program succeeds after the SIGTERM of a shutdown, its task is acked.
+# If a program writes "ack" after the SIGTERM of a shutdown, its task is acked.
 for my $options ([], [qw(--batch-size 2)])
 {
 	sql('DELETE FROM leased; DELETE FROM effect; DELETE FROM ruststream_failure');
 	run('unsubscribe', $url, 's');
 	run('subscribe', $url, 's', 'leased', @$options, '--exec',
-		qq{trap 'sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (1)"; exit 0' TERM; : >$path-go; while :; do sleep 0.05; done}
+		qq{trap 'sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (1)"; echo ack >\$RUSTSTREAM_OUTCOME; exit 0' TERM; : >$path-go; while :; do sleep 0.05; done}
 	);
 	unlink "$path-go";
 	sql("INSERT INTO leased (payload) VALUES ('a')");

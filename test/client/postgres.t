@@ -354,10 +354,14 @@ is(app('SELECT id, attempt FROM jobs'), '2|2',
 
 fresh('lease', 'NULL');
 publish(1);
-$worker = start({ SCRIPT => "trap 'exit 0' TERM; $WAITS" }, 'work', $url, qw(s --grace 0 --exec), 'sh -c "$SCRIPT"');
+$worker = start(
+	{ SCRIPT => "trap 'echo ack >>\$RUSTSTREAM_OUTCOME; exit 0' TERM; $WAITS" },
+	'work', $url,
+	qw(s --grace 0 --exec),
+	'sh -c "$SCRIPT"');
 appears("$place/1");
 stop($worker);
-is(app('SELECT count(*) FROM jobs'), 0, 'the exit status of a program that handles SIGTERM counts');
+is(app('SELECT count(*) FROM jobs'), 0, 'the outcome of a program that handles SIGTERM counts');
 
 publish(2);
 $worker = start(

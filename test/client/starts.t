@@ -18,8 +18,8 @@ my $listener = IO::Socket::INET->new(Listen => 20, LocalAddr => '127.0.0.1', Tim
 local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
 local $ENV{no_proxy} = '*';
 
-# The program notes its start, and runs as long as its worker.
-my @PROGRAM = ('--exec', "echo >> $directory/started; while kill -0 \$PPID; do sleep 0.05; done");
+# The program notes its start, and runs as long as its worker.  Like many programs, it exits with 0 on SIGTERM.
+my @PROGRAM = ('--exec', "trap 'exit 0' TERM; echo >> $directory/started; while kill -0 \$PPID; do sleep 0.05; done");
 my @URL = ('--url', 'http://127.0.0.1:' . $listener->sockport);
 my %HANDLER = (program => \@PROGRAM, batch => [ @PROGRAM, qw(--batch-size 2) ], url => \@URL);
 

@@ -53,7 +53,8 @@ typedef struct rs_outcome_file
 
 extern bool rs_outcome_file_check(rs_error *error);
 extern bool rs_outcome_file_create(rs_outcome_file *file, rs_error *error);
-extern bool rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, rs_error *error);
+extern bool rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call,
+								 bool was_terminated, rs_error *error);
 extern void rs_outcome_file_remove(const rs_outcome_file *file);
 extern char *rs_program_delay(char *text, rs_answer *answer);
 

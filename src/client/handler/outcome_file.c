@@ -208,7 +208,7 @@ cannot_read(rs_error *error)
 }
 
 static bool
-read_outcomes(FILE *in, const rs_call *call, rs_error *error)
+read_outcomes(FILE *in, const rs_call *call, bool was_terminated, rs_error *error)
 {
 	char line[MAX_LINE];
 	int count = 0;
@@ -235,6 +235,8 @@ read_outcomes(FILE *in, const rs_call *call, rs_error *error)
 	}
 	if (ferror(in))
 		return cannot_read(error);
+	if (count == 0 && was_terminated)
+		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "the program was interrupted");
 	if (count == 0 || count == call->count)
 		return true;
 	return rs_error_set(error, RUSTSTREAM_DATABASE, "", outcome_hint,
@@ -244,9 +246,13 @@ read_outcomes(FILE *in, const rs_call *call, rs_error *error)
 /*
  * Read the outcomes into the call's answers.  An untouched file changes none.  After an error, the
  * caller must reset all answers.
+ *
+ * If we have sent SIGTERM, an untouched file is an error, because many programs then exit with 0
+ * although their work is not finished.
  */
 bool
-rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, rs_error *error)
+rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, bool was_terminated,
+					 rs_error *error)
 {
 	struct stat status;
 	FILE *in;
@@ -259,7 +265,7 @@ rs_outcome_file_read(const rs_outcome_file *file, const rs_call *call, rs_error 
 	in = fopen(file->path, "re");
 	if (in == NULL)
 		return cannot_read(error);
-	done = read_outcomes(in, call, error);
+	done = read_outcomes(in, call, was_terminated, error);
 	(void) fclose(in);
 	return done;
 }

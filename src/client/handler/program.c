@@ -319,9 +319,12 @@ read_streams(stream *output, stream *errors, int timeout_ms)
 		read_stream(errors);
 }
 
-/* Wait for the program, and kill it if the call is cancelled.  Return its status from waitpid. */
+/*
+ * Wait for the program, and return its status from waitpid.  If the call is cancelled meanwhile,
+ * kill the program, and set *was_terminated.
+ */
 static int
-await(pid_t pid, stream *output, stream *errors, const rs_call *call)
+await(pid_t pid, stream *output, stream *errors, const rs_call *call, bool *was_terminated)
 {
 	int64_t cancelled_at = 0;
 	bool is_killed = false;
@@ -340,7 +343,12 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 			break;
 		if (call->is_cancelled(call->arg) && cancelled_at == 0)
 		{
+			/* is_cancelled can wait for the server, so the program may have finished by now. */
+			ended = waitpid(pid, &status, WNOHANG);
+			if (ended != 0)
+				break;
 			(void) kill(-pid, SIGTERM);
+			*was_terminated = true;
 			cancelled_at = rs_monotonic();
 		}
 		else if (cancelled_at != 0 && rs_monotonic() - cancelled_at > TERM_TIME)
@@ -427,7 +435,8 @@ check_status(int status, const char *why, rs_error *error)
 
 /* Run a program, and set the answer's duration and detail.  Return true if it has succeeded. */
 static bool
-execute(const rs_call *call, const char *outcome_path, rs_answer *answer, rs_error *error)
+execute(const rs_call *call, const char *outcome_path, rs_answer *answer, bool *was_terminated,
+		rs_error *error)
 {
 	rs_arena arena = {0};
 	const char *command = make_command(&arena, call->program);
@@ -454,12 +463,12 @@ execute(const rs_call *call, const char *outcome_path, rs_answer *answer, rs_err
 							"the program could not be started: %s", strerror(problem));
 	else
 	{
-		int status = await(pid, &output, &errors, call);
+		int status = await(pid, &output, &errors, call, was_terminated);
 
 		answer->duration = rs_monotonic() - started_at;
 		answer->detail = make_detail(call->arena, output.tail, errors.tail);
 		done = check_status(status, find_headline(errors.tail), error);
-		/* Many programs exit with 0 on SIGTERM, although their work is not finished. */
+		/* A timeout is a failure even if the program has written an outcome. */
 		if (done && call->has_timed_out(call->arg))
 			done = rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "the program has timed out");
 	}
@@ -481,14 +490,15 @@ rs_program_run(const rs_call *call, rs_error *error)
 {
 	rs_answer common = {.outcome = RS_OUTCOME_ACK};
 	rs_outcome_file file = {0};
+	bool was_terminated = false;
 	bool done = false;
 
 	if (rs_outcome_file_create(&file, error))
 	{
-		if (execute(call, file.path, &common, error))
+		if (execute(call, file.path, &common, &was_terminated, error))
 		{
 			set_answers(call, &common);
-			done = rs_outcome_file_read(&file, call, error);
+			done = rs_outcome_file_read(&file, call, was_terminated, error);
 		}
 		rs_outcome_file_remove(&file);
 	}
