@@ -38,6 +38,12 @@ my @CASES = (
 	[ "rm $FILE; mkfifo $FILE", 'dead', '%not a regular file%' ],
 	[ qq{[ \$(stat -c %a $FILE) = 600 ] && [ \$(stat -c %a "\$(dirname $FILE)") = 700 ]}, 'completed' ],
 	[ q{perl -e 'die "no route"'}, 'dead', 'no route at %' ],
+	# These traces are longer than the detail.
+	[ q{perl -MCarp -e 'sub f { $_[0] ? f($_[0] - 1) : confess "no route" } f(200)'}, 'dead', 'no route at %' ],
+	[ q{(echo IOException: no route; seq -f '  at A.f(A.java:%g)' 300; echo bye) >&2; exit 1}, 'dead', '%no route: %' ],
+	[ q{(echo Exception: no route; seq -f '#%g a.php: onError()' 300) >&2; exit 1}, 'dead', '%no route: %' ],
+	[ q{printf 'Error: no route\n  at %05000d Error\n' 0 >&2; exit 1}, 'dead', 'Error: no route: %' ],
+	[ q{(printf 'Error: harmless\n  at f\n'; seq -f %099g 50; echo no route) >&2; exit 1}, 'dead', 'no route: %' ],
 	# These are shortened from the output of Go, Java and Rust, whose compilers are too slow for this test.
 	[
 		q{printf 'panic: no route\n\ngoroutine 1 [running]:\nmain.main()\n\t/a.go:2 +0x25\n' >&2; exit 2}, 'dead',

@@ -49,6 +49,20 @@
 /* The bytes that are kept of each stream.  Both fit into the 8,000 bytes that PostgreSQL stores. */
 #define TAIL_SIZE 3990
 
+/* This many indented lines at the end of a stream are taken for a stack trace. */
+#define MIN_FRAMES 3
+
+/* The lines of a stream that may describe a failure.  Each one is terminated, and may be empty. */
+typedef struct headlines
+{
+	char last[MAX_LINE + 1];
+	char above_frames[MAX_LINE + 1]; /* the last line that is not a frame of a trace */
+	int frames;                      /* the frames after that line, up to MIN_FRAMES */
+	char exception[MAX_LINE + 1];    /* the last line that names an error */
+	bool has_trace;                  /* a frame has followed that line */
+	size_t other_bytes;              /* since the last exception or frame */
+} headlines;
+
 /* The standard output or standard error of a program. */
 typedef struct stream
 {
@@ -58,6 +72,8 @@ typedef struct stream
 	size_t tail_length;
 	char line[MAX_LINE]; /* the bytes that are not logged yet; not terminated */
 	int line_length;
+	bool is_continued; /* the beginning of this line is logged already */
+	headlines headlines;
 } stream;
 
 static void
@@ -223,6 +239,68 @@ spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 	return problem;
 }
 
+/* ------------------------------------------------------ the error's line */
+
+static bool
+names_error(const char *line)
+{
+	return strstr(line, "Error") != NULL || strstr(line, "Exception") != NULL ||
+		   strstr(line, "panic: ") != NULL || strstr(line, "fatal error: ") != NULL;
+}
+
+/* Examine a line when it arrives, because a long trace can push the error out of the tail. */
+static void
+note_line(headlines *seen, const char *bytes, int length)
+{
+	char line[MAX_LINE + 1] = "";
+
+	while (length > 0 && bytes[length - 1] == ' ')
+		length--;
+	memcpy(line, bytes, (size_t) length);
+	if (length == 0 || strncmp(line, "note: ", 6) == 0)
+		return;
+	rs_make_utf8(line);
+	strcpy(seen->last, line);
+
+	/* Rust announces its frames, PHP numbers them, and most other languages indent them. */
+	if (strcmp(line, "stack backtrace:") == 0)
+		seen->frames = MIN_FRAMES;
+	else if (line[0] == ' ' || (line[0] == '#' && line[1] >= '0' && line[1] <= '9'))
+	{
+		seen->frames = MIN(seen->frames + 1, MIN_FRAMES);
+		seen->has_trace = true;
+		seen->other_bytes = 0;
+	}
+	else
+	{
+		strcpy(seen->above_frames, line);
+		seen->frames = 0;
+		seen->other_bytes += (size_t) length;
+		if (names_error(line))
+		{
+			strcpy(seen->exception, line);
+			seen->has_trace = false;
+			seen->other_bytes = 0;
+		}
+		else if (seen->other_bytes > TAIL_SIZE)
+			seen->exception[0] = '\0'; /* the program has continued after that error */
+	}
+}
+
+/*
+ * Return the line that probably describes a failure.  It is usually the last line, but many
+ * languages print a stack trace after the error.  A wrong guess affects only the message.
+ */
+static const char *
+choose_headline(const headlines *seen)
+{
+	if (seen->exception[0] != '\0' && seen->has_trace)
+		return seen->exception;
+	if (seen->above_frames[0] != '\0' && seen->frames == MIN_FRAMES)
+		return seen->above_frames;
+	return seen->last;
+}
+
 /* ---------------------------------------------------------------- waiting */
 
 /* Log the collected line, if there is one.  Name its row, because programs run in parallel. */
@@ -235,6 +313,8 @@ log_line(stream *from)
 		rs_notice(call->log, "subscription \"%s\": %s %.100s: %.*s", call->tasks[0]->subscription,
 				  call->is_batch ? "batch of row" : "row", call->tasks[0]->id, from->line_length,
 				  from->line);
+	if (!from->is_continued)
+		note_line(&from->headlines, from->line, from->line_length);
 	from->line_length = 0;
 }
 
@@ -247,7 +327,10 @@ log_byte(stream *from, char byte)
 	bool ends_line = byte == '\n' || byte == '\r';
 
 	if (ends_line || from->line_length + needed > MAX_LINE)
+	{
 		log_line(from);
+		from->is_continued = !ends_line;
+	}
 	/* Stack traces are indented with tabs, which the log would show as escapes. */
 	if (!ends_line)
 		from->line[from->line_length++] = byte != '\t' ? byte : ' ';
@@ -367,40 +450,6 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call, bool *was_
 
 /* -------------------------------------------------------------- its answer */
 
-/*
- * Return the line of the standard error that probably describes a failure.  This destroys the text.
- *
- * It is usually the last line.  But Node.js, Java and Go print an indented stack trace after the
- * error, and Rust prints a note or a backtrace.  A wrong guess affects only the message.
- */
-static const char *
-find_headline(char *text)
-{
-	const char *last = "";
-	const char *exception = NULL;
-	bool has_trace = false;
-	char *rest;
-
-	for (const char *line = strtok_r(text, "\r\n", &rest); line != NULL;
-		 line = strtok_r(NULL, "\r\n", &rest))
-	{
-		if (strcmp(line, "stack backtrace:") == 0)
-			break;
-		if (strncmp(line, "note: ", 6) == 0)
-			continue;
-		last = line;
-		if (line[0] == ' ' || line[0] == '\t')
-			has_trace = true;
-		else if (strstr(line, "Error") != NULL || strstr(line, "Exception") != NULL ||
-				 strstr(line, "panic: ") != NULL)
-		{
-			exception = line;
-			has_trace = false;
-		}
-	}
-	return exception != NULL && has_trace ? exception : last;
-}
-
 /* Return the tails of both streams, or NULL if they are empty or memory is exhausted. */
 static char *
 make_detail(rs_arena *arena, const char *output, const char *errors)
@@ -467,7 +516,7 @@ execute(const rs_call *call, const char *outcome_path, rs_answer *answer, bool *
 
 		answer->duration = rs_monotonic() - started_at;
 		answer->detail = make_detail(call->arena, output.tail, errors.tail);
-		done = check_status(status, find_headline(errors.tail), error);
+		done = check_status(status, choose_headline(&errors.headlines), error);
 		/* A timeout is a failure even if the program has written an outcome. */
 		if (done && call->has_timed_out(call->arg))
 			done = rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "the program has timed out");
