@@ -228,7 +228,9 @@ enum
 	ON_ERROR,
 	LOCKED_UNTIL_COLUMN,
 	RATE_INTERVAL,
-	PAYLOAD_COLUMN
+	PAYLOAD_COLUMN,
+	BACKOFF,
+	RETRY_DELAY
 };
 
 static int64_t
@@ -252,7 +254,8 @@ load_settings(worker *me, const char *name)
 				 " extract(epoch FROM max_retry_delay), coalesce(on_error, 'retry_after'),"
 				 " queue_settings OPERATOR(pg_catalog.->>) 'locked_until_column',"
 				 " extract(epoch FROM rate_period) OPERATOR(pg_catalog./) rate_limit,"
-				 " queue_settings OPERATOR(pg_catalog.->>) 'payload_column'"
+				 " queue_settings OPERATOR(pg_catalog.->>) 'payload_column',"
+				 " backoff, extract(epoch FROM retry_delay)"
 				 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
 				 PARAMETERS(name)))
 		return false;
@@ -285,6 +288,8 @@ load_settings(worker *me, const char *name)
 	me->has_payload_column = !PQgetisnull(me->settings, 0, PAYLOAD_COLUMN);
 	me->rate_interval = time_setting(me, RATE_INTERVAL);
 	me->lease = time_setting(me, LEASE);
+	(void) rs_backoff_find(PQgetvalue(me->settings, 0, BACKOFF), &me->backoff);
+	me->retry_delay = time_setting(me, RETRY_DELAY);
 	me->max_retry_delay = time_setting(me, MAX_RETRY_DELAY);
 	if (!rs_http_check_headers(me->http_headers, true, &me->error))
 		return false;

@@ -73,6 +73,8 @@ typedef struct worker
 	rs_outcome on_decode_error;
 	int64_t max_attempts;
 	int64_t lease;
+	rs_backoff backoff;
+	int64_t retry_delay;
 	int64_t max_retry_delay;
 	int64_t rate_interval; /* rate_period / rate_limit; 0: no limit */
 

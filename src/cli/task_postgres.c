@@ -186,6 +186,20 @@ action_of(const worker *me, const rs_answer *answer)
 	return rs_outcome_word(answer->outcome);
 }
 
+/* Return the delay of an answer that has one.  The server uses it instead of the backoff. */
+static int64_t
+delay_of(const worker *me, const task *one)
+{
+	int64_t backoff;
+
+	if (!one->answer.is_busy)
+		return one->answer.delay;
+	/* Retry-After can only extend the backoff, or a short outage would use up all attempts. */
+	backoff = rs_backoff_delay(me->backoff, me->retry_delay, me->max_retry_delay,
+							   one->delivery.attempt, rs_random());
+	return MAX(backoff, one->answer.delay);
+}
+
 /* Return true if a failed settlement may succeed later.  Only a lease outlives its connection. */
 bool
 is_transient(const worker *me, const task *one)
@@ -241,7 +255,7 @@ try_answer(worker *me, task *one)
 	(void) gethostname(host, sizeof(host) - 1);
 	(void) snprintf(process, sizeof(process), "%s:%d", host, (int) getpid());
 	if (answer->has_delay)
-		(void) snprintf(delay, sizeof(delay), "%lld us", (long long) answer->delay);
+		(void) snprintf(delay, sizeof(delay), "%lld us", (long long) delay_of(me, one));
 	if (answer->duration > 0)
 		(void) snprintf(duration, sizeof(duration), "%lld us", (long long) answer->duration);
 	rs_make_utf8(answer->reason);

@@ -176,6 +176,14 @@ sub responses
 	like(failure('redirect'), qr/307 \(redirects are not followed\)/, 'a redirect is a failure');
 	like(failure($_), qr/the request failed/, "so is a response that is $_") for qw(reset truncated);
 
+	# The backoff after the fourth attempt is max_retry_delay, less a jitter of up to a quarter.
+	ask(q{DELETE FROM jobs; INSERT INTO jobs (id, attempt) VALUES ('soon', 4)});
+	my $earliest = POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + 3.5 * 3600));
+	$worker = start({}, 'work', $engine->{url}, qw(s --drain), $name eq 'postgres' ? ('--url', $target) : ());
+	answer(receive(), 429, 'Retry-After: 600');
+	finish($worker);
+	is(ask("SELECT id FROM jobs WHERE retry_after > '$earliest'"), 'soon', 'Retry-After does not shorten the backoff');
+
 	if ($name eq 'sqlite')
 	{
 		ask(qq{DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('odd', '{"a": "\\u0000\\" \xc3\xa9\xf0\x9f\x98\x80",\n"n": 18446744073709551615}')}

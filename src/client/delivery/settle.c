@@ -189,15 +189,18 @@ static int64_t
 delay_of(const rs_row *row)
 {
 	const rs_policy *policy = &row->worker->plan.policy;
+	int64_t backoff;
 
 	if (!rs_outcome_delays(row->settlement.outcome))
 		return 0;
 	if (row->settlement.delay_is_given && row->settlement.outcome == RS_OUTCOME_SNOOZE)
 		return MAX(row->answer.delay, RS_MIN_SNOOZE);
-	if (row->settlement.delay_is_given)
+	if (row->settlement.delay_is_given && !row->answer.is_busy)
 		return row->answer.delay;
-	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
-							rs_backoff_attempt(row), rs_random());
+	backoff = rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
+							   rs_backoff_attempt(row), rs_random());
+	/* Retry-After can only extend the backoff, or a short outage would use up all attempts. */
+	return row->answer.is_busy ? MAX(backoff, row->answer.delay) : backoff;
 }
 
 /* Return the operation that settles the row itself. */
