@@ -438,6 +438,14 @@ def test_webhooks_beside_a_customer_that_hangs(db, receiver, webhooks):
     db.until(lambda: db.tasks("outcome")[:3] == ["completed", "discarded", "discarded"])
 
 
+def test_webhooks_keep_their_backoff(db, webhooks):
+    webhooks(["429/600"], LOOPBACK)
+    db.until("count(*) = 1 FROM ruststream.failure")
+    db.execute("UPDATE ruststream_tasks.task SET attempt = 15, retry_after = now()")
+    db.until("count(*) = 2 FROM ruststream.failure")
+    assert db.tasks("retry_after > now() + '40 min'") == [True]
+
+
 def test_webhooks_time_out(db, webhooks):
     webhooks(["hang"], LOOPBACK | {"timeout=10": "timeout=0.1"})
     db.until("count(*) > 0 FROM ruststream.failure WHERE message ~ 'ReadTimeout'")
