@@ -19,11 +19,15 @@ SELECT ruststream.subscribe('webhook', 'outbox', handler => NULL);
 
 CREATE TABLE orders (order_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, total numeric);
 
-CREATE FUNCTION announce_order() RETURNS trigger LANGUAGE plpgsql AS $$
+-- With SECURITY DEFINER, the writers of orders need no privilege on the queue.
+CREATE FUNCTION announce_order() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = public, pg_temp AS $$
 BEGIN
     PERFORM ruststream.publish('outbox', to_jsonb(NEW));
     RETURN NULL;
 END $$;
+-- Otherwise any role could forge calls with a trigger on its own table.
+REVOKE EXECUTE ON FUNCTION announce_order() FROM PUBLIC;
 CREATE TRIGGER announce_order AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION announce_order();
 
 -- The order that rolls back is not announced.

@@ -446,6 +446,24 @@ def test_webhooks_keep_their_backoff(db, webhooks):
     assert db.tasks("retry_after > now() + '40 min'") == [True]
 
 
+def test_webhooks_of_another_role(db, edition, webhooks):
+    webhooks([], {})
+    with psycopg.connect(dbname=f"python_{edition}") as other:
+        other.execute(
+            """
+            CREATE ROLE cashier;
+            GRANT USAGE ON SCHEMA public TO cashier;
+            GRANT INSERT ON purchase TO cashier;
+            SET ROLE cashier;
+            INSERT INTO purchase VALUES (1, 1);
+            RESET ROLE;
+            DROP OWNED BY cashier;
+            DROP ROLE cashier
+            """
+        )
+    assert db.tasks("partition_key") == ["hooks:1"]
+
+
 def test_webhooks_time_out(db, webhooks):
     webhooks(["hang"], LOOPBACK | {"timeout=10": "timeout=0.1"})
     db.until("count(*) > 0 FROM ruststream.failure WHERE message ~ 'ReadTimeout'")
