@@ -429,7 +429,10 @@ func (w *Worker) call(ctx context.Context, cancel func(), task *Task) (err error
 			if timer.Stop() { // a busy pool must not fail the task
 				defer timer.Reset(w.Timeout)
 			}
-			task.tx, err = w.pool.BeginTx(ctx, pgx.TxOptions{BeginQuery: beginSQL})
+			// Each idle connection may have been lost. The pool drops a connection whose BEGIN fails.
+			for tries := 0; task.tx == nil && tries <= w.PoolSize; tries++ {
+				task.tx, err = w.pool.BeginTx(ctx, pgx.TxOptions{BeginQuery: beginSQL})
+			}
 		}
 		return task.tx, err
 	}

@@ -310,12 +310,20 @@ export class Worker {
       void client?.end(); // its next write would commit
       handler.abort(new Error("a handler must not end its transaction: use a savepoint"));
     };
-    const open = async () => {
+    const open = async (spare = this.options.poolSize): Promise<Client> => {
       const borrowed = await this.pool.connect().finally(() => timer.refresh());
       if (ended.signal.aborted) borrowed.release();
       ended.signal.throwIfAborted();
       client = borrowed as Client & PoolClient;
-      await client.query(BEGIN);
+      try {
+        await client.query(BEGIN);
+      } catch (error) {
+        if (spare === 0 || ended.signal.aborted) throw error;
+        // Each idle connection may have been lost, which must not fail the task.
+        client.release(true);
+        client = undefined;
+        return open(spare - 1);
+      }
       client.connection.prependListener("readyForQuery", guard);
       return client;
     };

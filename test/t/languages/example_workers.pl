@@ -247,6 +247,11 @@ sub test_cases
 			't',
 			"$word in a handler is one clear failure");
 	}
+	foreach my $what ('a task leaves an idle connection', 'the loss of that connection does not fail the next task')
+	{
+		$id = $publish->('stale');
+		$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', $what);
+	}
 	$id = $publish->('snooze');
 	$becomes->(
 		"DELETE FROM cases WHERE id = $id AND retry_after > now() + '50 min' AND outcome IS NULL RETURNING attempt",

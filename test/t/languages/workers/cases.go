@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"os/exec"
 	"os/signal"
 	"runtime/debug"
 	"strings"
@@ -72,6 +73,16 @@ func handle(ctx context.Context, task *Task) error {
 		<-awake.Done()
 		tx, _ := task.Begin()
 		tx.Exec(ctx, "INSERT INTO report VALUES ($1)", task.ID)
+	case "stale": // End the session of the previous such task, before the pool can notice that.
+		end := "SELECT pg_terminate_backend(pid, 20000) FROM pg_stat_activity WHERE application_name = 'stale'"
+		if err := exec.Command("psql", "-Xc", end).Run(); err != nil {
+			return err
+		}
+		tx, err := task.Begin()
+		if err == nil {
+			_, err = tx.Exec(ctx, "SET application_name = 'stale'")
+		}
+		return err
 	case "sleep":
 		tx, _ := task.Begin()
 		tx.Exec(ctx, "SELECT pg_sleep(1000)")

@@ -1,10 +1,13 @@
 // Handlers that misbehave, for example_workers.pl.  The arguments are the timeout in milliseconds, and any
 // subscriptions besides "cases".  SIGUSR2 ends all naps.  The variable SLOTS replaces the concurrency of 200.
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Outcome, Worker } from "./dist/worker.js";
 
 const awake = once(process, "SIGUSR2");
+
+const END_STALE = "SELECT pg_terminate_backend(pid, 20000) FROM pg_stat_activity WHERE application_name = 'stale'";
 
 const findStock = () => new Error("no such file");
 
@@ -21,6 +24,11 @@ async function handle({ id, payload: word, signal, begin }) {
   if (word === "neighbour") return sleep(100);
   if (word === "nap") return awake;
   if (word === "nap and write") return (await awake.then(begin)).query("INSERT INTO report VALUES ($1)", [id]);
+  if (word === "stale") {
+    // End the session of the previous such task, before the pool can notice that.
+    execFileSync("psql", ["-Xc", END_STALE]);
+    return (await begin()).query("SET application_name = 'stale'");
+  }
   const client = await begin();
   if (word === "snooze") {
     await client.query("INSERT INTO report VALUES (4)");
