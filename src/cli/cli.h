@@ -3,9 +3,9 @@
  * cli.h
  *	  The command line.  main.c lists the commands, their options and their help.
  *
- * Its files use only the library's public header, with two exceptions.  The files of
- * session_postgres.h call programs and URLs through client/handler, and serve/ reads queues through
- * client/catalog.
+ * Its files use only the library's public header, with three exceptions.  The files of
+ * session_postgres.h call programs and URLs through client/handler, serve/ reads queues through
+ * client/catalog, and work.c checks the server's limit on connections through client/driver.
  *
  *-------------------------------------------------------------------------
  */
@@ -183,6 +183,8 @@ extern pthread_mutex_t running_tasks_mutex; /* guards tasks and task_count of al
 extern void set_running_tasks(work_thread *me, ruststream_delivery **tasks, int count);
 /* Store a problem in "last", of PROBLEM_SIZE.  Return true if it differs from the previous one. */
 extern bool is_new_problem(char *last, const char *message);
+/* Pause after a full server has refused the first connection.  Print each new refusal. */
+extern void await_free_connection(const char *refusal);
 extern void init_condition(pthread_cond_t *condition); /* its waits use the monotonic clock */
 
 /* work.c */

@@ -11,6 +11,7 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/cli.h"
+#include "client/driver/driver.h"
 
 #include <malloc.h>
 #include <signal.h>
@@ -166,6 +167,21 @@ add_subscription(void *arg, const char *name, int workers)
 		add_threads(asked, name, workers);
 }
 
+/* Open the database, and return false on error.  Wait for a free connection, except in a drain. */
+static bool
+open_database(const request *asked, ruststream **db)
+{
+	while (ruststream_open(asked->url, db) != RUSTSTREAM_OK)
+	{
+		if (*db == NULL || option_flag(asked, "drain") ||
+			strcmp(ruststream_state(*db), RS_STATE_SERVER_FULL) != 0)
+			return false;
+		await_free_connection(ruststream_message(*db));
+		ruststream_close(*db);
+	}
+	return true;
+}
+
 /* Read from our tables which subscriptions need workers.  Return an exit code. */
 static int
 choose_from_tables(const request *asked)
@@ -180,7 +196,7 @@ choose_from_tables(const request *asked)
 		if (option_flag(asked, settings[i]))
 			complain(asked, "on SQLite and MySQL, --%s is an option of subscribe", settings[i]);
 	}
-	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK ||
+	if (!open_database(asked, &db) ||
 		ruststream_each_subscription(db, add_subscription, (void *) (uintptr_t) asked) !=
 			RUSTSTREAM_OK)
 		result = show_error(asked, db);

@@ -223,6 +223,36 @@ check_file_limit(worker *me)
 	return !rs_is_http(me->program) || rs_check_file_limit(workers, me->thread->slots, &me->error);
 }
 
+/*
+ * Repeat a failed connection.  Return true if the server is full, or has just ceased to be.
+ *
+ * libpq has no field for the SQLSTATE of a failed connection, and the server translates its
+ * message.  But at this verbosity, libpq reports only the severity and the SQLSTATE for each host.
+ */
+static bool
+may_connect_later(PGconn *connection)
+{
+	(void) PQsetErrorVerbosity(connection, PQERRORS_SQLSTATE);
+	PQreset(connection);
+	return PQstatus(connection) == CONNECTION_OK ||
+		   strstr(PQerrorMessage(connection), ":  " RS_STATE_SERVER_FULL "\n") != NULL;
+}
+
+/* Like open_session, but wait while the server has no free connection, except in a drain. */
+static bool
+open_first_session(worker *me)
+{
+	while (!open_session(me))
+	{
+		if (me->drains || PQstatus(me->connection) == CONNECTION_OK ||
+			!may_connect_later(me->connection))
+			return false;
+		close_session(me);
+		await_free_connection(me->error.message);
+	}
+	return true;
+}
+
 /* Deliver the tasks of a subscription to a program or a URL. */
 static bool
 serve(worker *me, const char *name)
@@ -244,7 +274,9 @@ work_postgres(work_thread *thread, const char *name, bool only_checks)
 	bool is_done;
 
 	read_options(&me, thread->asked);
-	is_done = check_file_limit(&me) && open_session(&me);
+	is_done = check_file_limit(&me);
+	if (is_done)
+		is_done = only_checks ? open_first_session(&me) : open_session(&me);
 	if (is_done && name != NULL)
 		is_done = load_settings(&me, name);
 	if (is_done && !only_checks)

@@ -7,6 +7,8 @@
  */
 #include "cli/cli.h"
 
+#include <unistd.h>
+
 _Atomic work_stage stage;
 pthread_mutex_t running_tasks_mutex = PTHREAD_MUTEX_INITIALIZER;
 
@@ -26,6 +28,19 @@ is_new_problem(char *last, const char *message)
 
 	(void) snprintf(last, PROBLEM_SIZE, "%s", message);
 	return is_new;
+}
+
+void
+await_free_connection(const char *refusal)
+{
+	static char last[PROBLEM_SIZE]; /* no other thread runs yet */
+
+	if (is_new_problem(last, refusal))
+	{
+		show_notice(NULL, refusal);
+		show_notice(NULL, "waiting for a free connection");
+	}
+	(void) sleep(1);
 }
 
 void

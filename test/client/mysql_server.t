@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish program);
+use ClientTest qw(run must start finish program said);
 use File::Temp qw(tempdir);
 use IO::Socket::UNIX;
 use MysqlServer;
@@ -92,6 +92,23 @@ for my $form (sort keys %FORM)
 		"02\none,two", "$form, whatever the server's settings are")
 	  or diag($err);
 }
+
+# ---------------------------------------------------------------- connections
+
+new_queue('row_lock');
+sql('CREATE USER crowded WITH MAX_USER_CONNECTIONS 1; GRANT ALL ON app.* TO crowded');
+my $crowded = $server->url('crowded');
+my $holder = Session->new($server->client(qw(--unbuffered -u crowded app)));
+$holder->do('SELECT 1');
+is((run('work', $crowded, '--drain'))[0], 5, 'a drain does not wait for a free connection');
+is((run('work', $server->url('crowded:wrong')))[0], 5, 'a wrong password ends a worker');
+my $waiting = start({}, 'work', $crowded);
+ok(said($waiting, qr/waiting for a free connection/), 'a worker waits for its first connection');
+publish('row_lock', 'one');
+$holder->close;
+ok($server->wait_for($LEFT, '01'), '.. and then delivers');
+kill 'TERM', $waiting->{pid};
+finish($waiting);
 
 # ------------------------------------------------------- types and collations
 

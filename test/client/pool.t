@@ -137,11 +137,15 @@ is(app(q{CALL ruststream_internal.serve('a', 7, NULL)}), 0, 'a time slice that h
 
 fresh(a => "workers => 9, $SINGLY");
 eventually { app("SELECT count(*) $OURS") == 0 };
-# This test and the poller have one connection each.
-server()->sql('postgres', 'ALTER ROLE app CONNECTION LIMIT 3');
+server()->sql('postgres', 'ALTER ROLE app CONNECTION LIMIT 0');
+is((run('work', $url, '--drain'))[0], 5, 'a drain does not wait for a free connection');
+is((run('work', $url =~ s/app@/53300@/r))[0], 5, 'a failed login ends a worker, whatever its message contains');
 publish('a', 1, 1, 1);
 $worker = work();
-ok(said($worker, qr/too many connections/), 'a refused connection is reported');
+ok(said($worker, qr/waiting for a free connection/), 'a worker waits for its first connection');
+# This test and the poller have one connection each.
+server()->sql('postgres', 'ALTER ROLE app CONNECTION LIMIT 3');
+ok(said($worker, qr/free connection.*too many connections/s), 'a refused connection is reported');
 open_gate(1);
 shows(completed('a'), 3, '.. and the open session does the work');
 server()->sql('postgres', 'ALTER ROLE app CONNECTION LIMIT -1');

@@ -33,6 +33,9 @@ typedef enum rs_failure
 	RS_LOST       /* the session must be closed */
 } rs_failure;
 
+/* The SQLSTATE with which a server refuses a connection because none is free. */
+#define RS_STATE_SERVER_FULL "53300"
+
 /* An error with fixed memory, so that reporting it cannot fail. */
 typedef struct rs_error
 {

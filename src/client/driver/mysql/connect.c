@@ -43,6 +43,22 @@ prepare_socket(int socket)
 		(void) setsockopt(socket, IPPROTO_TCP, options[i].option, &options[i].value, sizeof(int));
 }
 
+/*
+ * Report why a connection has failed, and return false.  If the server or the account has reached
+ * a limit, use PostgreSQL's SQLSTATE, because the server's own also stands for lasting errors.
+ */
+static bool
+fail_to_connect(rs_session *base)
+{
+	unsigned code = mysql_errno(base->native);
+
+	(void) rs_mysql_fail(base, NULL);
+	if (code == ER_CON_COUNT_ERROR || code == ER_TOO_MANY_USER_CONNECTIONS ||
+		code == ER_USER_LIMIT_REACHED)
+		strcpy(base->error->state, RS_STATE_SERVER_FULL);
+	return false;
+}
+
 /* Connect as the session's URL says.  The caller closes the connection, also after a failure. */
 static bool
 connect_session(rs_session *base, bool is_brief)
@@ -72,7 +88,7 @@ connect_session(rs_session *base, bool is_brief)
 	if (mysql_real_connect(db, url->host, url->user, url->password, url->database,
 						   (unsigned) url->port, rs_url_parameter(url, "socket", NULL),
 						   CLIENT_FOUND_ROWS) == NULL)
-		return rs_mysql_fail(base, NULL);
+		return fail_to_connect(base);
 	prepare_socket((int) mysql_get_socket(db));
 	/* If the server has no TLS, the library silently connects without encryption. */
 	if (!wants_tls || mysql_get_ssl_cipher(db) != NULL)
