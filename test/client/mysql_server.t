@@ -110,6 +110,27 @@ ok($server->wait_for($LEFT, '01'), '.. and then delivers');
 kill 'TERM', $waiting->{pid};
 finish($waiting);
 
+must('subscribe', $url, "yearly$_", qw(--schedule @yearly --handler), 'DO 1') for 1 .. 6;
+sql('ALTER USER crowded WITH MAX_USER_CONNECTIONS 0; SET GLOBAL max_connections = 10');
+($code, $out, $err) = run('work', $url, '--drain');
+is($code, 4, 'schedules may not hold more than half of the connections');
+like($err, qr/hold 6 connections.*\(10\)\nhint: Raise max_connections/, '.. and the error has a hint');
+is((run('work', $url, '--drain', 's', map { "yearly$_" } 1 .. 5))[0], 0, '.. but only the served schedules count');
+sql('SET GLOBAL max_connections = DEFAULT');
+
+my $HELD = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE USER = 'crowded'";
+$holder = $server->session;
+$holder->do("SELECT GET_LOCK('gate', 0)");
+must('subscribe', $url, qw(gated --schedule 1s --handler), "DO GET_LOCK('gate', 600)");
+$waiting = start({}, 'work', $crowded, 'gated');
+$server->wait_for('SELECT COUNT(task) FROM ruststream_worker', 1);
+ok($server->wait_for($HELD, 2), 'a long run has a second connection');
+must('pause', $url, 'gated');
+$holder->close;
+ok($server->wait_for($HELD, 1), '.. but only until it has finished');
+kill 'TERM', $waiting->{pid};
+finish($waiting);
+
 # ------------------------------------------------------- types and collations
 
 for my $form (sort keys %FORM)

@@ -108,6 +108,7 @@ typedef struct rs_watch
 
 	const rs_claim *claim; /* the claim whose leases are extended, or NULL */
 	const rs_command *extend;
+	bool is_schedule;    /* the last claim was the run of a schedule */
 	uint64_t generation; /* changes with the claim */
 
 	rs_session *session; /* in which a handler runs, or NULL */

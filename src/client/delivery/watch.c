@@ -255,6 +255,16 @@ handler_deadline(const rs_watch *watch)
 	return watch->deadline;
 }
 
+/* Close the thread's session after a schedule's run, because the next run may be days away. */
+static void
+close_own_session(rs_watch *watch)
+{
+	pthread_mutex_unlock(&watch->mutex);
+	rs_session_close(watch->own);
+	watch->own = NULL;
+	pthread_mutex_lock(&watch->mutex);
+}
+
 static void *
 watch_main(void *arg)
 {
@@ -284,6 +294,8 @@ watch_main(void *arg)
 			extend_lease(watch, row);
 		else if (has_task(watch) && !watch->timed_out && now >= watch->next_report)
 			report_task(watch);
+		else if (until == INT64_MAX && watch->is_schedule && watch->own != NULL)
+			close_own_session(watch);
 		else if (until == INT64_MAX)
 			pthread_cond_wait(&watch->changed, &watch->mutex);
 		else
@@ -341,6 +353,7 @@ rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend
 	watch->generation++;
 	watch->claim = claim;
 	watch->extend = extend;
+	watch->is_schedule = claim->worker->plan.subscription.schedule != NULL;
 	rs_each_row (row, claim)
 		row->next_extension = row->is_over ? 0 : time;
 	return wake_and_unlock(watch, time);
