@@ -84,7 +84,7 @@ $node->safe_psql('postgres', <<"SQL");
 SELECT ruststream.unschedule(name) FROM ruststream.schedules;
 CREATE FUNCTION end_process(text) RETURNS void LANGUAGE c AS '$library';
 CREATE FUNCTION crash() RETURNS void LANGUAGE sql AS 'SELECT end_process(''kill'')';
-SELECT ruststream.schedule('crash', '\@yearly', 'crash');
+SELECT ruststream.schedule('crash', '\@yearly', 'crash', retry_delay => '10 ms');
 SQL
 # An UPDATE wakes no worker, but resume does.  Ignore the exit status, because the crash may end this
 # session before it reports its commit.
@@ -93,13 +93,9 @@ $node->psql('postgres',
 );
 wait_for(
 	$node,
-	"SELECT result = 'failed' AND next_time > now() FROM ruststream.schedules",
-	'a run that keeps crashing fails');
-is( $node->safe_psql(
-		'postgres', "SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' FROM ruststream.schedules"
-	),
-	't',
-	'the next run is planned');
+	"SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' FROM ruststream.schedules",
+	'after a run that keeps crashing, the next run is planned');
+is($node->safe_psql('postgres', 'SELECT result FROM ruststream.schedules'), 'failed', 'that run has failed');
 
 $node->stop;
 done_testing();

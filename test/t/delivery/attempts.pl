@@ -214,6 +214,34 @@ wait_until($node, 'SELECT locked_until > now() FROM slow');
 is(result('slow'), '1||due 2', 'a handler that is slower than its lease keeps its task');
 interrupt('slow', 'cancel');
 
+# An error after a COMMIT in a loop, whose cursor survives the rollback
+
+my $loop = 'DECLARE n integer; BEGIN FOR n IN VALUES (1), (0) LOOP PERFORM 1 / n; COMMIT; END LOOP; END';
+foreach my $workers (0, 1)
+{
+	my $command = "loop_command_$workers";
+
+	foreach my $form (qw(lease advisory))
+	{
+		my $name = create("loop_${form}_$workers", $form, 'PROCEDURE', q{max_attempts => 2, retry_delay => '0'}, $loop);
+
+		sql("SELECT ruststream.alter_subscription('$name', workers => $workers, lease => '1 h')");
+		drain($name) if !$workers;
+		wait_until_empty($node, $name);
+		is(result($name), '2|22012 22012|dead', "$form, $workers workers: an error in a loop that commits is recorded");
+		sql("SELECT ruststream.unsubscribe('$name')");
+	}
+	sql(<<"SQL");
+SELECT ruststream.schedule('$command', '0 0 29 2 *', command => \$\$DO '$loop'\$\$, transactional => false);
+SELECT ruststream.alter_subscription('$command', workers => $workers);
+SELECT ruststream.run_now('$command');
+SQL
+	sql("CALL ruststream.drain('$command')") if !$workers;
+	wait_until($node, "SELECT result = 'failed' FROM ruststream.schedule_runs WHERE name = '$command'");
+	is(sql("SELECT sqlstate FROM ruststream.failure WHERE subscription = '$command'"), '22012', '.. also in a command');
+	sql("SELECT ruststream.unschedule('$command')");
+}
+
 # One attempt is one start
 
 create('transient', 'advisory', 'PROCEDURE', 'max_attempts => 1', 'COMMIT; RAISE serialization_failure');
@@ -224,6 +252,30 @@ create('stopped', 'lease', 'PROCEDURE', 'max_attempts => 1');
 start('stopped', q{CALL ruststream_internal.serve('stopped', -7, NULL)});
 interrupt('stopped', 'cancel');
 is(result('stopped'), '1|57014|dead', 'a worker that stops does not hand such a task back');
+
+# The trigger notes a position of the WAL before the claim's commit.  A background flush could hide that the claim did
+# not flush, so use several tasks.
+sql(<<'SQL');
+CREATE FUNCTION note_wal() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	NEW.payload := to_jsonb(pg_current_wal_insert_lsn());
+	RETURN NEW;
+END $$
+SQL
+foreach my $form (qw(lease advisory))
+{
+	my $name = "flushed_$form";
+	my $body = "ASSERT pg_current_wal_flush_lsn() > (SELECT payload ->> 0 FROM $name WHERE id = task.id)::pg_lsn";
+
+	create($name, $form, 'PROCEDURE', 'max_attempts => 1', $body);
+	sql(<<"SQL");
+CREATE TRIGGER note_wal BEFORE UPDATE OF attempt ON $name FOR EACH ROW EXECUTE FUNCTION note_wal();
+INSERT INTO $name (payload) VALUES ('{}'), ('{}');
+SET synchronous_commit = off;
+CALL ruststream.drain('$name');
+SQL
+	is(result($name), '3||completed, completed, completed', "$form: the claim of a procedure is always flushed");
+}
 
 # A shutdown
 
