@@ -14,10 +14,17 @@
 #include "backend/shmem/lease.h"
 #include "backend/shmem/shmem.h"
 
+#include "miscadmin.h"
+#include "storage/latch.h"
 #include "storage/lmgr.h"
+#include "utils/wait_event.h"
 
 /* Let a deadlock's winner or a cancel lock the row first, because a claim does not queue. */
 #define YIELD_MSEC 20
+
+/* How long, and at which interval, a worker tries to lock its own leased row. */
+#define RECLAIM_WAIT_MSEC 1000
+#define RECLAIM_POLL_MSEC 5
 
 /* Clean the session, and raise the cancel again. */
 static void
@@ -31,10 +38,37 @@ rethrow_cancel(RsEngine *engine, ErrorData *error)
 /* --------------------------------------------------------- settling one row */
 
 /*
+ * Lock the row again.  Return false if another session has changed the row, or keeps it locked.
+ *
+ * A claim whose snapshot is older than our lease locks the row before it sees that lease, and keeps
+ * the lock until it commits.  Wait for that, because the lease would otherwise expire.  Poll,
+ * because a lock timeout would look like a failed settlement.  Without a lease, do not wait,
+ * because the other session may be running the task.
+ */
+static bool
+reclaim(const RsDelivery *delivery, const RsValues *values)
+{
+	RsPlans *plans = delivery->engine->plans;
+	TimestampTz until = TimestampTzPlusMilliseconds(rs_steady_now(), RECLAIM_WAIT_MSEC);
+
+	while (rs_execute(plans, RS_OP_RECLAIM, values) != 1)
+	{
+		if (!delivery->lease.is_leased || rs_steady_now() >= until ||
+			rs_execute(plans, RS_OP_UNSETTLED, values) == 0)
+			return false;
+		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH,
+						 RECLAIM_POLL_MSEC, PG_WAIT_EXTENSION);
+		ResetLatch(MyLatch);
+		CHECK_FOR_INTERRUPTS();
+	}
+	return true;
+}
+
+/*
  * In a new transaction, settle the row if "settles", and record its failure if "records".
  * Return false if that transaction fails.
  *
- * If another session has locked or changed the row since the rollback, the row stays unsettled.
+ * If the row cannot be locked again, it stays unsettled.
  */
 static bool
 try_to_settle(RsDelivery *delivery, bool settles, bool records)
@@ -53,8 +87,7 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 		LockRelationOid(engine->subscription->queue.relid, RowExclusiveLock);
 		rs_delivery_values(engine, delivery, &values);
 		settles = settles && rs_lock_set_is_held(&delivery->lock.set) &&
-				  rs_leaves_lock_again(engine) &&
-				  rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1;
+				  rs_leaves_lock_again(engine) && reclaim(delivery, &values);
 		/* With row locks, the rollback has also undone the claim. */
 		if (settles && engine->form->locks_rows)
 			rs_replace_older_rows(engine, &delivery->row);

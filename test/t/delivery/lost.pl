@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use IPC::Run;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -75,10 +76,58 @@ sub check_score
 	return;
 }
 
+# Another session locks a leased row, as a claim does that finds the row taken.  That session commits as soon as the
+# worker has rolled back, and either waits or has gone.  $body runs in the first attempt.
+sub check_locked_row
+{
+	my ($name, $body, $expected) = @_;
+	my $other = $node->open_session($database);
+
+	sql(<<"SQL");
+CREATE FUNCTION $name(jsonb) RETURNS void LANGUAGE plpgsql AS \$\$
+BEGIN
+	IF ruststream.attempt() = 1 THEN
+		PERFORM pg_advisory_xact_lock(1);
+		$body;
+	END IF;
+END \$\$;
+SELECT ruststream.subscribe('$name', ruststream.create_queue('$name', 'lease'), '$name',
+	lease => '1 h', retry_delay => '0', workers => 0);
+ALTER TABLE $name ADD CHECK (outcome IS NULL OR attempt > 2);
+INSERT INTO $name (id, payload) VALUES (1, '1');
+SQL
+	$other->do('SELECT pg_advisory_lock(1)');
+	my $psql =
+	  IPC::Run::start([ 'psql', '-X', '-d', $node->connstr($database), '-c', "CALL ruststream.drain('$name')" ],
+		'>&', '/dev/null');
+	wait_until($node, q{SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'});
+	$other->do(<<"SQL");
+DO \$\$
+DECLARE
+	worker integer := (SELECT pid FROM pg_stat_activity WHERE wait_event = 'advisory');
+BEGIN
+	PERFORM FROM $name FOR UPDATE;
+	PERFORM pg_advisory_unlock(1);
+	WHILE EXISTS (SELECT FROM pg_stat_activity
+		WHERE pid = worker AND wait_event IN ('Extension', 'PgSleep', 'transactionid') IS NOT TRUE)
+	LOOP
+		PERFORM pg_sleep(0.005), pg_stat_clear_snapshot();
+	END LOOP;
+END \$\$
+SQL
+	$psql->finish;
+	$other->disconnect;
+	is(sql("SELECT outcome, (SELECT sqlstate FROM ruststream.failure WHERE subscription = '$name') FROM $name"),
+		$expected, "$database, $name: a short lock on the row does not leave its lease to expire");
+	return;
+}
+
 for (qw(postgres plain))
 {
 	$database = $_;
 	check_score();
+	check_locked_row('conflicting', 'RAISE serialization_failure', 'completed|');
+	check_locked_row('refused_ack', 'NULL', 'completed|23514');
 	check_claims('keyless', 'NULL', 'fair => false');
 	check_claims('keyed', 7, 'fair => false');
 	check_claims('fair', 7, 'fair => true');
