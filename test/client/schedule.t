@@ -116,6 +116,13 @@ sub failures
 	is(one('SELECT attempt, due = ' . year(1) . ' FROM ruststream_schedule'),
 		'2 1', 'a retry is not delayed beyond the next time');
 
+	fresh(1, 'ack', qw(--catch-up --max-attempts 1));
+	finish(start({ RUSTSTREAM_FAILPOINT => 'after_claim_commit' }, 'work', $engine->url));
+	schedule('@yearly', 'ack', qw(--max-attempts 1));
+	$engine->sql('UPDATE ruststream_schedule SET locked_until = ' . year(-1));
+	command('work', '--drain');
+	is(effects(), '0 1', 'a crashed run costs the next run no attempt');
+
 	fresh(2, 'ack', qw(--catch-up --lease 1s --workers 3 --poll-interval 50ms));
 	is((finish(start({ RUSTSTREAM_FAILPOINT => 'before_commit:2' }, 'work', $engine->url)))[0],
 		-9, 'a worker is killed before a commit');

@@ -447,7 +447,16 @@ BEGIN
 		state := ruststream_internal.record_claims(state, s, queue);
 		CONTINUE WHEN state.deliveries IS NULL;
 		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries);
-		taken := taken || state.deliveries;
+		d := state.deliveries[1];
+		-- The trigger of a schedule may have replaced a failed run by a later one, which has its own attempts.
+		IF s.kind = 'schedule' AND d.attempt > 1 THEN
+			IF EXISTS (SELECT FROM ruststream.schedule AS r WHERE r.id = d.id AND r.attempt = 2) THEN
+				PERFORM ruststream_internal.close_record(s, d);
+				d.attempt := 1;
+				PERFORM ruststream_internal.write_record(s, d, pg_backend_pid(), free_starts => 0);
+			END IF;
+		END IF;
+		taken := taken || d;
 	END LOOP;
 	state.deliveries := taken;
 	IF taken IS NULL THEN

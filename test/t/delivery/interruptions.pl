@@ -211,6 +211,39 @@ for my $case (qw(timeout cancel termination shutdown crash))
 	check($_, $case) for @databases;
 }
 
+# A run ends its own session, and the schedule's next time comes before the next claim.  The next run fails, too, and
+# must get all of its attempts.
+for my $database (qw(extension_work plain_work))
+{
+	sql($database, <<'SQL');
+CREATE FUNCTION exit_once(at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(3600) WHERE at = '2020-01-01 UTC';
+	PERFORM 1 / 0;
+END $$
+SQL
+	for my $case ([ 1, '1:57P02 1:22012' ], [ 2, '1:57P02 1:22012 2:22012' ])
+	{
+		my ($attempts, $failures) = @$case;
+		my $drain = q{CALL ruststream.drain('next_run');};
+
+		sql($database, <<"SQL");
+SELECT ruststream.schedule('next_run', '\@yearly', 'exit_once',
+	catch_up => true, max_attempts => $attempts, retry_delay => '0');
+SELECT ruststream.alter_subscription('next_run', workers => 0)
+SQL
+		$node->safe_psql($database, q{UPDATE ruststream.schedule SET run_at = '2020-01-01 UTC', due = now()});
+		$node->psql($database, $drain, extra_params => [ '-U', 'app' ]);
+		wait_until($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE query ~ '^CALL.*next_run'});
+		$node->safe_psql($database, 'UPDATE ruststream.schedule SET catch_up = false');
+		is(sql($database, <<"SQL"), $failures, "$database, $attempts attempts: a lost run costs the next run nothing");
+$drain
+SELECT string_agg(attempt || ':' || sqlstate, ' ' ORDER BY at) FROM ruststream.failure WHERE subscription = 'next_run'
+SQL
+		sql($database, q{SELECT ruststream.unschedule('next_run')});
+	}
+}
+
 sub restart_with
 {
 	my ($library) = @_;

@@ -178,6 +178,12 @@ rs_check_lost_attempt(RsDelivery *delivery)
 
 	if (RS_DEFECT("never_give_up"))
 		return;
+	/* The runs of a schedule share one id.  At a first attempt, an earlier run has crashed. */
+	if (crashes > 0 && subscription->kind == RS_FOR_SCHEDULE && delivery->row.attempt == 1)
+	{
+		rs_crashes_reset(subscription->id, delivery->row.id_text);
+		crashes = 0;
+	}
 	if (loss.cause == RS_LOST_IN_SHUTDOWN && follows(delivery, &loss))
 		continue_attempt(delivery);
 	if (give_up(delivery, crashes))
