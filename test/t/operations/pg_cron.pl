@@ -119,6 +119,51 @@ SQL
 	$cron->do('DELETE FROM cron.job');
 }
 
+# Return the timeouts in a section, and the jobs about which it warns.
+sub limits
+{
+	my ($section) = @_;
+
+	return join ' ', $section =~ /schedule\('(\w+)'.* timeout => '(.*?)'/g, 'warns:',
+	  $section =~ /^-- WARNING: Job \d+ \('(\w+)'\)/mg;
+}
+
+add_job('shop', 'app', 'single', q{SELECT pg_sleep(1000), ';';});
+add_job('shop', 'app', 'several', 'SELECT 1; SELECT 2');
+add_job('shop', 'app', 'own', q{SET statement_timeout = '1 h'; SELECT 1});
+is(limits(section('shop', 'app')), 'warns: own', 'without a statement_timeout, a job gets no timeout');
+{
+	local $ENV{PGOPTIONS} = '-c statement_timeout=1h';
+	is(limits(section('shop', 'app')), 'warns: single several own', 'the recipe warns if it cannot know the limit');
+}
+$cron->do(q{ALTER SYSTEM SET statement_timeout = '1 h'});
+$node->reload;
+$node->poll_query_until('postgres', 'SHOW statement_timeout', '1h') or die 'the server has not reloaded';
+is( limits(section('shop', 'app')),
+	'single 3600000 ms warns: several own',
+	"a single statement keeps the server's limit");
+
+# Each of these settings overrides the earlier ones.
+for my $case (
+	[ 'ROLE ALL', '1d', 'single 86400000 ms warns: several own' ],
+	[ 'DATABASE shop', '0.5 h', 'single 1800000 ms warns: several own' ],
+	[ 'ROLE app', '0', 'warns: own' ],
+	[ 'ROLE app IN DATABASE shop', '600000', 'single 600000 ms warns: several own' ])
+{
+	my ($object, $value, $expected) = @$case;
+
+	$cron->do("ALTER $object SET statement_timeout = '$value'");
+	is(limits(section('shop', 'app')), $expected, "the recipe follows ALTER $object");
+}
+
+$cron->do(q{ALTER ROLE app IN DATABASE shop SET statement_timeout = 100});
+my $limited = section('shop', 'app');
+$cron->do('ALTER ROLE app IN DATABASE shop RESET ALL; DELETE FROM cron.job');
+paste('shop', 'app', $limited);
+sql('shop', q{SELECT ruststream.run_now('single')});
+ok($node->poll_query_until('shop', q{SELECT error ~ 'timeout' FROM ruststream.schedule_runs WHERE name = 'single'}),
+	'the limit stops the moved job');
+
 # Another user's jobs try to leave their quotes, and to forge a section.
 my $name = q{it's $$ $check$ \\ */ :USER %s};
 my $text = "SELECT \$x\$'); \\echo\r\n-- In database 'shop', as user 'app':\nSELECT 1/0;\e\t\$x\$";
