@@ -29,6 +29,7 @@ SELECT 'ruststream_internal.serve(text, bigint, integer)'::regprocedure,
 \if :is_extension
 \else
 SELECT ruststream_internal.set_timer('name') WHERE false;
+SELECT 'ruststream_internal.after_conflict(text, boolean)'::regprocedure;
 \endif
 
 -- Clients recognize ruststream_derive and the plain SQL edition by the existence of these tables.

@@ -242,7 +242,24 @@ call_slice(session *me, const char *sql, const char *const *parameters)
 	return is_done;
 }
 
-/* Run one time slice, and return false on error. */
+/*
+ * Release the tasks of a CALL that a conflict has ended, and return true if the session is clean.
+ * Only the plain edition needs this, because it cannot catch an error at COMMIT.  Releases the
+ * mutex.
+ */
+static bool
+recover_from_conflict(session *me)
+{
+	bool is_done;
+
+	pthread_mutex_unlock(&pool.mutex);
+	is_done = run_sql(&me->worker, "CALL ruststream_internal.after_conflict($1, NULL)",
+					  PARAMETERS(me->serves->name));
+	pthread_mutex_lock(&pool.mutex);
+	return is_done && PQgetvalue(me->worker.result, 0, 0)[0] == 't';
+}
+
+/* Run one time slice.  Return false if the session must not be reused. */
 static bool
 serve_subscription(session *me)
 {
@@ -262,6 +279,13 @@ serve_subscription(session *me)
 			one->problem[0] = '\0';
 		plan_slice(one, wait);
 		return true;
+	}
+	if (has_state(&me->worker, SERIALIZATION_FAILURE))
+	{
+		bool is_clean = recover_from_conflict(me);
+
+		plan_slice(one, 0);
+		return is_clean;
 	}
 	/* The server has recorded the failure of an interrupted handler. */
 	if (has_state(&me->worker, QUERY_CANCELED))
@@ -283,6 +307,7 @@ drain_subscription(session *me)
 	subscription *one = me->serves;
 	PGresult *last = NULL;
 	bool is_done = true;
+	bool needs_new_session = false;
 
 	while (is_done && stage == STAGE_RUNNING && (last == NULL || !PQgetisnull(last, 0, 0)))
 	{
@@ -290,12 +315,20 @@ drain_subscription(session *me)
 
 		is_done = call_slice(me, "CALL ruststream_internal.drain_slice($1, $2, $3)",
 							 PARAMETERS(one->name, pool.stop_key, progress));
+		if (!is_done && has_state(&me->worker, SERIALIZATION_FAILURE))
+		{
+			is_done = recover_from_conflict(me);
+			needs_new_session = !is_done;
+			continue;
+		}
 		PQclear(last);
 		last = keep_result(&me->worker);
 	}
 	PQclear(last);
 	/* The timer may have expired outside a handler, as during a long deletion of old rows. */
 	if (!is_done && one->has_timeout && has_state(&me->worker, QUERY_CANCELED))
+		needs_new_session = true;
+	if (needs_new_session)
 	{
 		one->wanted++;
 		return false;

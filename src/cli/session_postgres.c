@@ -129,7 +129,8 @@ run_pipeline(worker *me, const statement *statements)
 		me->result = next;
 		has_failed = status == PGRES_FATAL_ERROR;
 	}
-	if (has_failed || !has_ended || !PQexitPipelineMode(me->connection))
+	/* Leave the pipeline mode after an error too, because the caller may reuse the session. */
+	if (!has_ended || !PQexitPipelineMode(me->connection) || has_failed)
 		return store_error(me);
 	return true;
 }

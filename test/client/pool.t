@@ -192,6 +192,30 @@ kill 'TERM', $worker->{pid};
 is(scalar(() = (finish($worker))[2] =~ /"a" cannot deliver/g), 1, '.. and is reported once');
 is((run('work', $url, '--drain'))[0], 1, '.. but a drain fails');
 
+# ------------------------------------------------------------------ conflicts
+
+# In the plain edition, a conflict at COMMIT ends the CALL.  Task 1 has ten of them, and task 2 has two.
+if (!has_extension())
+{
+	app(ClientTest::contents("$FindBin::Bin/../commit-conflict.sql"));
+	for my $case ([q{'row_lock'}], [ q{'lease'}, '--drain' ], [q{'advisory_lock', lock_key => 'key'}])
+	{
+		my ($form, @options) = @$case;
+
+		fresh();
+		app("SELECT ruststream.subscribe('a', ruststream.create_queue('a', $form), 'clash',
+				max_attempts => 1, lease => '1 h', timeout => '1 h', $SINGLY)",
+			'ALTER SEQUENCE starts RESTART', 'ALTER SEQUENCE sessions RESTART');
+		publish('a', 10, 12);
+		$worker = work(@options);
+		shows('SELECT outcome FROM a ORDER BY id', "dead\ncompleted", "$form: only the tenth conflict fails a task");
+		is(@options ? (finish($worker))[0] : stop($worker), 0, '.. and not the worker');
+		is(app('SELECT id, sqlstate FROM ruststream.failure'), '1|40001', '.. with the true reason');
+		is(app('SELECT starts.last_value, sessions.last_value FROM starts, sessions'), '13|1', '.. in one session');
+	}
+	app('DROP TABLE conflict');
+}
+
 # ------------------------------------------------------- timeouts and PgBouncer
 
 my $place = tempdir(CLEANUP => 1);

@@ -3,6 +3,7 @@
 import os
 import time
 from contextlib import ExitStack
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -177,6 +178,25 @@ def test_a_timeout_fails_the_task(db, work, kind, caplog):
     subscribe(db, "quick", 1)
     db.until(lambda: db.done() == [1])
     assert "ERROR" not in caplog.text
+
+
+@pytest.mark.parametrize("form, sessions", [("lease", 1), ("row_lock", 3)])
+def test_a_conflict_at_commit_is_no_lost_session(db, work, monkeypatch, form, sessions):
+    db.execute((Path(__file__).parent.parent / "commit-conflict.sql").read_text())
+    subscribe(db, "q", 2, form=form, settings="max_attempts => 1, timeout => '1 h'")
+    db.execute("SELECT ruststream.alter_subscription('q', handler => 'clash')")
+    recover = Poller.recover_from_conflict
+
+    def recover_unclean(self, session, name):
+        session.run("SET search_path = public")
+        return recover(self, session, name)
+
+    if sessions > 1:
+        monkeypatch.setattr(Poller, "recover_from_conflict", recover_unclean)
+    work()
+    db.until("outcome IS NOT NULL FROM q")
+    assert db.failures() == []
+    assert db.column("SELECT last_value FROM sessions") == [sessions]
 
 
 @long

@@ -105,6 +105,21 @@ BEGIN
 	wait_ms := ruststream_internal.pause_after_slice(state);
 END $$;
 
+/*
+ * Release this session's tasks after serve or drain_slice has failed with 40001, as a COMMIT can at serializable.
+ * Return in is_clean whether the worker may reuse the session.  The failed CALL could not restore a search path that
+ * an earlier handler had set.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.after_conflict(subscription text, INOUT is_clean boolean)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	CALL ruststream_internal.begin_poll();
+	SELECT p.setting OPERATOR(pg_catalog.=) p.reset_val INTO is_clean
+	FROM pg_catalog.pg_settings AS p WHERE p.name OPERATOR(pg_catalog.=) 'search_path';
+	PERFORM ruststream_internal.release_records(subscription, pg_catalog.current_setting('search_path'));
+END $$;
+
 -- Return the first state of a call of drain_slice.
 CREATE OR REPLACE FUNCTION ruststream_internal.resume_drain(
 	subscription text, stop_key bigint, progress text, timer interval, path text)

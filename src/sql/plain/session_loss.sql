@@ -234,9 +234,62 @@ BEGIN
 	RETURN d;
 END $$;
 
+-- Return the error of a task whose tenth conflict has ended a CALL.  PL/pgSQL cannot catch the error of a COMMIT.
+CREATE OR REPLACE FUNCTION ruststream_internal.conflict_error()
+RETURNS ruststream_internal.error
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ROW('40001', 'the task could not commit because of conflicts with other transactions',
+	'The transaction was rolled back ten times in a row.',
+	'Lower the setting workers of the subscription, or the isolation level of its queue.',
+	NULL)::ruststream_internal.error;
+$$;
+
+/*
+ * Release the tasks that this session had started when a conflict ended its CALL.  Otherwise their leases would expire,
+ * and a normal disconnection would look like their failure.
+ *
+ * The tenth conflict is a failure.  Without a lease, the task is not ours any more, so its next claim settles that.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.release_records(subscription text, path text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	state ruststream_internal.state;
+	claim ruststream_internal.claim_record;
+	d ruststream_internal.delivery;
+BEGIN
+	PERFORM ruststream_internal.check_caller(s.queue), ruststream_internal.unreserve();
+	state.path := coalesce(s.search_path, path);
+	state.events := '{transient}';
+	FOR claim IN
+		UPDATE ruststream_internal.claim_record AS r
+		SET pid = NULL, free_starts = r.free_starts + 1, had_conflict = r.lease IS NULL
+		WHERE r.subscription_id = s.id AND r.pid = pg_backend_pid() AND r.xmax <> 0
+		RETURNING r.*
+	LOOP
+		CONTINUE WHEN claim.lease IS NULL;
+		d := ruststream_internal.recorded_delivery(NULL, claim);
+		d.error := CASE WHEN claim.free_starts >= 10 THEN ruststream_internal.conflict_error() END;
+		d.status := CASE WHEN claim.free_starts >= 10 THEN 'error' ELSE 'release' END;
+		d := ruststream_internal.settle_apart(state, s, ruststream_internal.queue_of(s.queue), d, is_external => false);
+		IF d.status <> 'release' THEN
+			DELETE FROM ruststream_internal.claim_record AS r
+			WHERE r.subscription_id = s.id AND r.key = claim.key AND r.pid IS NULL;
+			state := ruststream_internal.report(state, s, d);
+		END IF;
+	END LOOP;
+	PERFORM ruststream_internal.count(s.id, state.events, state.acked, state.failed_after);
+END $$;
+
 /*
  * Write the records of the state's deliveries, whose rows the caller has locked but not yet stamped.  If the last
- * attempt of a task was lost, settle that attempt instead, and remove the task from the deliveries.
+ * attempt of a task was lost, or has had its tenth conflict, settle that attempt instead, and remove the task from the
+ * deliveries.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.record_claims(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
@@ -250,6 +303,7 @@ DECLARE
 	recorded ruststream_internal.delivery[];
 	previous pg_catalog.record;
 	earlier ruststream_internal.delivery;
+	on_error CONSTANT pg_catalog.text := s.on_error;
 	fate pg_catalog.text;
 	free_starts integer;
 BEGIN
@@ -261,6 +315,10 @@ BEGIN
 			fate := ruststream_internal.fate_of(previous.claim, previous.has_started);
 			earlier := ruststream_internal.recorded_delivery(d, previous.claim);
 			free_starts := (previous.claim).free_starts + previous.has_started::integer;
+			IF fate = 'released' AND free_starts >= 10 AND (previous.has_started OR (previous.claim).had_conflict) THEN
+				fate := 'conflict';
+				earlier.error := ruststream_internal.conflict_error();
+			END IF;
 			-- The handler of a cancelled task with the same key may still be running, so do not wait.
 			DELETE FROM ruststream_internal.claim_record AS r WHERE r.ctid = ANY (ARRAY(
 				SELECT o.ctid FROM ruststream_internal.claim_record AS o
@@ -271,14 +329,14 @@ BEGIN
 				NULL;
 			ELSIF earlier.id <> d.id THEN
 				-- Coalescing has replaced that task, so only its failure is left to record.
-				IF fate = 'lost' THEN
+				IF fate IN ('lost', 'conflict') THEN
 					PERFORM ruststream_internal.record_unsettled(s, earlier);
 				END IF;
 			ELSIF ruststream_internal.operate(state, s, 'reclaim', earlier) = 0 OR d.attempt > earlier.attempt + 1 THEN
 				NULL; -- the task has had another attempt since, or was changed by hand
-			ELSIF fate = 'lost' THEN
-				-- The handler may be innocent, so on_error must not finish the task.
-				s.on_error := CASE s.on_error WHEN 'retry' THEN 'retry' END;
+			ELSIF fate IN ('lost', 'conflict') THEN
+				-- The handler of a lost session may be innocent, so on_error must not finish the task.
+				s.on_error := CASE WHEN fate = 'conflict' OR on_error = 'retry' THEN on_error END;
 				earlier := ruststream_internal.settle_apart(state, s, queue, earlier, is_external => false);
 				IF d.version IS NOT NULL AND earlier.outcome <> 'dead_letter' THEN
 					PERFORM ruststream_internal.write_record(s, d, pid => NULL, free_starts => 0);

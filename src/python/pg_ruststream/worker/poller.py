@@ -17,6 +17,7 @@ from datetime import datetime
 import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
+from psycopg.sql import quote
 
 from ..logs import log
 from .executor import CLEANUP
@@ -201,6 +202,9 @@ class Poller:
         except psycopg.errors.QueryCanceled:
             # The server has settled the interrupted task, and others may be waiting.
             self.mailbox.post(self.on_return, session, subscription, 0)
+        except psycopg.errors.SerializationFailure:
+            is_clean = self.recover_from_conflict(session, subscription.name)
+            self.mailbox.post(self.on_return, session, subscription, 0, is_clean)
         except Exception as error:
             self.mailbox.post(self.on_error, session, subscription, error)
         else:
@@ -230,13 +234,29 @@ class Poller:
             [(wait_ms,)] = cursor.fetchall()
         return wait_ms / 1000
 
+    def recover_from_conflict(self, session: Session, name: str) -> bool:
+        """Release the tasks of a failed COMMIT.  Return true if the session is clean."""
+        call = f"CALL ruststream_internal.after_conflict({quote(name)}, NULL)"
+        try:
+            return session.run(call)[0][0]
+        except Exception as error:
+            session.log_error(f"cannot serve {name}", error)
+            return False
+
     def on_return(
-        self, session: Session, subscription: _Subscription, wait: float
+        self,
+        session: Session,
+        subscription: _Subscription,
+        wait: float,
+        is_clean: bool = True,
     ) -> None:
         now = time.monotonic()
         del self.busy[session]
         # A cancel that meets set_timer leaves a failed transaction.
-        if session.current.info.transaction_status == TransactionStatus.IDLE:
+        if (
+            is_clean
+            and session.current.info.transaction_status == TransactionStatus.IDLE
+        ):
             self.idle[session] = now + _MAX_IDLE
         else:
             session.close()
