@@ -689,6 +689,7 @@ BEGIN
 	result.level := CASE WHEN result.step = 'handle' OR result.step = 'claim' AND locks_rows
 		THEN state.handler_level ELSE 'read committed' END;
 	result.has_claimed := true;
+	result.slow_claims := CASE WHEN result.step = 'take' THEN state.slow_claims END;
 	RETURN result;
 EXCEPTION
 	WHEN OTHERS OR assert_failure OR query_canceled THEN
@@ -721,6 +722,11 @@ EXCEPTION
 		ELSE
 			state.error := error;
 			state.is_caller_refused := violated = 'ruststream_no_superuser';
+			IF is_open AND state.step IN ('claim', 'take') THEN
+				state := ruststream_internal.note_slow_claim(state, s);
+			ELSE
+				state.slow_claims := NULL;
+			END IF;
 		END IF;
 		IF state.step <> 'handle' THEN
 			state.deliveries := NULL;

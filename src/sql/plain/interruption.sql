@@ -75,6 +75,60 @@ BEGIN
 	RETURN state;
 END $$;
 
+/*
+ * Return the state after the error of a claim.  If the claim has used up a worker's timer, each later claim may do the
+ * same, and no task would show that.  So give the state an error that end_slice() reports as a problem.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.note_slow_claim(
+	state ruststream_internal.state, s ruststream_internal.subscription)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream_internal.is_cancel(state.error) AND (state.is_work OR state.stop_key IS NOT NULL)
+		AND clock_timestamp() - statement_timestamp() >= state.timer * 0.9
+		AND clock_timestamp() - transaction_timestamp() >= state.timer * 0.4
+	THEN
+		state.slow_claims := coalesce(state.slow_claims, 0) + 1;
+		state.error.message := format('a claim takes longer than %s, so raise that setting',
+			CASE WHEN state.stop_key IS NOT NULL AND s.timeout IS NOT NULL
+				THEN format('timeout (%s)', s.timeout) ELSE format('statement_timeout (%s)', state.timer) END);
+	ELSE
+		state.slow_claims := NULL;
+	END IF;
+	RETURN state;
+END $$;
+
+/*
+ * Let status show that a claim was too slow, and return the state with the error that the CALL should raise, if any.
+ * A drain gives up only after three such claims, because the first claim of a session is slower than the others.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.report_slow_claim(state ruststream_internal.state)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream_internal.subscription := (
+		SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
+	problem pg_catalog.text := (state.error).message;
+BEGIN
+	IF s.id IS NOT NULL THEN
+		PERFORM ruststream_internal.remember(s.id, 'problem', problem);
+		state := ruststream_internal.warn(state, s, '01R02',
+			format('subscription "%s" cannot deliver: %s', s.name, problem));
+	END IF;
+	state.broken_at := clock_timestamp();
+	IF state.slow_claims >= 3 THEN
+		state.error.code := '55000'; -- a worker would repeat its drain after 57014
+	-- Only work must raise the error, because it would continue without a timer.
+	ELSIF state.stop_key IS NOT NULL THEN
+		state.error := NULL;
+	END IF;
+	RETURN state;
+END $$;
+
 -- Return the deliveries of a handler that has exceeded its timeout, with that as their error.
 CREATE OR REPLACE FUNCTION ruststream_internal.fail_overdue(
 	s ruststream_internal.subscription, deliveries ruststream_internal.delivery[])

@@ -149,7 +149,7 @@ AS $$
 BEGIN
 	RETURN (SELECT ruststream_internal.utc_json(r)::text FROM (
 		SELECT state.cursor, state.may_wait, state.cycle_id, state.cycle_times, state.cycle_others, state.cycle_span,
-			state.single_rows, state.row_limit, state.transients, state.warnings
+			state.single_rows, state.row_limit, state.transients, state.warnings, state.slow_claims
 	) AS r WHERE state.step IS NOT NULL);
 END $$;
 

@@ -43,7 +43,9 @@ DECLARE
 	cursor ruststream_internal.cursor := state.cursor;
 	problem pg_catalog.text := CASE WHEN NOT ruststream_internal.is_cancel(state.error) THEN (state.error).message END;
 BEGIN
-	IF state.is_work AND problem IS NOT NULL THEN
+	IF state.slow_claims > 0 AND ruststream_internal.is_cancel(state.error) THEN
+		state := ruststream_internal.report_slow_claim(state);
+	ELSIF state.is_work AND problem IS NOT NULL THEN
 		IF state.broken_at IS NULL THEN
 			s := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
 			IF s.id IS NOT NULL THEN
@@ -65,7 +67,14 @@ BEGIN
 		state.error := NULL;
 		state.is_caller_refused := NULL;
 	ELSIF problem IS NULL AND state.has_claimed AND ruststream_internal.recall(id, 'problem') IS NOT NULL THEN
-		PERFORM ruststream_internal.remember(id, 'problem', NULL);
+		-- An empty claim proves nothing if the slow claim of another session may have locked the tasks.
+		IF state.events IS NOT NULL OR state.acked > 0 OR NOT EXISTS (
+			SELECT FROM pg_locks AS l JOIN ruststream_internal.subscription AS o
+				ON o.queue = l.relation AND o.database = l.database
+			WHERE o.id = state.subscription_id AND l.mode = 'RowShareLock' AND l.pid <> pg_backend_pid())
+		THEN
+			PERFORM ruststream_internal.remember(id, 'problem', NULL);
+		END IF;
 	END IF;
 	-- The list of returns can be large, so write it only if it has changed.
 	IF state.is_work AND cursor.has_changed THEN

@@ -164,6 +164,34 @@ for my $form (sort keys %forms)
 	is(result(), '10|dead|1:40P01', "$form: the tenth transient failure counts, although each has its own CALL");
 }
 
+# Each form updates a row in its claim: for a lease, for the attempt, or to replace an older task.
+sql(q{CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'});
+for my $case (
+	[ 'partition_key => true', 'coalescing => true', $serve, 'timeout', qr/WARNING: +01R02/ ],
+	[ $forms{lease}, 'workers => 1', q{CALL ruststream.work('1 h')}, 'statement_timeout', qr/ERROR: +57014/ ],
+	[
+		$forms{advisory}, 'workers => 1', q{CALL ruststream_internal.drain_slice('jobs', 7, '{"slow_claims": 2}')},
+		'timeout', qr/ERROR: +55000/
+	])
+{
+	my ($queue, $options, $call, $setting, $report) = @$case;
+	my $status = q{SELECT state, explanation FROM ruststream.status};
+	my $messages;
+
+	jobs($queue, "$options, max_attempts => 1, timeout => '1 h'", 'NULL', 'NULL');
+	sql('CREATE TRIGGER delay BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION delay()');
+	# On a busy machine, a short timer can expire before the claim.
+	for my $seconds (1, 4, 16)
+	{
+		$messages = try_script("\\set VERBOSITY verbose\nSET statement_timeout = '$seconds s'; $call");
+		last if $messages =~ /a claim takes longer/;
+	}
+	like($messages, $report, "$queue: the worker learns of a claim that uses up the timer");
+	like(sql($status), qr/^broken\|a claim takes longer than $setting /, "$queue: status names the setting");
+	sql($_) for 'DROP TRIGGER delay ON jobs', $drain;
+	like(result() . sql($status), qr/,completed\|external/, "$queue: the next claim clears that, and no task fails");
+}
+
 # ---------------------------------------------------------------- lost sessions
 
 my $twice = q{max_attempts => 2, retry_delay => '0', on_error => 'discard'};
