@@ -536,7 +536,50 @@ AS $$
 SELECT 'plain'::pg_catalog.text;
 $$;
 
--- Return the rows that other sessions have locked or leased, among the first 1,000 of each subscription.
+-- Return the records of a subscription's tasks whose handlers are running.  A batch has only that of its first task.
+CREATE OR REPLACE FUNCTION ruststream_internal.running_records(subscription_id integer)
+RETURNS SETOF ruststream_internal.claim_record
+LANGUAGE plpgsql ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY
+	SELECT r.* FROM ruststream_internal.claim_record AS r
+	WHERE r.subscription_id = $1 AND (r.pid, hashtext(concat($1, ' ', r.row_id))::oid) IN (
+		SELECT l.pid, l.objid FROM pg_locks AS l
+		WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext('ruststream.running')::oid);
+END $$;
+
+-- Return the ids of the tasks whose handlers are still running after a cancel.  A batch counts if no task is left.
+CREATE OR REPLACE FUNCTION ruststream_internal.cancelled_tasks(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS SETOF text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	handler pg_catalog.record;
+	has_task boolean;
+BEGIN
+	FOR handler IN
+		SELECT r.row_id, string_agg(format('q.%I = %L', queue.id_column, o.row_id), ' OR ') AS is_claimed
+		FROM ruststream_internal.running_records(s.id) AS r
+			JOIN ruststream_internal.claim_record AS o USING (subscription_id, pid)
+		GROUP BY r.row_id
+	LOOP
+		EXECUTE format('SELECT EXISTS (SELECT FROM %s AS q WHERE %s AND (%s))',
+			ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue), handler.is_claimed)
+		INTO has_task;
+		IF NOT has_task THEN
+			RETURN NEXT handler.row_id;
+		END IF;
+	END LOOP;
+END $$;
+
+/*
+ * Return the rows that other sessions have locked or leased, among the first 1,000 of each subscription.  Also return
+ * the handlers that outlive a cancel.  Their "rows" is 0, because the views subtract it from the unfinished tasks.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.workers(
 	OUT pid integer,
 	OUT subscription_id integer,
@@ -561,6 +604,7 @@ DECLARE
 	one pg_catalog.record;
 	queue ruststream_internal.queue;
 	first_rows pg_catalog.jsonb;
+	cancelled pg_catalog.text[];
 BEGIN
 	FOR one IN
 		SELECT s, q
@@ -570,6 +614,7 @@ BEGIN
 	LOOP
 		queue := one.q;
 		first_rows := NULL;
+		cancelled := NULL;
 		BEGIN
 			CONTINUE WHEN (ruststream_internal.problem(one.s, queue)).problem IS NOT NULL;
 			IF ruststream_internal.read_refusal(queue.relation) IS NOT NULL THEN
@@ -586,11 +631,19 @@ BEGIN
 				ruststream_internal.only(queue.relation), ruststream_internal.own_rows(one.s, queue),
 				ruststream_internal.claim_order(queue))
 			INTO first_rows;
+			cancelled := ARRAY(SELECT ruststream_internal.cancelled_tasks(one.s, queue));
 			RAISE SQLSTATE 'RS000'; -- release the locks
 		EXCEPTION
 			WHEN OTHERS THEN
 				NULL; -- a locked or altered table must not hide the other subscriptions
 		END;
+		-- Read the records again, because a task is also gone if its handler has just completed it.
+		IF cancelled <> '{}' THEN
+			RETURN QUERY
+				SELECT r.pid, r.subscription_id, 'cancelled', r.written_at, CASE WHEN is_member THEN r.row_id END,
+					r.attempt, r.written_at, NULL::timestamptz, 0
+				FROM ruststream_internal.running_records((one.s).id) AS r WHERE r.row_id = ANY (cancelled);
+		END IF;
 		CONTINUE WHEN first_rows IS NULL;
 		RETURN QUERY
 			SELECT DISTINCT ON (r.id)

@@ -267,6 +267,31 @@ BEGIN
 END $$;
 
 /*
+ * Return the answer of cause() if the handler of a cancelled task is still running, or NULL.  That must be the handler
+ * of "task" itself if this has finished, and otherwise one that occupies a session of its subscription.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.cancelled_cause(
+	s ruststream_internal.subscription, task ruststream_internal.task, cause text)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (
+		SELECT ARRAY[cause,
+			concat('Task ' || nullif(task.id, w.delivery) || ' is due. ',
+				format('Process %s still runs the handler of task %s, which was cancelled. '
+					'The remedy interrupts that handler.', w.pid, w.delivery)),
+			-- By the time of the remedy, the session may be running another task.
+			format('SELECT pg_cancel_backend(pid) FROM ruststream.stat_worker WHERE pid = %s AND state = %L',
+				w.pid, w.state)]
+		FROM ruststream.stat_worker AS w
+		WHERE w.subscription = s.name AND w.state = 'cancelled' AND w.node IS NULL
+			AND (task.processed_at IS NULL OR w.delivery = task.id)
+		ORDER BY w.since LIMIT 1);
+END $$;
+
+/*
  * Return the cause to fix first, as an array: its name, an explanation, and SQL that lets the task start.  "s" is a
  * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
  * task of a FIFO group or partition key.  That call neither checks the subscription again nor looks for an earlier
@@ -296,7 +321,12 @@ DECLARE
 	cause pg_catalog.text[];
 	key_cause pg_catalog.text[];
 BEGIN
-	IF task.processed_at IS NOT NULL THEN
+	IF task.outcome = 'cancelled' AND task.processed_at IS NOT NULL AND s.handler_oid <> 0 THEN
+		cause := ruststream_internal.cancelled_cause(s, task, 'cancelled');
+	END IF;
+	IF cause IS NOT NULL THEN
+		RETURN cause;
+	ELSIF task.processed_at IS NOT NULL THEN
 		RETURN ruststream_internal.story(queue.relation, task.id, task.outcome, task.published_at, task.processed_at,
 			task.attempt, task.headers::text,
 			locks_rows => queue.locked_until_column IS NULL AND queue.lock_key IS NULL,
@@ -457,8 +487,9 @@ BEGIN
 				task.id),
 			NULL];
 	END IF;
-	RETURN ARRAY['ready',
-		format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain];
+	RETURN coalesce(ruststream_internal.cancelled_cause(s, task, 'busy'), ARRAY['ready',
+		format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id),
+		drain]);
 END $$;
 
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
@@ -476,7 +507,7 @@ FROM ruststream_internal.read_task($1, $2) AS task
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, is_first => false) AS c (cause)
 	CROSS JOIN LATERAL ruststream_internal.name_workers(s.id, task.id, c.cause[1], c.cause[2], c.cause[3]) AS a (answer)
 ORDER BY array_position('{synchronous_standby,running,copied,paused,broken,hidden,quarantined,locked,leased,'
-	'group,not_due,partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
+	'group,not_due,partition_key,lock_key,failed,rate_limit,busy,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 

@@ -102,6 +102,29 @@ is(sql(q{SELECT ruststream.cancel('jobs', 1)}), 't', 'cancel does not wait for a
 open_gate($worker);
 is(result() . sql(q{SELECT to_regclass('effect')}), '1||', 'the writes are undone, and that is no failure');
 
+for my $queue ($forms{lease}, $forms{advisory}, q{'lease', retention => '0'})
+{
+	my $why = q{FROM ruststream.why('jobs', 2)};
+
+	jobs($queue, q{max_attempts => 1, max_wait => '1 ms'}, $hang, 'NULL');
+	$worker = IPC::Run::start([ qw(psql -Xq -d), $node->connstr('postgres'), '-c', $serve ], '<', '/dev/null');
+	wait_until($node, 'SELECT is_called FROM starts');
+	my $pid = sql(q{SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering'});
+	sql(q{SELECT ruststream.cancel('jobs', 1)});
+	is(sql('SELECT id, pid FROM ruststream.running_delivery'), "1|$pid", "$queue: a cancelled handler stays visible");
+	like(
+		sql('SELECT state, ready, explanation FROM ruststream.status'),
+		qr/^stalled\|1\|.*process $pid still runs/,
+		"$queue: status names its session");
+	like(sql("SELECT cause, explanation $why"), qr/^busy\|.*Process $pid still runs/, "$queue: so does why");
+	my $remedy = sql("SELECT remedy $why");
+	is(sql(q{SELECT remedy FROM ruststream.why('jobs', 1)}), $remedy, "$queue: why does not reopen the running task")
+	  if $queue !~ /retention/;
+	is(sql($remedy), 't', "$queue: the remedy interrupts the handler") or sql("SELECT pg_cancel_backend($pid)");
+	$worker->finish;
+	is(sql($remedy) . sql('TABLE ruststream.failure'), '', "$queue: that is no failure, and a late remedy is harmless");
+}
+
 # A migration that waits for a handler gets its lock before the settlement does.
 jobs($forms{lease}, 'transactional => false', "$gate; SET lock_timeout = '10 ms'");
 $worker = start_until_gate(q{CALL ruststream.work('0 s')});
