@@ -123,7 +123,8 @@ sub check_tasks
 	remedy('mail', "${id}abc", qr/^gone: There is no task ${id}abc/);
 	is_cured('mail', add('mail', due => $later), qr/^not_due: .* until 2100/);
 	is_cured('mail', add('mail', due => 1700000000), qr/^broken: .* '1700000000' is unreadable/) if !$server;
-	is_cured('mail', add('mail', lease => $later), qr/^leased: .* until 2100/);
+	is(remedy('mail', add('mail', lease => $later), qr/^leased: .* until 2100/), undef, "$engine: .. has no remedy");
+	sql("DELETE FROM mail WHERE id = $id");
 	command('pause', 'mail');
 	like(
 		command('why', 'mail', add('mail')),
@@ -167,7 +168,8 @@ sub check_tasks
 	{
 		my ($name, $cause) = @$_;
 		$first = add($name, kind => "'fifo'", priority => 2, lease => $later);
-		is_cured($name, add($name, kind => "'fifo'", priority => 1), qr/^$cause: .* waits for task $first,.* leased/);
+		remedy($name, add($name, kind => "'fifo'", priority => 1), qr/^$cause: .* waits for task $first,.* leased/);
+		sql("DELETE FROM $name WHERE id IN ($first, $id)");
 	}
 	$first = add('parted', kind => "'a'");
 	execute(remedy('parted', add('parted', kind => "'a'"), qr/^partition_key: .* waits for task $first,.* no worker/));

@@ -480,6 +480,7 @@ is_locked(inquiry *why)
 						 PRINT("task %s", why->id));
 }
 
+/* There is no remedy, because clearing the lease of a live worker would run the task twice. */
 static bool
 is_leased(inquiry *why)
 {
@@ -490,9 +491,9 @@ is_leased(inquiry *why)
 	return answer(
 		why,
 		PRINT("A worker has leased task %s until %s, and is running it unless it has crashed. "
-			  "Use the remedy only after a crash, because it starts the task again.",
+			  "After a crash, the next worker takes over when the lease has expired.",
 			  why->id, time),
-		set_column(why, "{locked_until}", "NULL"));
+		NULL);
 }
 
 /*

@@ -37,7 +37,7 @@ LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT EXISTS (SELECT FROM pg_stat_activity AS a
-		WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream(\\.work|\\.drain|_internal\\.serve)')
+		WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream(\\.(work|drain)|_internal\\.(serve|drain_slice))')
 	OR EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = holder AND l.locktype = 'advisory' AND l.objsubid = 1
 		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended('ruststream.claim', 0));
 $$;
@@ -402,12 +402,13 @@ BEGIN
 	ELSIF task.holder IS NOT NULL THEN
 		RETURN ruststream_internal.locked('locked', task.holder, 'task ' || task.id);
 	ELSIF task.locked_until > clock_timestamp() THEN
+		-- There is no remedy, because clearing the lease of a live worker would run the task twice.
 		RETURN coalesce(ruststream_internal.release_cause(task.id, task.headers::text, task.locked_until), ARRAY[
 			'leased',
 			format('A worker has leased task %s until %s, and is running it unless it has crashed. '
-				'Use the remedy only after a crash, because it starts the task again.',
+				'After a crash, the next worker takes over when the lease has expired.',
 				task.id, date_trunc('second', task.locked_until)),
-			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row]);
+			NULL]);
 	ELSIF task.first_id <> task.id AND NOT is_first
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN

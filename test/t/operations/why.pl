@@ -391,13 +391,19 @@ $asker->query_safe('COMMIT');
 
 make('leased', "form => 'lease'");
 sql("INSERT INTO leased (payload, locked_until) VALUES ('{}', now() + interval '1 h')");
-is_cured('leased', 1, 'leased', like => qr/^A worker that this server does not know has leased task 1 until 20/);
+is( is_cause('leased', 1, 'leased', qr/^A worker that this server does not know has leased task 1 until 20/)->{remedy},
+	undef,
+	'no remedy takes the lease of a worker that may be alive');
 
 make('outside', "form => 'lease'", "lease => '1 h'");
 sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT"
 );
-is_cured('outside', 1, 'leased',
-	like => qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
+is_cause('outside', 1, 'leased', qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
+foreach my $name (qw(leased outside))
+{
+	sql("SELECT ruststream.cancel('$name', 1)");
+	is_cured($name, 1, 'cancelled');
+}
 
 sql("SELECT ruststream.subscribe('ended', ruststream.create_queue('ended', 'lease'), NULL, lease => '1 h'), ruststream.publish('ended', '{}')"
 );

@@ -125,6 +125,16 @@ for my $queue ($forms{lease}, $forms{advisory}, q{'lease', retention => '0'})
 	is(sql($remedy) . sql('TABLE ruststream.failure'), '', "$queue: that is no failure, and a late remedy is harmless");
 }
 
+jobs($forms{row_lock}, 'max_attempts => 1', $hang);
+$worker = IPC::Run::start(
+	[ qw(psql -Xq -d), $node->connstr('postgres'), '-c', q{CALL ruststream_internal.drain_slice('jobs', 7, '{}')} ],
+	'<', '/dev/null', '>', '/dev/null');
+wait_until($node, 'SELECT is_called FROM starts');
+is(sql(q{SELECT cause, remedy IS NULL FROM ruststream.why('jobs', 1)}),
+	'running|t', 'why does not advise terminating a session of "ruststream work --drain"');
+sql('SELECT pg_cancel_backend(pid) FROM ruststream.running_delivery');
+$worker->finish;
+
 # A migration that waits for a handler gets its lock before the settlement does.
 jobs($forms{lease}, 'transactional => false', "$gate; SET lock_timeout = '10 ms'");
 $worker = start_until_gate(q{CALL ruststream.work('0 s')});

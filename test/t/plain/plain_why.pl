@@ -120,7 +120,7 @@ is_cured('closed', 1, qr/^table_locked: Process \d+ /);
 
 make('leased', "form => 'lease'", "lease => '1 h'");
 sql("SELECT ruststream.claim('leased')");
-is_cured('leased', 1, qr/^leased: .* until 20/);
+is(remedy('leased', 1, qr/^leased: .* until 20/), undef, 'no remedy takes the lease of a worker that may be alive');
 make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");
 session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
 is_cured('keyed', 1, qr/^lock_key: Process \d+ /);
@@ -142,7 +142,7 @@ is(sql('SELECT group_name FROM sibling'), 'dead', 'the dead letter of another qu
 make('parted', "form => 'lease', partition_key => true", "lease => '1 h'", "partition_key => 'a', priority => 1");
 sql("SELECT ruststream.claim('parted'); SELECT ruststream.publish('parted', '{}', partition_key => 'a', priority => 0)"
 );
-is_cured('parted', 2, qr/^partition_key: Task 2 waits for task 1,.* leased/);
+is(remedy('parted', 2, qr/^partition_key: Task 2 waits for task 1,.* leased/), undef, 'a leased key has no remedy');
 session(
 	"SELECT pg_advisory_lock(hashtextextended('public.parted:key:b', 0)), ruststream.publish('parted', '{}', partition_key => 'b')"
 );

@@ -429,6 +429,7 @@ is_released(RsWhy *why)
 		   answer_with(why, rs_call_own("release_cause", 3, arguments));
 }
 
+/* There is no remedy, because clearing the lease of a live worker would run the task twice. */
 static bool
 is_leased(RsWhy *why)
 {
@@ -437,9 +438,9 @@ is_leased(RsWhy *why)
 	return answer(
 		why,
 		psprintf("%s has leased task %s until %s, and is running it unless it has crashed. "
-				 "Use the remedy only after a crash, because it starts the task again.",
+				 "After a crash, the next worker takes over when the lease has expired.",
 				 claimant_text(why), why->task.id_text, time_text(why->task.locked_until)),
-		set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
+		NULL);
 }
 
 /* Explain the task that goes first, because this task cannot start until that one has ended. */
