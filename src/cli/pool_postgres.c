@@ -20,6 +20,8 @@
 #define DEFAULT_SESSIONS 10
 /* Close a session that has had no time slice for this long. */
 #define IDLE_TIME (10 * RS_SECOND)
+/* After a conflict, leave the subscription to its other sessions for this long. */
+#define CONFLICT_TIME (100 * RS_MILLISECOND)
 
 /* A subscription or a schedule.  Times are in microseconds, on the clock of rs_monotonic. */
 typedef struct subscription
@@ -284,7 +286,7 @@ serve_subscription(session *me)
 	{
 		bool is_clean = recover_from_conflict(me);
 
-		plan_slice(one, 0);
+		plan_slice(one, CONFLICT_TIME);
 		return is_clean;
 	}
 	/* The server has recorded the failure of an interrupted handler. */
@@ -300,7 +302,10 @@ serve_subscription(session *me)
 	return false;
 }
 
-/* Run time slices until the subscription is drained or the worker stops.  Return false on error. */
+/*
+ * Run time slices until the subscription is drained or the worker stops.  Return false if the
+ * session must not be reused.
+ */
 static bool
 drain_subscription(session *me)
 {
@@ -319,6 +324,7 @@ drain_subscription(session *me)
 		{
 			is_done = recover_from_conflict(me);
 			needs_new_session = !is_done;
+			await_condition(&me->changed, rs_monotonic() + CONFLICT_TIME);
 			continue;
 		}
 		PQclear(last);

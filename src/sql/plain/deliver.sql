@@ -123,6 +123,11 @@ BEGIN
 	END IF;
 	IF is_transient AND failures < 10 THEN
 		state.transients := coalesce(state.transients, '{}') || jsonb_build_object((failed[1]).id, failures);
+		-- Parallel claims conflict at serializable.  A session that has lost starts later, so it would keep losing.
+		IF failures > 1 AND state.level = 'serializable' AND state.stop_key IS NOT NULL THEN
+			state.gives_way := true;
+			state.slice_end := '-infinity';
+		END IF;
 		RETURN ruststream_internal.release(state);
 	END IF;
 	IF NOT is_in_handler THEN

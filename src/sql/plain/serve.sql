@@ -72,6 +72,8 @@ AS $$
 BEGIN
 	IF state.broken_at IS NOT NULL THEN
 		RETURN 1000;
+	ELSIF state.gives_way THEN
+		RETURN 100;
 	-- A poller takes a wait for an empty time slice, and asks less often after many of them.
 	ELSIF state.has_delivered THEN
 		RETURN 0;
@@ -170,5 +172,9 @@ BEGIN
 		subscription, stop_key, progress, timer, pg_catalog.current_setting('search_path'));
 	CALL ruststream_internal.continue_drain(
 		subscription, state, pg_catalog.statement_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+	-- Pause for longer than after serve, because no poller brings the sessions of a drain back one by one.
+	IF state.gives_way THEN
+		PERFORM pg_catalog.pg_sleep(0.3);
+	END IF;
 	progress := ruststream_internal.drain_progress(state);
 END $$;

@@ -197,6 +197,10 @@ for my $form (sort keys %forms)
 	is(result(), '10|dead|1:40P01', "$form: the tenth transient failure counts, although each has its own CALL");
 }
 
+jobs(q{isolation => 'serializable'}, 'max_attempts => 1', "$count; RAISE serialization_failure");
+sql($serve);
+is(sql($serve), 100, 'at serializable, a session that keeps losing conflicts leaves the task to the others');
+
 # Each form updates a row in its claim: for a lease, for the attempt, or to replace an older task.
 sql(q{CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'});
 for my $case (

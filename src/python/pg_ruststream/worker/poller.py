@@ -33,6 +33,7 @@ _MAX_POLL = 1
 _MAX_IDLE = 10  # after which an unused session closes
 _MIN_GRACE = 0.5  # A slice of short tasks returns within this time without a cancel.
 _CANCEL_INTERVAL = 1
+_CONFLICT_PAUSE = 0.1  # leaves a subscription to its other sessions
 
 # The pause after a poll, as a multiple of its duration.  next_poll in SQL has the same.
 _POLL_PAUSE = 45
@@ -204,7 +205,9 @@ class Poller:
             self.mailbox.post(self.on_return, session, subscription, 0)
         except psycopg.errors.SerializationFailure:
             is_clean = self.recover_from_conflict(session, subscription.name)
-            self.mailbox.post(self.on_return, session, subscription, 0, is_clean)
+            self.mailbox.post(
+                self.on_return, session, subscription, _CONFLICT_PAUSE, is_clean
+            )
         except Exception as error:
             self.mailbox.post(self.on_error, session, subscription, error)
         else:
