@@ -13,7 +13,7 @@ SELECT subscription, kind, queue, owner, state, explanation, workers, workers_wa
 FROM ruststream_internal.full_status;
 SELECT subscription, target, view, key, target_lag, refresh_interval FROM ruststream_internal.visible_target;
 SELECT subscription_id, statement, missing FROM ruststream_internal.definition;
-SELECT id, name, kind, queue, workers, paused, owner, is_own, is_claimed, is_reassigned, address, target
+SELECT id, name, kind, queue, workers, paused, owner, is_own, is_claimed, is_reassigned, is_restored, address, target
 FROM ruststream_internal.visible_subscription;
 SELECT ready FROM ruststream_internal.depth(1) WHERE false;
 SELECT name, type, functions FROM ruststream_internal.options();
@@ -46,6 +46,11 @@ WHERE false;
 
 -- Never remove the rest.  Users' migrations have the grants of docs/editions/plain-sql.md, which also name views above.
 SELECT FROM ruststream_internal.queue, ruststream_internal.visible_heartbeat;
+
+-- Users grant EXECUTE on this function, so that a role may schedule commands.
+\if :is_extension
+SELECT 'ruststream_internal.run_command()'::regprocedure;
+\endif
 
 -- Dumps of the extensions name these.
 \if :is_extension
