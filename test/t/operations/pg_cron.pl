@@ -159,7 +159,9 @@ for my $case (
 $cron->do(q{ALTER ROLE app IN DATABASE shop SET statement_timeout = 100});
 my $limited = section('shop', 'app');
 $cron->do('ALTER ROLE app IN DATABASE shop RESET ALL; DELETE FROM cron.job');
-paste('shop', 'app', $limited);
+$cron->do('ALTER DATABASE shop SET statement_timeout = 0');
+my @warned = paste('shop', 'app', $limited) =~ /WARNING:  job "(\w+)" gets no time limit/g;
+is("@warned", 'several own', 'the section also warns when it runs');
 sql('shop', q{SELECT ruststream.run_now('single')});
 ok($node->poll_query_until('shop', q{SELECT error ~ 'timeout' FROM ruststream.schedule_runs WHERE name = 'single'}),
 	'the limit stops the moved job');
