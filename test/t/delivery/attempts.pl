@@ -7,6 +7,7 @@ use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
 use RuststreamTest;
+use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('attempts');
@@ -262,6 +263,7 @@ BEGIN
 	RETURN NEW;
 END $$
 SQL
+my $wal_start = $node->lsn('flush');
 foreach my $form (qw(lease advisory))
 {
 	my $name = "flushed_$form";
@@ -276,6 +278,10 @@ CALL ruststream.drain('$name');
 SQL
 	is(result($name), '3||completed, completed, completed', "$form: the claim of a procedure is always flushed");
 }
+my $wal_end = $node->lsn('flush');
+my @wal_files = map { $node->data_dir . '/pg_wal/' . sql("SELECT pg_walfile_name('$_')") } $wal_start, $wal_end;
+my ($commits) = run_command([ qw(pg_waldump -r Transaction -s), $wal_start, '-e', $wal_end, @wal_files ]);
+ok($commits =~ /COMMIT/ && $commits !~ /; sync/, '.. but does not make a standby flush its control file');
 
 # A shutdown
 

@@ -124,7 +124,7 @@ extern bool rs_is_transient_in_settlement(const ErrorData *error);
 
 /*
  * Begin or end a transaction, and switch to the delivery's memory context.  Set is_claim if the
- * transaction contains only a claim.  The commit is then asynchronous, unless attempts are limited.
+ * transaction contains only a claim.  Its commit may then be asynchronous (set_claim_durability).
  */
 extern void rs_engine_begin(RsEngine *engine, rs_isolation isolation);
 extern void rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation);

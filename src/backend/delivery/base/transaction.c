@@ -139,6 +139,24 @@ needs_durable_claims(const RsSubscription *subscription)
 		   (subscription->kind == RS_FOR_SCHEDULE && subscription->handler.can_commit);
 }
 
+/*
+ * Set synchronous_commit for a transaction that contains only a claim.
+ *
+ * Some claims are always flushed.  If a crash lost them, a handler that can commit would start
+ * twice in one attempt, and a schedule's run would look like a new one (give_up.c).  Avoid
+ * ForceSyncCommit, because a standby would then flush its control file for each claim.
+ */
+static void
+set_claim_durability(const RsSubscription *subscription)
+{
+	bool must_flush = subscription->handler.can_commit || subscription->kind == RS_FOR_SCHEDULE;
+
+	if (needs_durable_claims(subscription) && synchronous_commit != SYNCHRONOUS_COMMIT_OFF)
+		return;
+	(void) set_config_option("synchronous_commit", must_flush ? "local" : "off", PGC_USERSET,
+							 PGC_S_SESSION, GUC_ACTION_LOCAL, true, 0, false);
+}
+
 void
 rs_engine_commit(RsEngine *engine, bool is_claim)
 {
@@ -146,9 +164,8 @@ rs_engine_commit(RsEngine *engine, bool is_claim)
 	/* Finish the settlement's triggers first, so that their settings are restored, too. */
 	rs_end_user_code(engine->session);
 	AtEOXact_GUC(false, engine->nest_level);
-	if (is_claim && !needs_durable_claims(engine->subscription))
-		(void) set_config_option("synchronous_commit", "off", PGC_USERSET, PGC_S_SESSION,
-								 GUC_ACTION_LOCAL, true, 0, false);
+	if (is_claim)
+		set_claim_durability(engine->subscription);
 	rs_fence_commit();
 	engine->session->commit();
 	MemoryContextSwitchTo(engine->delivery_context);

@@ -11,8 +11,6 @@
 
 #include "backend/delivery/form/form.h"
 
-#include "access/xact.h"
-
 void
 rs_committed_prepare(RsEngine *engine)
 {
@@ -23,15 +21,6 @@ rs_committed_prepare(RsEngine *engine)
 void
 rs_committed_keep(RsClaim *claim)
 {
-	const RsSubscription *subscription = claim->engine->subscription;
-
-	/*
-	 * Flush some claims even if synchronous_commit is off.  If a crash lost the claim, a handler
-	 * that can commit would start twice in one attempt, and a schedule's run would look like a new
-	 * one (give_up.c).
-	 */
-	if (subscription->handler.can_commit || subscription->kind == RS_FOR_SCHEDULE)
-		ForceSyncCommit();
 	rs_engine_commit(claim->engine, /* is_claim */ true);
 	claim->stage = RS_STAGE_DECODE; /* errors now count against the rows, not the claim */
 }
