@@ -159,7 +159,8 @@ BEGIN
 		COMMIT;
 	END IF;
 	-- After an interrupted handler, drain_slice must return its progress, or the task would be tried for ever.
-	IF ruststream_internal.is_cancel(state.error) AND state.has_delivered
+	-- The handler of a cancelled task counts as no delivery, but each interrupted handler sets is_excused.
+	IF ruststream_internal.is_cancel(state.error) AND (state.has_delivered OR state.is_excused IS FALSE)
 		AND NOT state.is_work AND state.stop_key IS NOT NULL
 	THEN
 		state.is_idle := false;

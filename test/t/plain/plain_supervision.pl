@@ -126,14 +126,23 @@ for my $queue ($forms{lease}, $forms{advisory}, q{'lease', retention => '0'})
 }
 
 jobs($forms{row_lock}, 'max_attempts => 1', $hang);
-$worker = IPC::Run::start(
-	[ qw(psql -Xq -d), $node->connstr('postgres'), '-c', q{CALL ruststream_internal.drain_slice('jobs', 7, '{}')} ],
-	'<', '/dev/null', '>', '/dev/null');
+my @drain_slice =
+  (qw(psql -Xq -d), $node->connstr('postgres'), '-c', q{CALL ruststream_internal.drain_slice('jobs', 7, '{}')});
+$worker = IPC::Run::start(\@drain_slice, '<', '/dev/null', '>', '/dev/null');
 wait_until($node, 'SELECT is_called FROM starts');
 is(sql(q{SELECT cause, remedy IS NULL FROM ruststream.why('jobs', 1)}),
 	'running|t', 'why does not advise terminating a session of "ruststream work --drain"');
 sql('SELECT pg_cancel_backend(pid) FROM ruststream.running_delivery');
 $worker->finish;
+
+jobs($forms{lease}, 'batch_size => 2', $hang, 'NULL');
+sql(q{SELECT ruststream.alter_subscription('jobs', lease => '1 h')});
+$worker = IPC::Run::start(\@drain_slice, '<', '/dev/null', '>', '/dev/null');
+wait_until($node, 'SELECT is_called FROM starts');
+sql(q{SELECT ruststream.cancel('jobs', 1)});
+sql(q{SELECT ruststream.cancel('jobs', 2)});
+sql(sql(q{SELECT remedy FROM ruststream.why('jobs', 1)}));
+ok($worker->finish, 'the remedy for a cancelled handler does not end "ruststream work --drain"');
 
 # A migration that waits for a handler gets its lock before the settlement does.
 jobs($forms{lease}, 'transactional => false', "$gate; SET lock_timeout = '10 ms'");
