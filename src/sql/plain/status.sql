@@ -605,6 +605,7 @@ DECLARE
 	queue ruststream_internal.queue;
 	first_rows pg_catalog.jsonb;
 	cancelled pg_catalog.text[];
+	batch_pids pg_catalog.jsonb; -- by the ids of the tasks, because a lock identifies only the first task of a batch
 BEGIN
 	FOR one IN
 		SELECT s, q
@@ -615,6 +616,7 @@ BEGIN
 		queue := one.q;
 		first_rows := NULL;
 		cancelled := NULL;
+		batch_pids := NULL;
 		BEGIN
 			CONTINUE WHEN (ruststream_internal.problem(one.s, queue)).problem IS NOT NULL;
 			IF ruststream_internal.read_refusal(queue.relation) IS NOT NULL THEN
@@ -632,6 +634,11 @@ BEGIN
 				ruststream_internal.claim_order(queue))
 			INTO first_rows;
 			cancelled := ARRAY(SELECT ruststream_internal.cancelled_tasks(one.s, queue));
+			IF (one.s).batch_size IS NOT NULL THEN
+				SELECT jsonb_object_agg(o.row_id, o.pid) INTO batch_pids
+				FROM ruststream_internal.running_records((one.s).id) AS r
+					JOIN ruststream_internal.claim_record AS o USING (subscription_id, pid);
+			END IF;
 			RAISE SQLSTATE 'RS000'; -- release the locks
 		EXCEPTION
 			WHEN OTHERS THEN
@@ -647,7 +654,8 @@ BEGIN
 		CONTINUE WHEN first_rows IS NULL;
 		RETURN QUERY
 			SELECT DISTINCT ON (r.id)
-				l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END,
+				coalesce(l.pid, (batch_pids ->> r.id)::integer),
+				(one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END,
 				-- With leases and advisory locks, the claim has already stored the number of the next attempt.
 				GREATEST(r.attempt - CASE WHEN r.lease IS NULL AND r.key IS NULL THEN 0 ELSE 1 END, 1),
 				coalesce(a.xact_start, clock_timestamp()), nullif(r.lease, 'infinity'), 1
@@ -660,7 +668,7 @@ BEGIN
 						AND l.objid = hashtext(concat((one.s).id, ' ', r.id))::oid
 						AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()))
 				LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
-			WHERE l.pid IS NOT NULL OR r.lease > clock_timestamp();
+			WHERE l.pid IS NOT NULL OR r.lease > clock_timestamp() OR batch_pids ? r.id;
 	END LOOP;
 END $$;
 

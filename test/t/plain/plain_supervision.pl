@@ -140,6 +140,7 @@ sql(q{SELECT ruststream.alter_subscription('jobs', lease => '1 h')});
 $worker = IPC::Run::start(\@drain_slice, '<', '/dev/null', '>', '/dev/null');
 wait_until($node, 'SELECT is_called FROM starts');
 sql(q{SELECT ruststream.cancel('jobs', 1)});
+is(sql('SELECT id, pid > 0 FROM ruststream.running_delivery'), '2|t', 'a batch stays visible without its first task');
 sql(q{SELECT ruststream.cancel('jobs', 2)});
 sql(sql(q{SELECT remedy FROM ruststream.why('jobs', 1)}));
 ok($worker->finish, 'the remedy for a cancelled handler does not end "ruststream work --drain"');
