@@ -17,9 +17,6 @@
  * So each version of the memo is true in each later snapshot, and all sessions can share it.  It hides only a row that
  * a user has written with a past due time.  A full survey ignores the ranges, and finds such a row within a minute.  It
  * also counts the dead index entries.  If these are few, there is no memo.
- *
- * No task may overtake a hidden row of its partition key.  So the ranges only lead a claim to a key, and the claim
- * chooses the key's row without them (head_N, next_N and replace_N).
  */
 
 CREATE OR REPLACE FUNCTION ruststream_internal.floor_margin()

@@ -123,25 +123,11 @@ $$;
  * Take the group lock first, so that the next statement sees the commits of the group lock's previous holder.  Find the
  * head without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the group
  * lock.
- *
- * The floor can hide the true head of a key.  So search again without the floor before taking a row.  That search reads
- * all ended rows of the key that an old snapshot keeps, so omit it for a key that is busy or waits.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.head_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
-WITH find_head (template) AS (SELECT $template$
-		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
-			FROM {table} AS q WHERE %1$s {key_order} LIMIT 1;
-		-- The head of a partition key is its first due row.  If the first row of a priority waits, all its rows do.
-		[[!fifo: [[priority:
-		WHILE NOT is_due LOOP
-			SELECT q.{id}, true {due}, q.{priority} INTO head, is_due, level FROM {table} AS q
-				WHERE %1$s AND q.{priority} > level {key_order} LIMIT 1;
-		END LOOP;]] ]]
-		head := CASE WHEN is_due THEN head END;$template$)
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
@@ -161,7 +147,16 @@ BEGIN
 		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({group_lock}, ordering_group), 0))]]
 		[[second_group_lock: AND pg_try_advisory_xact_lock(
 			hashtextextended(concat({second_group_lock}, ordering_group), 0))]]
-	THEN $template$ || format(f.template, '{of_key_in_ranges}') || $template$
+	THEN
+		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
+			FROM {table} AS q WHERE {of_key} {key_order} LIMIT 1;
+		-- The head of a partition key is its first due row.  If the first row of a priority waits, all its rows do.
+		[[!fifo: [[priority:
+		WHILE NOT is_due LOOP
+			SELECT q.{id}, true {due}, q.{priority} INTO head, is_due, level FROM {table} AS q
+				WHERE {of_key} AND q.{priority} > level {key_order} LIMIT 1;
+		END LOOP;]] ]]
+		head := CASE WHEN is_due THEN head END;
 	END IF;
 	[[lease:
 	-- No row of the ordering group may have a live lease.  An expired one is revoked, unless its delivery is settling.
@@ -172,15 +167,10 @@ BEGIN
 	THEN
 		head := NULL;
 	END IF;]]
-	[[floor: [[!coalescing:
-	IF EXISTS (SELECT FROM (SELECT head) AS q ({id}) WHERE head IS NOT NULL {not_skipped})
-	THEN $template$ || format(f.template, '{of_key}') || $template$
-	END IF;]] ]]
 	[[coalescing:
 	-- Each new row begins at attempt 1.  It waits for a first retry, so a failing key runs once per retry_delay.
 	IF head IS NOT NULL AND (
-		SELECT true FROM {table} AS q WHERE {of_key_in_ranges} AND q.{attempt} = 2 AND q.{retry_after} > now
-		{key_order} LIMIT 1
+		SELECT true FROM {table} AS q WHERE {of_key} AND q.{attempt} = 2 AND q.{retry_after} > now {key_order} LIMIT 1
 	) IS NULL THEN
 		-- Read xmax before our own lock replaces it.
 		[[row_lock: xids := (SELECT {xids} FROM {table} AS q WHERE q.{id} = head LIMIT 1);]]
@@ -204,8 +194,7 @@ BEGIN
 EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
 		RETURN NULL;
-END$template$
-FROM find_head AS f;
+END$template$::pg_catalog.text;
 $$;
 
 /*
@@ -345,7 +334,7 @@ BEGIN
 				ordering_group := candidate.ordering_group;
 				IF NOT may_wrap THEN
 					CONTINUE WHEN candidate.id::{id_type} <> (
-						SELECT q.{id} FROM {table} AS q WHERE {of_key_in_ranges} {due} {key_order} LIMIT 1);
+						SELECT q.{id} FROM {table} AS q WHERE {of_key} {due} {key_order} LIMIT 1);
 				END IF;
 				tried := array_append(tried, candidate.ordering_group);
 				candidate := ruststream_internal.head_{subscription}(

@@ -54,25 +54,21 @@ sub entries_read
 		FROM pg_index WHERE indrelid = '$queue'::regclass GROUP BY indrelid");
 }
 
-# Check the result of a function, and that it reads fewer entries than the 1,000 ended tasks of one key.  The
-# function may also read the whole key $key_scans times.
+# Check the result of a function, and that it reads fewer entries than the 1,000 ended tasks of one key.
 sub is_cheap
 {
-	my ($queue, $function, $expected, $what, $key_scans) = @_;
-	my $limit = 500 + 1000 * ($key_scans // 0);
+	my ($queue, $function, $expected, $what) = @_;
 	my $before = entries_read($queue);
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	is($function->($queue), $expected, "$queue: $what");
-	cmp_ok(entries_read($queue) - $before, '<', $limit, "$queue: that skips the ended tasks");
+	cmp_ok(entries_read($queue) - $before, '<', 500, "$queue: that skips the ended tasks");
 	return;
 }
 
-my %keyed = (keyed => '', coalescing => 'coalescing => true', overlapping => 'workers_per_key => 2');
-$keyed{fair} = 'fair => true' if long_run();
+my %keyed = (keyed => '', coalescing => 'coalescing => true');
+%keyed = (%keyed, fair => 'fair => true', overlapping => 'workers_per_key => 2') if long_run();
 my @keyed = sort keys %keyed;
-# A claim reads the key of the task that it takes.  Coalescing reads that key again, to replace the older tasks.
-my %key_scans = map { $_ => $_ eq 'coalescing' ? 2 : 1 } @keyed;
 my @floored = (qw(keyless backlog handled grouped morgue), @keyed);
 
 sql(q{CREATE FUNCTION handler(payload jsonb) RETURNS void LANGUAGE sql AS ''});
@@ -102,24 +98,11 @@ for my $queue ('keyless', @keyed)
 	is_cheap($queue, \&claim, '', 'a claim finds nothing');
 	is_cheap($queue, \&due, '{}', 'wait finds nothing');
 	my $id = publish($queue, exists $keyed{$queue} ? q{partition_key => 'a'} : ());
-	is_cheap($queue, \&due, "{$queue}", 'wait finds a new task', $key_scans{$queue});
-	is_cheap($queue, \&deliver, $id, 'a worker delivers it', $key_scans{$queue});
+	is_cheap($queue, \&due, "{$queue}", 'wait finds a new task');
+	is_cheap($queue, \&deliver, $id, 'a worker delivers it');
 }
 my $is_handled = 'SELECT processed_at IS NOT NULL FROM handled WHERE id = ' . publish('handled');
 is_cheap('handled', sub { sql(work_until($is_handled)); sql($is_handled) }, 't', 'work delivers a new task');
-
-# The floor hides a past time that was written directly, but the task keeps its place in its key.
-for my $queue (@keyed)
-{
-	my $inserted = sql("INSERT INTO $queue (partition_key, retry_after) VALUES ('c', 'epoch') RETURNING id");
-	is(claim($queue), '', "$queue: the floor hides a task with a key");
-
-	my ($later, $updated) = map { publish($queue, q{partition_key => 'c'}) } 1 .. 2;
-	sql("UPDATE $queue SET retry_after = now() - interval '20 min' WHERE id = $updated");
-	my @expected = $queue eq 'coalescing' ? $updated : ($inserted, $updated, $later);
-	is_deeply([ map { deliver($queue) } @expected ], \@expected, "$queue: no task overtakes the hidden ones");
-	is(sql("SELECT count(*) FROM $queue WHERE processed_at IS NULL"), 0, "$queue: none of them stays behind");
-}
 
 # These tasks stay in front of the ended ones.  They run, wait for their key, or have a low priority.
 my %running;
@@ -150,7 +133,7 @@ for my $queue ('keyless', grep { $_ ne 'fair' } @keyed)
 	is_cheap($queue, \&claim, '', 'beside a long task, a claim finds nothing');
 	is_cheap($queue, \&due, '{}', 'beside a long task, wait finds nothing');
 	my $id = publish($queue, exists $keyed{$queue} ? q{partition_key => 'b'} : ());
-	is_cheap($queue, \&deliver, $id, 'beside a long task, a worker delivers a new one', $key_scans{$queue});
+	is_cheap($queue, \&deliver, $id, 'beside a long task, a worker delivers a new one');
 	release($queue, $running{$queue});
 	is(claim($queue), $queue eq 'coalescing' ? $promoted : $running{$queue}, "$queue: a release takes effect");
 }
