@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from asgiref.sync import sync_to_async
 from django.db import (
     IntegrityError,
     close_old_connections,
@@ -51,6 +52,16 @@ def run():
 @task
 async def run_async():
     await body()
+
+
+@pg_ruststream.task(max_attempts=1)
+async def write_on_loop():
+    await write.acall("on the loop")
+
+
+def close_shared_thread():
+    """Close the connections of the thread that runs the queries below asyncio.run."""
+    asyncio.run(sync_to_async(connections.close_all)())
 
 
 class Worker(TransactionTestCase):
@@ -254,6 +265,38 @@ class Worker(TransactionTestCase):
         self.assertEqual(seen[0], seen[1])
         self.assertIs(find(run.module_path), find(run.module_path))
         check.assert_not_called()
+
+    def test_no_alias_keeps_the_state_of_a_task(self):
+        def mark():
+            for each in connections.all():
+                self.assertFalse(hasattr(each, "tenant"))
+                each.tenant = "acme"
+
+        self.work()
+        self.finish(self.start(mark), self.start(mark))
+
+    def test_another_thread_replaces_its_lost_connection(self):
+        threads = self.enterContext(ThreadPoolExecutor(1))
+
+        def read():
+            for alias in self.databases:
+                asyncio.run(Message.objects.using(alias).acount())
+                threads.submit(Message.objects.using(alias).count).result()
+
+        other = connections["other"]
+        other.close()
+        pool = {"min_size": 0, "max_size": 2}
+        self.enterContext(patch.dict(other.settings_dict, OPTIONS={"pool": pool}))
+        self.addCleanup(other.close_pool)
+        self.addCleanup(lambda: threads.submit(connections.close_all).result())
+        self.addCleanup(close_shared_thread)
+        self.work()
+        readers = f"{SESSIONS} AND query LIKE '%shop_message%'"
+        for _ in range(2):
+            self.finish(self.start(read))
+            query(f"SELECT pg_terminate_backend(pid, 30000) {readers}")
+        write_on_loop.enqueue(connection)
+        until(texts)
 
     def test_a_failed_task_frees_its_variables(self):
         references = []

@@ -16,12 +16,13 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 
 from .. import testing
+from ..api import hooks
 from ..api.tasks import Function
 from ..database.adapters import Adapter, execute
 from ..database.network import check_client_statement, keep_alive, with_connect_timeout
 from ..execution import attempts
 from ..logs import log
-from . import immediate
+from . import cleanup, immediate
 from .pool import Borrower, Pool
 
 # Django reports each loan from a pool as a new connection.
@@ -49,6 +50,9 @@ class Django(Adapter):
     def open(self, pool_size: int) -> None:
         self.pool = Pool(pool_size, super().interrupt)
         connection_created.connect(_watch)
+        connection_created.connect(cleanup.note_other)
+        if cleanup.checking_others not in hooks.registered:
+            hooks.registered.insert(0, cleanup.checking_others)
         # Another alias may have a pool of Django, whose connections outlive a task.
         for database in connections.settings.values():
             database["CONN_HEALTH_CHECKS"] = True
@@ -65,8 +69,7 @@ class Django(Adapter):
             yield
         finally:
             # An idle thread keeps no connection, which would add up and go stale.
-            own.reset()
-            connections.close_all()
+            cleanup.after_task(own)
 
     def interrupt(self, connection: Any) -> None:
         """Leave this to the pool, which also knows the tasks without a transaction."""

@@ -35,14 +35,9 @@ class Pool:
         self.wrapper_class = type("DatabaseWrapper", bases, {"lender": self})
 
     def wrapper(self) -> Any:
-        """Return this thread's DatabaseWrapper, and make it the default database.
-
-        The thread's tasks share a wrapper, because a new one has to fill its caches.
-        """
+        """Return this thread's DatabaseWrapper, and make it the default database."""
         own = connections[DEFAULT_DB_ALIAS]
-        is_ours = type(own) is self.wrapper_class
-        # A wrapper keeps its closed connection if a task has left an atomic block open.
-        if not is_ours or own.connection or own.in_atomic_block:
+        if type(own) is not self.wrapper_class:
             own = self.wrapper_class(self.model.settings_dict)
             connections[DEFAULT_DB_ALIAS] = own
         return own
@@ -79,15 +74,6 @@ class Borrower(BaseDatabaseWrapper):
         self.loan: Any = None
         self.permit = ExitStack()
         self.checks_loan = True
-
-    def reset(self) -> None:
-        """Return the connection after a task, and drop the state that belongs to that task."""
-        # A receiver of connection_created may add an execute wrapper with each loan.
-        self.execute_wrappers.clear()
-        self.queries_log.clear()
-        self.force_debug_cursor = False
-        self.rollback_exc = None
-        self.close()
 
     def borrow_unchecked(self) -> None:
         """Try to get a connection without a round trip, for a caller that checks it anyway."""
