@@ -1,4 +1,4 @@
-# Django's worker sends each query to the right schema and server.  The project uses django-tenants.
+# Django's worker sends each query to the right schema and server.  The project uses django-tenants and a standby.
 use strict;
 use warnings;
 
@@ -24,6 +24,7 @@ DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
 DATABASES = {"default": {"ENGINE": "django_tenants.postgresql_backend", "NAME": "postgres"}}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 RUSTSTREAM_EXTENSION = True
+CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}}
 PYTHON
 append_to_file("$project/shop/models.py", <<'PYTHON');
 from django.db import models
@@ -37,10 +38,23 @@ class Domain(DomainMixin):
 
 class Note(models.Model):
     text = models.TextField()
+
+class Order(models.Model):
+    note = models.ForeignKey(Note, models.CASCADE)
+    billed_at = models.DateTimeField(null=True)
+
+class Unmanaged(models.Model):
+    class Meta:
+        managed = False
+
+class Unmigrated(models.Model):
+    pass
 PYTHON
 append_to_file("$project/shop/tasks.py", <<'PYTHON');
 import asyncio
-from django.db import connection
+from django.core.cache import cache
+from django.db import connection, router
+from pg_ruststream.django import each, on_change
 from .models import *
 try:
     from django.tasks import task
@@ -56,6 +70,21 @@ def write(tenant):
 @task
 def write_below_asyncio(tenant):
     asyncio.run(write.acall(tenant))
+
+@each(Order, done="billed_at")
+def bill(order):
+    routed = Unmanaged, Unmigrated, cache.cache_model_class
+    assert [router.db_for_read(model) for model in routed] == ["replica", "replica", "default"]
+    Note.objects.create(text=f"each sees {order.note.text}")
+
+@on_change(Order, fields=["note"], backfill=False)
+async def follow(pk):
+    await Note.objects.acreate(text=f"on_change sees {await Order.objects.acount()}")
+    await count.aenqueue()
+
+@task
+def count():
+    Note.objects.create(text=f"task sees {Order.objects.count()}")
 PYTHON
 
 local @ENV{qw(PGHOST PGPORT PYTHONPATH DJANGO_SETTINGS_MODULE)} = ($node->host, $node->port, $project, 'settings');
@@ -71,11 +100,36 @@ for function in write, write_below_asyncio:
     function.enqueue(None)
 PYTHON
 
+# This standby never applies the order.
+$node->backup('backup');
+my $standby = RuststreamNode->new('routing_standby');
+$standby->init_from_backup($node, 'backup', has_streaming => 1);
+$standby->start;
+$standby->safe_psql('postgres', 'SELECT pg_wal_replay_pause()');
+wait_until($standby, 'SELECT pg_get_wal_replay_pause_state()', 'paused');
+$node->safe_psql('postgres', q{INSERT INTO shop_note VALUES (0, 'tea'); INSERT INTO shop_order (note_id) VALUES (0)});
+
+my ($host, $port) = ($standby->host, $standby->port);
+append_to_file("$project/settings.py", <<"PYTHON");
+class Router:
+    def db_for_read(self, model, **hints):
+        return "replica"
+
+    def allow_migrate(self, db, app_label, model_name=None, **hints):
+        return model_name != "unmigrated"
+
+DATABASES["replica"] = DATABASES["default"] | {"HOST": "$host", "PORT": $port}
+DATABASE_ROUTERS.append(Router())
+PYTHON
+
 my $worker = IPC::Run::start([ @manage, qw(ruststream_worker --concurrency=1) ]);
-wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '4');
+wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '7');
 $worker->signal('TERM');
 ok($worker->finish, 'the worker exits');
 
 is($node->safe_psql('postgres', 'SELECT text FROM acme.shop_note'), "acme\nacme", 'no task inherits a tenant');
+is( $node->safe_psql('postgres', q{SELECT text FROM shop_note WHERE text ~ 'sees' ORDER BY 1}),
+	"each sees tea\non_change sees 1\ntask sees 0",
+	'each and on_change read from the primary, and an ordinary task from the standby');
 
 done_testing();

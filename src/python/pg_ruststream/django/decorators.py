@@ -5,6 +5,7 @@ They need ruststream_derive.  On the plain SQL edition, migrate fails with 0A000
 
 import inspect
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, Unpack
 
 from django.core.management.base import CommandError
@@ -22,6 +23,41 @@ from ..logs import log
 from .adapter import call
 
 _INTEGERS = {"smallint", "integer", "bigint"}
+
+# The model whose function is running.
+_followed: ContextVar[Any] = ContextVar("the followed model", default=None)
+
+
+class _PrimaryRouter:
+    """Keeps these functions from reading a replica, which may still lack the change."""
+
+    def db_for_read(self, model: Any, **hints: Any) -> str | None:
+        if not (followed := _followed.get()):
+            return None
+        # The database cache passes an imitation of a model, which lacks this attribute.
+        concrete = getattr(model._meta, "concrete_model", model)
+        # db_for_write alone may also name the default for a model of a read-only database.
+        is_in_default = concrete is followed._meta.concrete_model or (
+            concrete._meta.managed
+            and router.allow_migrate_model(DEFAULT_DB_ALIAS, concrete)
+        )
+        if is_in_default and router.db_for_write(model, **hints) == DEFAULT_DB_ALIAS:
+            return DEFAULT_DB_ALIAS
+        return None
+
+
+_ROUTER = _PrimaryRouter()
+
+
+def _call_on_primary(model: Any, function: Function, argument: Any) -> Any:
+    """Call the function that follows a model, with our router before the project's."""
+    if router.routers and _ROUTER not in router.routers:  # A test can replace the list.
+        router.routers = [_ROUTER, *router.routers]
+    token = _followed.set(model)
+    try:
+        return call(function, argument)
+    finally:
+        _followed.reset(token)
 
 
 def on_change(
@@ -41,7 +77,7 @@ def on_change(
 
     def decorate(function: Function) -> Function:
         def run(connection: Any, pk: Any) -> Any:
-            return call(function, model._meta.pk.to_python(pk))
+            return _call_on_primary(model, function, model._meta.pk.to_python(pk))
 
         _follow(model, columns, _task(function, run, options), backfill, "true")
         return function
@@ -76,10 +112,11 @@ def each(
 
     def decorate(function: Function) -> Function:
         def run(connection: Any, pk: Any) -> Any:
-            row = model._base_manager.filter(pk=pk, **{done: None})
+            rows = model._base_manager.using(DEFAULT_DB_ALIAS)
+            row = rows.filter(pk=pk, **{done: None})
             # A lock would make requests wait.  The tasks of one row run in turn anyway.
             for instance in row:
-                result = call(function, instance)
+                result = _call_on_primary(model, function, instance)
                 if not row.update(**{done: timezone.now()}):
                     if _is_from_another(connection, table, key, instance):
                         raise Discard(f"another transaction has set {done}")
