@@ -7,10 +7,10 @@ import multiprocessing
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from unittest.mock import patch
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import (
     IntegrityError,
     close_old_connections,
@@ -203,6 +203,54 @@ class Worker(TransactionTestCase):
 
         self.work()
         self.finish(self.start(spawn))
+
+    def test_a_write_cannot_leave_the_transaction_by_accident(self):
+        def elsewhere(function, runner=lambda call: sync_to_async(call)()):
+            def call():
+                with closing(connection), closing(connections["other"]):
+                    function()
+
+            asyncio.run(runner(call))
+
+        def insensitive(call):
+            return sync_to_async(call, thread_sensitive=False)()
+
+        def on_purpose():
+            Message.objects.get_or_create(text="before")  # This only reads.
+            Message.objects.using("other").create(text="alias")
+            with closing(connection.copy()) as copy:
+                copy.cursor().execute("INSERT INTO shop_message (text) VALUES ('copy')")
+
+        def try_all():
+            elsewhere(lambda: write.call("before"))
+            pg_ruststream.begin()
+            for arguments in (
+                [Message.objects.create],
+                [Message.objects.create, asyncio.to_thread],
+                [Message.objects.create, insensitive],
+                [lambda: Message.objects.using("default").update(text="")],
+                [Message.objects.all().delete],
+                [lambda: write.enqueue("enqueued")],
+            ):
+                with self.assertRaisesMessage(RuntimeError, "async_to_sync"):
+                    elsewhere(*arguments)
+            elsewhere(on_purpose)
+            async_to_sync(write.acall)("own")
+            transaction.on_commit(lambda: elsewhere(lambda: write.call("after")))
+
+        def check(result):
+            self.finish(result)
+            until(lambda: texts() == ["before", "alias", "copy", "own", "after"])
+            Message.objects.all().delete()
+
+        with patch.dict(run.get_backend().options, atomic=False, max_attempts=1):
+            result = self.start(try_all)
+            run_pending()
+            check(result)
+            with self.settings(RUSTSTREAM_IMMEDIATE="raise"):
+                check(self.start(try_all))
+        self.work(atomic=False)
+        check(self.start(try_all))
 
     def test_a_child_process_gets_its_own_connection(self):
         def write_pid():

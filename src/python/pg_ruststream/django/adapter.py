@@ -22,7 +22,7 @@ from ..database.adapters import Adapter, execute
 from ..database.network import check_client_statement, keep_alive, with_connect_timeout
 from ..execution import attempts
 from ..logs import log
-from . import cleanup, immediate
+from . import cleanup, immediate, stray_writes
 from .pool import Borrower, Pool
 
 # Django reports each loan from a pool as a new connection.
@@ -102,7 +102,7 @@ class Django(Adapter):
         is_outermost = wrapper.get_autocommit()
         has_committed = False
         try:
-            with transaction.atomic():
+            with transaction.atomic(), stray_writes.refusing():
                 # atomic would delay BEGIN until the first query.
                 with connection.transaction(), _closing_if_revoked(connection):
                     yield

@@ -13,7 +13,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from ..api import applying, definitions, schedules
-from . import backend, databases, immediate, notices, rederive
+from . import backend, databases, immediate, notices, rederive, stray_writes
 from .adapter import Django
 
 
@@ -30,6 +30,7 @@ class Config(AppConfig):
     def ready(self) -> None:
         backend.register()
         immediate.register()
+        stray_writes.register()
         autodiscover_modules("tasks")
         checks.register(check_applied, checks.Tags.database)
         pre_migrate.connect(before_migrate, self)

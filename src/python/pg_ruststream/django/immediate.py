@@ -34,6 +34,7 @@ from ..database import callers
 from ..database.adapters import is_django
 from ..execution.failures import Failure, log_failure
 from ..logs import log
+from . import stray_writes
 
 NEEDS_POSTGRESQL = (
     "ruststream needs PostgreSQL as the default database."
@@ -375,7 +376,7 @@ def _task_transaction() -> Iterator[None]:
     is_outermost, due_before = not wrapper.in_atomic_block, len(_thread.due)
     committed = threading.Event()
     try:
-        with transaction.atomic():
+        with transaction.atomic(), stray_writes.refusing():
             if is_outermost:
                 transaction.on_commit(committed.set)
             yield
