@@ -7,6 +7,7 @@ rolls back its changes.
 import json
 from io import StringIO
 from unittest.mock import patch
+from urllib.parse import quote
 
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
@@ -57,6 +58,7 @@ class Admin(TestCase):
             "function=shop.tasks.sync&state=dead": [],
             "q=3-0123abcd": [3],
             "q=text": [],
+            "q=%00&state=dead": [2, 1],
             "function=%00": [],
             "queue=%00&state=%00": [],
         }.items():
@@ -64,9 +66,42 @@ class Admin(TestCase):
         query("SELECT ruststream.claim('default')")
         self.assertEqual(self.rows(f"{TASKS}?state=running"), {5: "running"})
 
+    def test_the_list_shows_escaped_reasons(self):
+        query("SELECT ruststream.cancel('ruststream_tasks.task', 5, '<obsolete>')")
+        page = self.client.get(TASKS)
+        self.assertContains(page, ">ConnectionError: cannot send to ada@example.org<")
+        self.assertContains(page, ">&lt;obsolete&gt;<")
+        self.assertNotContains(page, "<obsolete")
+
+    def test_only_view_details_searches_errors_and_arguments(self):
+        query(
+            "UPDATE ruststream_tasks.task SET payload = %(payload)s WHERE id = 5",
+            payload=json.dumps({"kwargs": {"path": 'C:\\"Zoë"', "day": "3-05-27"}}),
+        )
+        query("SELECT ruststream.cancel('ruststream_tasks.task', 5, 'obsolete')")
+        for text, with_details, without in [
+            (" CANNOT send ", [2, 1], []),
+            ("ValueError", [4], []),
+            ("obsolete", [5], []),
+            ("1043", [3], []),
+            ('C:\\"Zoë"', [5], []),
+            ("3-05-27", [5], []),
+            ("4", [4, 3, 2, 1], [4]),
+            ("#4", [4], [4]),
+            ("%", [], []),
+            ("kwargs", [], []),
+            ("9" * 19, [], []),
+        ]:
+            for names, ids in (ALL, with_details), (VIEWS, without):
+                self.permit(names)
+                self.assertEqual(list(self.rows(f"{TASKS}?q={quote(text)}")), ids, text)
+
+    def test_a_task_links_to_a_list_without_other_tasks(self):
+        self.assertContains(self.client.get(f"{TASKS}4/change/"), f'{TASKS}?q=%234"')
+
     def test_details_need_their_permission(self):
         tasks = [f"{TASKS}1/change/", f"{TASKS}4/change/"]
-        for url in QUEUES, f"{QUEUES}default/change/", *tasks:
+        for url in TASKS, QUEUES, f"{QUEUES}default/change/", *tasks:
             self.permit(ALL)
             self.assertContains(self.client.get(url), "@example.org")
             self.permit(ALL - {"view_details"})
@@ -135,11 +170,14 @@ class Admin(TestCase):
             "state=cancelled&o=4&_facets=1": [],
             "queue=default": [],
             "q=3": [3],
+            "q=example.org": [],
+            "q=example.org&state=dead": [2, 1],
         }.items():
             [(before,)] = query(reads)
             self.assertEqual(list(self.rows(f"{TASKS}?{search}")), ids, search)
             self.assertLess(query(reads)[0][0] - before, 1000, search)
-        self.assertContains(self.client.get(TASKS), "search the 20 newest tasks")
+        for url in TASKS, f"{TASKS}?q=text":
+            self.assertContains(self.client.get(url), "search the 20 newest tasks")
 
     def test_the_error_of_an_action_needs_view_details(self):
         # The violation of a constraint quotes the row.

@@ -139,6 +139,7 @@ follow('[type=submit]');
 follow('.model-storedtask a');
 follow('#changelist-filter a[href*=dead]');
 shows('#content', '10,000 newest dead tasks');
+shows('.field-reason', 'ConnectionError: cannot send to bob@example.org');
 follow('#result_list .field-function a');
 shows('.field-call', q{shop.tasks.send_receipt(1042, to='bob@example.org')});
 shows('.field-why', 'has been dead since');

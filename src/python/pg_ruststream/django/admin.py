@@ -6,15 +6,17 @@ view_details, as arguments and tracebacks do.
 """
 
 import json
+import re
 from typing import Any
 
 from django.contrib import admin, messages
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connection, transaction
-from django.db.models import BooleanField, QuerySet, TextField
+from django.db.models import BooleanField, Q, QuerySet, TextField
 from django.db.models.expressions import RawSQL
 from django.urls import reverse
 from django.utils.formats import date_format
 from django.utils.html import format_html, format_html_join
+from django.utils.text import Truncator
 from django.utils.timezone import template_localtime
 
 from ..api.definitions import QUEUES, TABLE
@@ -32,6 +34,12 @@ _STATE = f"""CASE WHEN processed_at IS NOT NULL THEN coalesce(outcome, 'complete
     WHEN {IS_LEASED} THEN 'running'
     WHEN greatest(retry_after, locked_until) > pg_catalog.clock_timestamp() THEN 'waiting'
     ELSE 'ready' END"""
+
+# An ack leaves the headers unchanged, so a completed task can have an obsolete reason.
+_REASON = "CASE WHEN outcome <> 'completed' THEN headers ->> 'ruststream-reason' END"
+
+# The id of a TaskResult has a token after the task's id.
+_ID = re.compile("#?([0-9]{1,18})(-[0-9a-f]{8,})?")
 
 _FAILURES = f"""
     SELECT attempt, at, worker, duration, message, detail FROM ruststream.failure
@@ -55,7 +63,7 @@ def _of_each_queue(condition: str, order: str) -> str:
         ORDER BY {order} LIMIT (SELECT {SEARCH_LIMIT})) AS t"""
 
 
-def _searched(request: Any) -> tuple[RawSQL, str]:
+def _searched(request: Any, *further_ids: int) -> tuple[RawSQL, str]:
     """Return the condition for the tasks that a list searches, and words for them."""
     state = request.GET.get("state")
     if state == "dead":
@@ -73,7 +81,36 @@ def _searched(request: Any) -> tuple[RawSQL, str]:
     else:
         ids = f"SELECT id FROM {TABLE} ORDER BY id DESC LIMIT {SEARCH_LIMIT}"
         words = f"the {SEARCH_LIMIT:,} newest tasks"
-    return RawSQL(f"id = ANY (ARRAY({ids}))", [], BooleanField()), words
+    # With OR instead of one array, the server could search the array again for each row.
+    condition = f"id = ANY (ARRAY({ids}) || %s::bigint[])"
+    return RawSQL(condition, [list(further_ids)], BooleanField()), words
+
+
+def _mentions(text: str) -> RawSQL:
+    """Return the condition that a task's arguments or errors contain a text.
+
+    A task that waits for a retry has no reason yet, so this also reads the recent
+    failures.  It skips tracebacks, whose code and line numbers would match too often.
+    """
+    condition = f"""pg_catalog.concat(payload -> 'args', payload -> 'kwargs') ILIKE %s
+        OR {_REASON} ILIKE %s
+        OR id::text IN (SELECT f.id FROM ruststream.failure AS f
+            WHERE f.queue = '{TABLE}'::regclass AND f.message ILIKE %s)"""
+    as_json = json.dumps(text, ensure_ascii=False)[1:-1]
+    escape = connection.ops.prep_for_like_query
+    patterns = [f"%{escape(each)}%" for each in (as_json, text, text)]
+    return RawSQL(condition, patterns, BooleanField())
+
+
+def _sees_details(request: Any) -> bool:
+    return request.user.has_perm("ruststream.view_details")
+
+
+def _is_search_by_id(request: Any, term: str) -> bool:
+    """Return true if a search compares only the id, and neither arguments nor errors."""
+    if not _sees_details(request):
+        return bool(term)
+    return term.startswith("#") and bool(_ID.fullmatch(term))
 
 
 def _stored(task: StoredTask, expression: str) -> Any:
@@ -107,7 +144,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):
         return self._visible(request, self.fields or self.list_display)
 
     def _visible(self, request: Any, fields: list[str]) -> list[str]:
-        sees_all = request.user.has_perm("ruststream.view_details")
+        sees_all = _sees_details(request)
         return [name for name in fields if sees_all or name not in self.details]
 
     def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
@@ -142,7 +179,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):
                     if has_changed:
                         self.log_change(request, row, f"{verb}.")
             except DatabaseError as error:
-                if request.user.has_perm("ruststream.view_details"):
+                if _sees_details(request):
                     text = str(error)
                 else:
                     text = f"{type(error).__name__}. You need view_details to see more."
@@ -234,7 +271,10 @@ class FunctionFilter(ExactFilter):
 class TaskAdmin(ReadOnlyAdmin):
     actions = ["redrive", "cancel"]
     ordering = ["-id"]
-    list_display = "id function state queue attempts published_at processed_at".split()
+    list_display = [
+        *"id function state reason queue".split(),
+        *"attempts published_at processed_at".split(),
+    ]
     list_display_links = ["id", "function"]
     list_filter = [StateFilter, FunctionFilter, QueueFilter]
     search_fields = ["id"]
@@ -243,27 +283,38 @@ class TaskAdmin(ReadOnlyAdmin):
         *"function call state cause why queue published_at processed_at".split(),
         *"attempts started failures traceback manage".split(),
     ]
-    details = ["call", "why", "failures", "traceback"]
+    details = ["reason", "call", "why", "failures", "traceback"]
 
     def get_queryset(self, request: Any) -> Any:
         function = RawSQL("payload ->> 'task'", [], TextField())
         state = RawSQL(_STATE, [], TextField())
-        return super().get_queryset(request).annotate(function=function, state=state)
+        reason = RawSQL(_REASON, [], TextField())
+        tasks = super().get_queryset(request)
+        return tasks.annotate(function=function, state=state, reason=reason)
 
     def get_search_results(self, request: Any, queryset: Any, search_term: str) -> Any:
-        """Limit a list to one id, or else to a bounded number of tasks."""
-        if not search_term:
-            condition, _ = _searched(request)
-            return queryset.filter(condition), False
-        try:
-            # The id of a TaskResult has a token after the task's id.
-            return queryset.filter(pk=int(search_term.partition("-")[0])), False
-        except ValueError:
-            return queryset.none(), False
+        """Limit a list to one id and to the matches among a bounded number of tasks."""
+        term = search_term.strip()
+        ids = [int(match[1])] if (match := _ID.fullmatch(term)) else []
+        if _is_search_by_id(request, term):
+            return queryset.filter(pk__in=ids), False
+        if term:
+            queryset = queryset.filter(Q(pk__in=ids) | Q(_mentions(term)))
+        condition, _ = _searched(request, *ids)
+        return queryset.filter(condition), False
+
+    def get_changelist_instance(self, request: Any) -> Any:
+        changelist = super().get_changelist_instance(request)
+        if _sees_details(request):
+            changelist.search_help_text = (
+                "Enter a part of an error or an argument,"
+                " or an id such as #42 to find a task of any age."
+            )
+        return changelist
 
     def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
         context = dict(extra_context or {})
-        if not request.GET.get("q"):
+        if not _is_search_by_id(request, request.GET.get("q", "").strip()):
             _, words = _searched(request)
             context["subtitle"] = f"This list and its filters search {words}."
         return super().changelist_view(request, context)
@@ -273,6 +324,15 @@ class TaskAdmin(ReadOnlyAdmin):
 
     def state(self, task: StoredTask) -> str:
         return task.state
+
+    def reason(self, task: StoredTask) -> str:
+        if not task.reason:
+            return "-"
+        # A long word, such as a URL, must not widen the table.
+        style = "min-width: 14em; overflow-wrap: anywhere"
+        short = Truncator(task.reason).chars(120)
+        html = '<div style="{}" title="{}">{}</div>'
+        return format_html(html, style, task.reason, short)
 
     def attempts(self, task: StoredTask) -> int:
         return task.attempt - 1
@@ -324,10 +384,8 @@ class TaskAdmin(ReadOnlyAdmin):
 
     def manage(self, task: StoredTask) -> str:
         url = reverse(f"{self.admin_site.name}:ruststream_storedtask_changelist")
-        link = (
-            '<a href="{}?q={}">Select this task in the list to redrive or cancel it</a>'
-        )
-        return format_html(link, url, task.pk)
+        text = "Select this task in the list to redrive or cancel it"
+        return format_html('<a href="{}?q=%23{}">{}</a>', url, task.pk, text)
 
     def has_redrive_permission(self, request: Any) -> bool:
         return request.user.has_perm("ruststream.redrive")
