@@ -4,14 +4,15 @@ from unittest.mock import patch
 
 from asgiref.sync import async_to_sync
 from django.db import connection
-from django.test import TestCase
-from django_cases import query, texts, write
+from django.test import TestCase, TransactionTestCase
+from django_cases import enqueue_run, query, texts, write
 from shop.models import Product
 from shop.tasks import task
 
 import pg_ruststream
-from pg_ruststream.api import tasks
-from pg_ruststream.django import on_change, options, run_pending
+from pg_ruststream import cron
+from pg_ruststream.api import definitions, tasks
+from pg_ruststream.django import apps, backend, on_change, options, run_pending
 
 
 def write_and_fail(text):
@@ -42,10 +43,16 @@ def renamed():
     raise pg_ruststream.Retry(delay=0)
 
 
+@task(takes_context=True, queue_name="mail", priority=5)
+def tidy(context, days=30):
+    write.call(context.task_result.id)
+    return days
+
+
 class Options(TestCase):
-    def kept_writes(self, **backend):
+    def kept_writes(self, **given):
         """Run a failing task of each kind, and return the writes that have stayed."""
-        self.enterContext(patch.dict(write.get_backend().options, backend, clear=True))
+        self.enterContext(patch.dict(write.get_backend().options, given, clear=True))
         self.enterContext(patch.dict(tasks.tasks))
         for theirs, atomic in (follows, None), (asks, True), (declines, False):
             theirs.enqueue(theirs.name)
@@ -100,3 +107,62 @@ class Options(TestCase):
         self.assertRaisesRegex(ValueError, "two", options(name="old name"), follows)
         with self.assertRaisesRegex(ValueError, "always atomic"):
             on_change(Product, fields=["title"], atomic=False)(write_and_fail)
+
+
+class Crons(TransactionTestCase):
+    def setUp(self):
+        query("SELECT ruststream.resume()")
+        self.addCleanup(apps.prune)
+        self.enterContext(patch.dict(tasks.tasks))
+        self.enterContext(patch.dict(definitions.steps, clear=True))
+
+    def apply(self):
+        for step in definitions.steps.values():
+            step(connection.connection)
+
+    def test_the_project_sets_the_defaults(self):
+        self.enterContext(patch.object(tasks, "finders", []))
+        self.addCleanup(backend.register)
+        own = {"max_attempts": 3, "timeout": None, "time_zone": "UTC"}
+        # A module of models can define a cron before the application is ready.
+        cron("@yearly", name="early")(print)
+        cron("@yearly", name="early own", **own)(print)
+        with patch.dict(write.get_backend().options, max_attempts=1, timeout=2):
+            with self.settings(TIME_ZONE="Asia/Tokyo"):
+                backend.register()
+                tidy.schedule(connection, "made", "@yearly")
+        cron("@yearly", name="late")(print)
+        cron("@yearly", name="late own", **own)(print)
+        self.apply()
+        zones = dict(query("SELECT name, time_zone FROM ruststream.schedules"))
+        self.assertEqual(zones["made"], "Asia/Tokyo")
+        found = [
+            (tasks.find(name).max_attempts, tasks.find(name).timeout, zones[name])
+            for name in ("early", "early own", "late", "late own")
+        ]
+        self.assertEqual(found, [(1, 2, "Asia/Tokyo"), (3, None, "UTC")] * 2)
+
+    def test_a_task_of_django(self):
+        self.assertIs(cron("@yearly")(tidy), tidy)
+        cron("@monthly", name="second")(tidy)
+        self.apply()
+        for name in tidy.module_path, "second":
+            enqueue_run(name)
+        self.assertEqual(run_pending(), 2)
+        self.assertEqual([tidy.get_result(id).return_value for id in texts()], [30, 30])
+        rows = query("SELECT group_name, priority FROM ruststream_tasks.task")
+        self.assertEqual(rows, [("mail", -5)] * 2)
+
+    def test_refusals(self):
+        yearly = cron("@yearly")
+        self.assertRaisesRegex(TypeError, "only the time", yearly, lambda at, shop: 0)
+        self.assertRaisesRegex(TypeError, "only the time", yearly, lambda *, shop: 0)
+        self.assertRaisesRegex(TypeError, "no arguments", yearly, follows)
+        self.assertRaisesRegex(TypeError, "give timeout", cron("1 h", timeout=1), tidy)
+        yearly(tidy)
+        yearly(tidy)  # A module can be imported twice.
+        self.assertRaisesRegex(ValueError, "two schedules", cron("@daily"), tidy)
+        with patch.dict(globals(), tidy=tidy.func):
+            self.assertRaisesRegex(LookupError, "not imported", self.apply)
+        yearly(renamed)
+        self.assertRaisesRegex(ValueError, "omit delay", self.apply)

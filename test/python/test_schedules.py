@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from functools import wraps
 
 import psycopg
 import pytest
@@ -58,6 +59,35 @@ def report(db):
 
     apply(db.connection)
     return report
+
+
+@pytest.mark.long
+def test_cron_passes_the_time_only_if_the_function_expects_it(db, report):
+    seen = []
+
+    def note(*values):
+        seen.append([type(value).__name__ for value in values])
+
+    cases = [
+        (lambda: note(), []),
+        (lambda connection: note(), []),
+        (lambda days=30: note(days), ["int"]),
+        (lambda connection, at=None: note(at), ["datetime"]),
+        (lambda when, days=30: note(when, days), ["datetime", "int"]),
+        (wraps(lambda **options: 0)(lambda *args: note(*args)), []),
+        (wraps(lambda when: 0)(lambda *args: note(*args)), ["datetime"]),
+        (wraps(lambda client: 0)(lambda: note()), []),
+        (cron("0 3 1 7 *", name="inner")(lambda at: note(at)), ["datetime"]),
+    ]
+    for number, (function, _) in enumerate(cases):
+        cron("0 3 1 6 *", name=str(number))(function)
+    assert cron("0 3 1 6 *")(report) is report
+    apply(db.connection)
+    for name in *range(len(cases)), "report":
+        come_due(db, str(name))
+    run_pending(db.connection)
+    assert seen == [expected for _, expected in cases]
+    assert db.done() == [0]
 
 
 def test_a_schedule_waits_only_for_its_own_task(db, report):

@@ -66,6 +66,7 @@ def declared_options(of_django: backend.Task) -> None:
     cron("5 min", queue="mail", atomic=True)
     cron("5 min", debounce=1)  # type: ignore[call-arg]
     cron("5 min", timeout="1 min")  # type: ignore[arg-type]
+    cron("5 min")(only_arguments).enqueue(None, "7")  # type: ignore[arg-type]
     handler("notes", timeout=1)
     handler("notes", queue="mail")  # type: ignore[call-arg]
     queue("mail", lease="1 min", backoff="linear", rate_limit=10)

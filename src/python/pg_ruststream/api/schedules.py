@@ -135,7 +135,8 @@ BEGIN
         RETURN ruststream.snooze(delay);
     END IF;
 
-    IF own.is_cron THEN
+    -- If cron schedules an ordinary task, the payload already has the arguments.
+    IF own.is_cron AND NOT own.payload ? 'args' THEN
         own.payload := jsonb_set(own.payload, '{args}', jsonb_build_array(at));
     END IF;
     -- In Django, the id of one run's result must not reveal the ids of the other runs.

@@ -7,11 +7,11 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Generic, NoReturn, Protocol, Self, Unpack, overload
+from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, Unpack, overload
 
 from psycopg import sql
 
@@ -25,6 +25,8 @@ from .running import Delivery
 from .signatures import P, WithConnection, WithSession
 
 Function = Callable[..., Any]
+
+_T = TypeVar("_T")
 
 # The tasks of a backfill, a refresh or a large update run behind all others.
 BULK_PRIORITY = 32767
@@ -297,6 +299,14 @@ class Task(Handler, Generic[P]):
                 " A schedule takes them as args and kwargs"
             ) from None
 
+    def _accepts(self, count: int) -> bool:
+        """Return true if a worker can call the function with this many arguments."""
+        try:
+            self._signature.bind(*self.supplied(), *[None] * count)
+        except TypeError:
+            return False
+        return True
+
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
         self.check(args, kwargs)
@@ -484,10 +494,27 @@ class InTurn(Task):
         return [lock.format(f"{TABLE} turn {delivery.row['partition_key']}")]
 
 
+@dataclass(frozen=True, kw_only=True)
 class Cron(Task):
-    """A task whose argument is the scheduled time."""
+    """A task whose optional argument is the scheduled time."""
+
+    explicit_options: frozenset[str]  # set_cron_defaults does not change these.
+
+    @cached_property
+    def takes_time(self) -> bool:
+        """Return true if the function expects the time, unlike f() and f(days=30)."""
+        if not (self._accepts(0) and self._accepts(1)):
+            return self._accepts(1)
+        # A decorator's wrapper often accepts anything, so look at the wrapped function.
+        parameters = list(inspect.signature(self.function).parameters.values())
+        own = parameters[len(self.supplied()) :]
+        if not own or own[0].kind in (own[0].KEYWORD_ONLY, own[0].VAR_KEYWORD):
+            return False
+        return own[0].name == "at" or own[0].default is inspect.Parameter.empty
 
     def call(self, delivery: Delivery, *connection: Any) -> Any:
+        if not self.takes_time:
+            return self.function(*connection)
         at = datetime.fromisoformat(delivery.row["payload"]["args"][0])
         return self.function(*connection, at)
 
@@ -499,6 +526,13 @@ handlers: dict[str, Handler] = {}
 #: Functions that return the task for a name that is not registered, or None.  The second
 #: argument says whether they may import a module.
 finders: list[Callable[[str, bool], Task | None]] = []
+
+#: For each class of a framework's tasks, a function that returns the equivalent Task.
+converters: dict[type, Callable[[Any], Task]] = {}
+
+# The defaults of cron, which set_cron_defaults replaces.
+_cron_time_zone = "UTC"
+_cron_options: dict[str, Any] = {}
 
 
 def name_of(function: Function) -> str:
@@ -623,18 +657,113 @@ def task(function: Function | None = None, /, **options: Unpack[TaskOptions]) ->
     return decorate(function) if function else decorate
 
 
+def set_cron_defaults(time_zone: str, **options: Any) -> None:
+    """Give cron the defaults of a project, also for functions that it has decorated."""
+    global _cron_time_zone, _cron_options
+    _cron_time_zone, _cron_options = time_zone, options
+    for name, old in tasks.items():
+        if isinstance(old, Cron):
+            inherited = options.keys() - old.explicit_options
+            new = tasks[name] = replace(old, **{key: options[key] for key in inherited})
+            definitions.queue(new.queue, max_attempts=new.max_attempts)
+
+
+def _as_task(target: Any) -> Task:
+    """Return the equivalent Task for a framework's task.  Return a Task unchanged."""
+    for kind, convert in converters.items():
+        if isinstance(target, kind):
+            return convert(target)
+    return target
+
+
+@dataclass(frozen=True)
+class _CronStep:
+    """The step of apply that creates a schedule of cron."""
+
+    name: str
+    times: str
+    time_zone: str | None
+    catch_up: bool
+    task_name: str
+    # If a module is imported twice, its steps are equal although its tasks are not.
+    target: Any = field(compare=False)
+
+    def __call__(self, connection: Any) -> None:
+        own = _as_task(self.target)  # A later decorator may have added options.
+        if isinstance(own, Cron):
+            payload = {"task": own.name}
+        else:
+            find(own.name)  # Fail now if a worker could not import the task.
+            payload = own.payload((), {})
+        values = own._schedule_values(
+            self.name,
+            payload,
+            self.times,
+            _cron_time_zone if self.time_zone is None else self.time_zone,
+            is_cron=True,
+            catch_up=self.catch_up,
+        )
+        callers.query(connection, schedules.SET, values)
+
+
+def _new_cron(function: Function, options: FunctionOptions) -> Task:
+    """Register a function of cron.  Raise TypeError if a worker could not call it."""
+    named: dict[str, Any] = {"name": name_of(function), **_cron_options, **options}
+    new = Cron(function=function, explicit_options=frozenset(options), **named)
+    if not new._accepts(0) and not new._accepts(1):
+        raise TypeError(
+            f"cron passes only the time to {new.name}, by position:"
+            " give the other parameters defaults"
+        )
+    return register(new)
+
+
+def _check_for_cron(own: Task, options: FunctionOptions) -> None:
+    """Raise TypeError unless cron can schedule an existing task with these options."""
+    if extra := sorted(options.keys() - {"name"}):
+        raise TypeError(f"{own.name} is already a task: give {extra[0]} to that task")
+    if not isinstance(own, Cron) and not own._accepts(0):
+        raise TypeError(
+            f"cron passes no arguments to the task {own.name}:"
+            " give the parameters defaults, or call the task's method schedule"
+        )
+
+
+class CronDecorator(Protocol):
+    """The result of cron, for type checkers.  A task keeps its type."""
+
+    @overload
+    def __call__(self, target: Task[P], /) -> Task[P]:
+        ...
+
+    @overload
+    def __call__(self, target: Function, /) -> Task:
+        ...
+
+    @overload
+    def __call__(self, target: _T, /) -> _T:
+        ...
+
+
 def cron(
     schedule: str,
     *,
-    time_zone: str = "UTC",
+    time_zone: str | None = None,
     catch_up: bool = False,
     **options: Unpack[FunctionOptions],
-) -> Callable[[Function], Task]:
-    """Run function(connection, at) or function(at) as a task at the scheduled times.
+) -> CronDecorator:
+    """Run function(connection, at) at the scheduled times.  Each parameter is optional.
+
+    Above @task, enqueue that task without arguments.  The task keeps its own options, so
+    pass only time_zone, catch_up and name.
+
+    In Django, time_zone defaults to TIME_ZONE.  The OPTIONS of the default backend
+    replace the defaults of atomic, max_attempts and timeout.
 
     Args:
         schedule: A cron expression such as "0 3 * * *", or an interval such as "5 min".
-        time_zone: The zone of the cron expression, such as "Europe/Berlin".
+        time_zone: The zone of the cron expression, such as "Europe/Berlin".  By
+            default, UTC.
         catch_up: After an outage, run each missed time instead of only the latest.
         name: Names the schedule and its tasks.  By default, module.function.
         queue: By default, "default".
@@ -645,29 +774,25 @@ def cron(
             default, there is no limit.
         priority: A smaller number runs first.  By default, 0.
 
-    Raise the errors of task.  apply creates the schedule, and fails if the schedule or
-    the time zone is invalid, or if the name exceeds 63 bytes.
+    Raise the errors of task.  Also raise TypeError if the function needs other arguments,
+    and ValueError if another schedule has the name.  apply creates the schedule, and
+    fails if the schedule or the time zone is invalid, or if the name exceeds 63 bytes.
     """
 
-    def decorate(function: Function) -> Task:
-        named: dict[str, Any] = {"name": name_of(function), **options}
-        new = Cron(function=function, **named)
-        register(new)
-
-        def define(connection: Any) -> None:
-            # status finds the function's tasks through the name of the schedule.
-            values = new._schedule_values(
-                new.name,
-                {"task": new.name},
-                schedule,
-                time_zone,
-                is_cron=True,
-                catch_up=catch_up,
-            )
-            callers.query(connection, schedules.SET, values)
-
-        definitions.steps[f"cron {new.name}"] = define
-        return new
+    def decorate(target: Any) -> Any:
+        if isinstance(target, (Task, *converters)):
+            own = _as_task(target)
+            _check_for_cron(own, options)
+            # In Django, the task may have another backend, which defines no queues.
+            definitions.queue(own.queue, max_attempts=own.max_attempts)
+        else:
+            own = target = _new_cron(target, options)
+        name = options.get("name", own.name)
+        step = _CronStep(name, schedule, time_zone, catch_up, own.name, target)
+        if definitions.steps.get(f"cron {name}", step) != step:
+            raise ValueError(f"two schedules have the name {name}, so pass another")
+        definitions.steps[f"cron {name}"] = step
+        return target
 
     return decorate
 

@@ -111,13 +111,22 @@ class Task(base.Task):
         return await sync_to_async(self.enqueue_many)(items)
 
     def schedule(self, connection: Any, name: str, times: str, **options: Any) -> None:
-        """Enqueue this task at the given times, as pg_ruststream.Task.schedule does."""
+        """Enqueue this task at the given times, as pg_ruststream.Task.schedule does.
+
+        The default of time_zone is the setting TIME_ZONE.
+        """
         own = self.get_backend()._publisher(self)
+        options.setdefault("time_zone", _time_zone())
         # Refuse the same arguments as enqueue.
         for key in options.keys() & {"args", "kwargs"}:
             options[key] = base.normalize_json(options[key])
         with transaction.mark_for_rollback_on_error():
             own.schedule(connection, name, times, **options)
+
+
+def _time_zone() -> str:
+    """Return the default zone of schedules.  Without USE_TZ, TIME_ZONE can be None."""
+    return settings.TIME_ZONE or "UTC"
 
 
 def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
@@ -213,6 +222,28 @@ class _WithResult(tasks.Task):
         return fields | {"result": self.result} if self.result else fields
 
 
+def _convert(task: Any) -> tasks.Task:
+    """Return the library's task that builds the payloads for a task of Django."""
+    # A task that was defined for another backend has no key.
+    key = getattr(task, "partition_key", None)
+    using = {
+        "backend": task.backend,
+        "queue_name": task.queue_name,
+        "priority": task.priority,
+        "run_after": task.run_after and task.run_after.isoformat(),
+    } | ({} if key is None else {"partition_key": str(key)})
+    return _WithResult(
+        function=task.func,
+        takes_context=task.takes_context,
+        result=using if task.get_backend().supports_get_result else None,
+        **_fields_of(task),
+    )
+
+
+# This cannot wait for register, because a module of models may import a cron.
+tasks.converters[base.Task] = _convert
+
+
 class Backend(BaseTaskBackend):
     """Adds tasks in the caller's transaction.
 
@@ -295,20 +326,7 @@ class Backend(BaseTaskBackend):
         self.validate_task(task)
         if not _import(task.module_path):
             raise LookupError(f"a worker cannot import the task {task.module_path}")
-        # A task that was defined for another backend has no key.
-        key = getattr(task, "partition_key", None)
-        using = {
-            "backend": task.backend,
-            "queue_name": task.queue_name,
-            "priority": task.priority,
-            "run_after": task.run_after and task.run_after.isoformat(),
-        } | ({} if key is None else {"partition_key": str(key)})
-        return _WithResult(
-            function=task.func,
-            takes_context=task.takes_context,
-            result=using if self.supports_get_result else None,
-            **_fields_of(task),
-        )
+        return _convert(task)
 
     def get_result(self, result_id: str) -> Any:
         if not self.supports_get_result:
@@ -493,8 +511,11 @@ def _handler(task: Any) -> tasks.Task:
 
 
 def register() -> None:
-    """Make the queues and tasks of all backends known to the library."""
+    """Make the backends' queues and tasks, and the defaults of cron, known to the library."""
     for backend in interface.task_backends.all():
         if isinstance(backend, Backend):
             backend.define_queues()
     tasks.finders.append(find)
+    given = settings.TASKS.get("default", {}).get("OPTIONS", {})
+    inherited = {key: given[key] for key in given.keys() & {"max_attempts", "timeout"}}
+    tasks.set_cron_defaults(_time_zone(), **inherited)
