@@ -3,12 +3,20 @@
 from contextlib import suppress
 from decimal import Decimal
 from io import StringIO
+from random import Random
 from unittest import mock, skipIf
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, connection, migrations, models, transaction
+from django.db import (
+    DataError,
+    IntegrityError,
+    connection,
+    migrations,
+    models,
+    transaction,
+)
 from django.db.migrations.loader import MigrationLoader
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
@@ -99,6 +107,24 @@ def texts():
     return list(Message.objects.order_by("pk").values_list("text", flat=True))
 
 
+def random_value(random, depth):
+    """Return a JSON value, in which jsonb probably changes keys or numbers."""
+
+    def text():
+        parts = [*'abB1"\\\x01é€\uffff😀', "u0000"]
+        return "".join(random.choices(parts, k=random.randrange(4)))
+
+    if depth:
+        items = [random_value(random, random.randrange(depth)) for _ in range(5)]
+        keys = [random.choice([text(), text(), n]) for n in range(5)]
+        return random.choice([items, dict(zip(keys, items))])
+    digits = round(random.uniform(-10, 10), random.randrange(18))
+    exponents = random.randint(13, 18), random.randint(-330, 307)
+    floats = [float(f"{digits:.17f}e{exponent}") for exponent in exponents]
+    edge = random.choice([None, True, 0, -0.0, 1e16, 1e16 - 2, 1e23, 5e-324])
+    return random.choice([text(), edge, random.getrandbits(80), *floats])
+
+
 class Cases:
     def setUp(self):
         seen.clear()
@@ -113,6 +139,11 @@ class Cases:
         self.assertRaises(
             exceptions.TaskResultDoesNotExist, note.get_result, "1" + result.id
         )
+
+    def test_arguments_change_as_in_jsonb(self):
+        note.enqueue({"name": b"x", "é": -0.0, "id": 1e23, 7: 1.0})
+        expected = {"7": 1.0, "id": 10**23, "é": 0.0, "name": "x"}
+        self.assertEqual(repr(seen), repr([expected]))
 
     def test_a_task_neither_sees_nor_disturbs_the_request(self):
         with timezone.override("Asia/Tokyo"):
@@ -164,6 +195,31 @@ class RolledBack(Cases, TestCase):
     @classmethod
     def setUpTestData(cls):
         fail.enqueue("DeadLetter")  # This error belongs to none of the tests.
+
+    @skipIf(connection.vendor != "postgresql", "needs PostgreSQL")
+    def test_generated_arguments_equal_those_from_the_server(self):
+        values = [random_value(Random(seed), depth=3) for seed in range(300)]
+        note.enqueue(values)
+        with self.settings(RUSTSTREAM_IMMEDIATE=False):
+            note.enqueue(values)
+            run_pending()
+        for imitated, real in zip(*seen, strict=True):
+            self.assertEqual(repr(imitated), repr(real))
+
+    def test_the_same_strings_are_refused_as_by_the_server(self):
+        calls = [
+            lambda text: note.enqueue([text]),
+            lambda text: note.enqueue(value={text: 1}),
+            lambda text: note.using(partition_key=text).enqueue(1),
+            lambda text: note_async.enqueue(connection, text),
+        ]
+        for is_on in [True, False] if connection.vendor == "postgresql" else [True]:
+            self.enterContext(self.settings(RUSTSTREAM_IMMEDIATE=is_on))
+            for call in calls:
+                for text, error in ("a\0", DataError), ("\udce9", UnicodeEncodeError):
+                    with self.assertRaises(error), transaction.atomic():
+                        call(text)
+        self.assertEqual(seen, [])
 
     def test_run_pending_raises_the_first_error_once(self):
         fail.enqueue("Discard")

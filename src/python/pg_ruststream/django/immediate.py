@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import Context
+from decimal import Decimal
 from functools import partial
 from typing import Any
 
@@ -23,7 +24,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DatabaseError
+from django.db import DatabaseError, DataError
 from django.db import connection as wrapper
 from django.db import transaction
 from django.utils import timezone
@@ -138,13 +139,19 @@ def answer(connection: Any, statement: str, values: Any) -> list[Any] | None:
 
 def _publish(values: Any, is_debounced: bool) -> list[Any]:
     """Store new tasks, and return the same rows as tasks.PUBLISH."""
+    for text in filter(None, values):
+        _check_text(text)
     _, delay, run_at, _, _, headers, payloads, queue = values
+    # The server's error would abort the caller's transaction.
+    with transaction.mark_for_rollback_on_error():
+        headers = _as_jsonb(json.loads(headers or "{}"))
+        payloads = _as_jsonb(json.loads(payloads))
     if queue not in definitions.queues:
         return []
     has_coalescing = bool(definitions.queues[queue].get("coalescing"))
     if has_coalescing != is_debounced:
         return [(None, has_coalescing)]
-    new = [_insert(payload, queue, headers) for payload in json.loads(payloads)]
+    new = [_insert(payload, queue, headers) for payload in payloads]
     if new and (delay or run_at) and new[0]["lineage"] == _thread.lineage:
         # Without its delay, a task that polls would keep the caller waiting forever.
         log.warning("RUSTSTREAM_IMMEDIATE does not let a task repeat itself later")
@@ -155,6 +162,33 @@ def _publish(values: Any, is_debounced: bool) -> list[Any]:
     return [(str(row["id"]), has_coalescing) for row in new]
 
 
+def _check_text(text: str) -> None:
+    """Raise DataError for NUL, and UnicodeEncodeError for a surrogate, as a query does."""
+    if b"\0" in text.encode():
+        raise DataError("PostgreSQL cannot store NUL in a task: encode the string")
+
+
+def _as_jsonb(value: Any) -> Any:
+    """Return a JSON value as a worker would read it from jsonb in a UTF-8 database.
+
+    Raise the errors of _check_text.
+    """
+    match value:
+        case dict():
+            keys = sorted(value, key=lambda key: (len(key.encode()), key.encode()))
+            return {_as_jsonb(key): _as_jsonb(value[key]) for key in keys}
+        case list():
+            return [_as_jsonb(item) for item in value]
+        case str():
+            _check_text(value)
+        case float() if abs(value) >= 1e16:
+            # Python writes an exponent, which jsonb expands to digits without a fraction.
+            return int(Decimal(repr(value)))
+        case float() if value == 0:
+            return 0.0  # jsonb has no negative zero.
+    return value
+
+
 def _test_block() -> Any:
     """Return the atomic block of the running TestCase, which never commits, or None."""
     # Django has no public way to ask.  It reads this flag for atomic(durable=True).
@@ -162,12 +196,12 @@ def _test_block() -> Any:
     return blocks[-1] if blocks else None
 
 
-def _insert(payload: Any, queue: str, headers: str | None) -> Row:
+def _insert(payload: Any, queue: str, headers: dict[str, str]) -> Row:
     row: Row = {
         "id": next(_ids),
         "group_name": queue,
         "payload": json.dumps(payload),
-        "headers": json.loads(headers or "{}"),
+        "headers": dict(headers),
         "published_at": timezone.now(),
         "processed_at": None,
         "status": "READY",
