@@ -715,6 +715,11 @@ def _new_cron(function: Function, options: FunctionOptions) -> Task:
             f"cron passes only the time to {new.name}, by position:"
             " give the other parameters defaults"
         )
+    if "at" in new._signature.parameters and not new.takes_time:
+        raise TypeError(
+            f"cron passes the time to {new.name} by position:"
+            " put at first, or directly after connection or session"
+        )
     return register(new)
 
 
