@@ -323,6 +323,19 @@ class Worker(TransactionTestCase):
         self.work()
         self.finish(self.start(mark), self.start(mark))
 
+    def test_a_reset_wrapper_still_fits_its_session(self):
+        unfinished = []
+
+        def read_first():
+            unfinished.append(Message.objects.iterator())
+            next(unfinished[-1])
+            self.assertEqual(connection.isolation_level.name, "READ_COMMITTED")
+
+        write.call("first")
+        self.work(atomic=False)
+        self.addCleanup(unfinished.clear)
+        self.finish(self.start(read_first), self.start(read_first))
+
     def test_another_thread_replaces_its_lost_connection(self):
         threads = self.enterContext(ThreadPoolExecutor(1))
 

@@ -52,12 +52,15 @@ def _reset(wrapper: Any) -> None:
     """
     with suppress(Error):
         wrapper.close()
-    kept = {}
+    # These describe the session, which a pool keeps.  It may still have the cursor of an
+    # unfinished iterator, whose name the next task must not repeat.
+    names = ["isolation_level", "_named_cursor_idx"]
     if isinstance(wrapper, Borrower):
         wrapper.revoke()  # A timeout may have interrupted connect.
     elif wrapper.vendor == "sqlite" and wrapper.is_in_memory_db():
         # Django does not close this connection, because the data would be lost.
-        kept = {"connection": wrapper.connection, "autocommit": wrapper.autocommit}
+        names += "connection", "autocommit"
+    kept = {name: vars(wrapper)[name] for name in names if name in vars(wrapper)}
     arguments = wrapper.settings_dict, wrapper.alias
     vars(wrapper).clear()
     wrapper.__init__(*arguments)
