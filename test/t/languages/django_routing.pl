@@ -51,7 +51,8 @@ class Unmigrated(models.Model):
     pass
 PYTHON
 append_to_file("$project/shop/tasks.py", <<'PYTHON');
-import asyncio
+import asyncio, threading
+from asgiref.sync import sync_to_async
 from django.core.cache import cache
 from django.db import connection, router
 from pg_ruststream.django import each, on_change
@@ -70,6 +71,32 @@ def write(tenant):
 @task
 def write_below_asyncio(tenant):
     asyncio.run(write.acall(tenant))
+
+released = threading.Event()
+
+@task
+def abandon(queries):
+    started = threading.Event()
+
+    def hang():
+        connection.set_schema("acme")
+        if queries:
+            Note.objects.count()
+        released.clear()
+        started.set()
+        released.wait()
+
+    async def start():
+        call = asyncio.create_task(sync_to_async(hang)())
+        await asyncio.to_thread(started.wait)
+        call.cancel()
+
+    asyncio.run(start())
+
+@task
+def release_and_write():
+    released.set()
+    write_below_asyncio.call(None)
 
 @each(Order, done="billed_at")
 def bill(order):
@@ -98,6 +125,9 @@ from shop.tasks import *
 for function in write, write_below_asyncio:
     function.enqueue("acme")
     function.enqueue(None)
+for queries in True, False:
+    abandon.enqueue(queries)
+    release_and_write.enqueue()
 PYTHON
 
 # This standby never applies the order.
@@ -123,7 +153,7 @@ DATABASE_ROUTERS.append(Router())
 PYTHON
 
 my $worker = IPC::Run::start([ @manage, qw(ruststream_worker --concurrency=1) ]);
-wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '7');
+wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '11');
 $worker->signal('TERM');
 ok($worker->finish, 'the worker exits');
 

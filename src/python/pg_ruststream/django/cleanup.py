@@ -19,8 +19,14 @@ from .pool import Borrower
 # The wrappers of the threads that are not a task's own thread, by id.
 _others: WeakValueDictionary[int, Any] = WeakValueDictionary()
 
-# Set when a task connects in such a thread.
+# Set once a task has connected in such a thread.  It stays set, because a later task may
+# change that wrapper without a query.
 _has_used_others = threading.Event()
+
+# Set while a reset waits for its turn in asgiref's thread.
+_is_reset_pending = threading.Event()
+
+_RESET_WAIT = 0.1  # seconds
 
 
 def after_task(own: Borrower) -> None:
@@ -29,13 +35,30 @@ def after_task(own: Borrower) -> None:
     # Below asyncio.run, the ORM uses one thread for the whole process.  Other tasks may
     # still need that thread's wrappers, unless this task had the process to itself.
     is_alone = threading.current_thread() is threading.main_thread()
-    if is_alone and _has_used_others.is_set():
-        # In this thread, asyncio.run would unset the application's event loop.
-        reset = sync_to_async(_reset_all)()
-        thread = threading.Thread(target=asyncio.run, args=[reset])
-        thread.start()
-        thread.join()
-        _has_used_others.clear()
+    if is_alone and _has_used_others.is_set() and not _is_reset_pending.is_set():
+        _reset_shared_thread()
+
+
+def _reset_shared_thread() -> None:
+    """Let asgiref's thread reset its wrappers before it runs any call of a later task."""
+    is_queued = threading.Event()
+
+    def reset() -> None:
+        _is_reset_pending.clear()
+        _reset_all()
+
+    async def request() -> None:
+        _is_reset_pending.set()
+        asyncio.get_running_loop().call_soon(is_queued.set)
+        await sync_to_async(reset)()
+
+    # In this thread, asyncio.run would unset the application's event loop.
+    thread = threading.Thread(target=asyncio.run, args=[request()], daemon=True)
+    thread.start()
+    # Do not insist on the end, because a call that the task has abandoned may hang there.
+    while thread.is_alive() and not is_queued.is_set():
+        is_queued.wait(_RESET_WAIT)
+    thread.join(_RESET_WAIT)
 
 
 def _reset_all(*further: Any) -> None:
@@ -89,7 +112,8 @@ def checking_others(call: Call) -> Iterator[None]:
     """
     if call.kind == "run":
         for reference in _others.valuerefs():
-            # A new connection could not continue a transaction.
-            if (other := reference()) and other.autocommit:
+            # A new connection could not continue a transaction.  During a reset, the
+            # wrapper has no attributes.
+            if (other := reference()) and getattr(other, "autocommit", False):
                 other.health_check_done = False
     yield
