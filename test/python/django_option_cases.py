@@ -159,6 +159,7 @@ class Crons(TransactionTestCase):
         self.assertRaisesRegex(TypeError, "only the time", yearly, lambda *, shop: 0)
         self.assertRaisesRegex(TypeError, "at first", yearly, lambda *, at=None: 0)
         self.assertRaisesRegex(TypeError, "at first", yearly, lambda n=1, at=None: 0)
+        self.assertRaisesRegex(TypeError, "generator", yearly, lambda: (yield))
         self.assertRaisesRegex(TypeError, "no arguments", yearly, follows)
         self.assertRaisesRegex(TypeError, "give timeout", cron("1 h", timeout=1), tidy)
         yearly(tidy)

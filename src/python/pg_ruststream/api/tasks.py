@@ -706,10 +706,18 @@ class _CronStep:
         callers.query(connection, schedules.SET, values)
 
 
+def _refuse_generator(own: Task) -> None:
+    """Raise TypeError if calling the task's function would not run its body."""
+    function = own.function
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"cron cannot run the generator {own.name}: remove yield")
+
+
 def _new_cron(function: Function, options: FunctionOptions) -> Task:
     """Register a function of cron.  Raise TypeError if a worker could not call it."""
     named: dict[str, Any] = {"name": name_of(function), **_cron_options, **options}
     new = Cron(function=function, explicit_options=frozenset(options), **named)
+    _refuse_generator(new)
     if not new._accepts(0) and not new._accepts(1):
         raise TypeError(
             f"cron passes only the time to {new.name}, by position:"
@@ -725,6 +733,7 @@ def _new_cron(function: Function, options: FunctionOptions) -> Task:
 
 def _check_for_cron(own: Task, options: FunctionOptions) -> None:
     """Raise TypeError unless cron can schedule an existing task with these options."""
+    _refuse_generator(own)
     if extra := sorted(options.keys() - {"name"}):
         raise TypeError(f"{own.name} is already a task: give {extra[0]} to that task")
     if not isinstance(own, Cron) and not own._accepts(0):
@@ -779,9 +788,10 @@ def cron(
             default, there is no limit.
         priority: A smaller number runs first.  By default, 0.
 
-    Raise the errors of task.  Also raise TypeError if the function needs other arguments,
-    and ValueError if another schedule has the name.  apply creates the schedule, and
-    fails if the schedule or the time zone is invalid, or if the name exceeds 63 bytes.
+    Raise the errors of task.  Also raise TypeError if the function is a generator or
+    needs other arguments, and ValueError if another schedule has the name.  apply creates
+    the schedule, and fails if the schedule or the time zone is invalid, or if the name
+    exceeds 63 bytes.
     """
 
     def decorate(target: Any) -> Any:
