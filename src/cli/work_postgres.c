@@ -152,6 +152,8 @@ serve_program(worker *me, const char *name)
 		rs_log_omitted(me->log_limit, &notices);
 		if (rs_monotonic() - me->loaded_at > RS_SECOND && !load_settings(me, name))
 			return false;
+		if (!rs_outcome_file_check(&me->error))
+			return false;
 		if (!claim_tasks(me, (int) MAX(me->batch_size, 1)))
 			return false;
 		me->thread->is_serving = true;

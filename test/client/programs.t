@@ -68,6 +68,11 @@ for my $id (1 .. @CASES)
 	open(my $script, '>', "$place/$id") or die "$place/$id: $!";
 	print $script qq{echo $FILE >>$place/files\n$CASES[$id - 1][0]\n};
 }
+# The first task after the cases removes its worker's temporary directory.
+{
+	open(my $script, '>', "$place/" . (@CASES + 1)) or die "$place: $!";
+	print $script "rm -r $place/doomed\n";
+}
 mkdir "$place/temporary files" or die "mkdir: $!";
 
 sub check_programs
@@ -120,6 +125,14 @@ sub check_programs
 	my %files = map { $_ => 1 } grep { /temporary files/ } split /\n/, ClientTest::contents("$place/files");
 	is(scalar keys %files, scalar @CASES, 'each attempt has a new outcome file');
 	is_deeply([ glob "'$place/temporary files/ruststream*'" ], [], '.. which is removed afterwards');
+
+	mkdir "$place/doomed" or die "mkdir: $!";
+	$sql->(q{INSERT INTO jobs (payload) VALUES ('1'), ('1'), ('1')});
+	($code, undef, $log) = finish(start({ TMPDIR => "$place/doomed" }, @work));
+	like("$code $log", qr/^4 .*Set TMPDIR/s, 'a drain stops if it loses its temporary directory');
+	is($sql->('SELECT COUNT(*) FROM jobs WHERE outcome IS NULL AND id > ' . @CASES),
+		2, '.. and does not fail the remaining tasks');
+	$sql->('DELETE FROM jobs');
 	return;
 }
 

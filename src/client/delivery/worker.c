@@ -478,6 +478,15 @@ reload_if_due(ruststream_worker *worker, int64_t now)
 	return load(worker) && rs_require_primary(&worker->handle->session);
 }
 
+/* Return false if the handler is a program, and its outcome file could not be created now. */
+static bool
+check_outcome_file(ruststream_worker *worker)
+{
+	if (worker->program == NULL || rs_is_http(worker->program))
+		return true;
+	return rs_outcome_file_check(&worker->handle->error);
+}
+
 /*
  * Deliver one claim, if the subscription allows it.  Wait after a transient failure.  A drain
  * passes the time for which it may still wait for skipped rows.
@@ -488,7 +497,7 @@ step(ruststream_worker *worker, int64_t may_wait)
 	int64_t now = rs_monotonic();
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
-	if (reload_if_due(worker, now))
+	if (reload_if_due(worker, now) && check_outcome_file(worker))
 	{
 		rs_end_long_round(worker, now);
 		if (worker->plan.is_paused)

@@ -56,7 +56,10 @@ cannot_create(rs_error *error)
 						temporary_directory(), strerror(errno));
 }
 
-/* Check that this process can create outcome files, which takes a permission and free space. */
+/*
+ * Check that this process can create outcome files, which takes a permission and free space.  Call
+ * this before each claim, or a full disk would cost many tasks an attempt without starting them.
+ */
 bool
 rs_outcome_file_check(rs_error *error)
 {
