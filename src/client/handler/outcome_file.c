@@ -63,7 +63,7 @@ cannot_create(rs_error *error)
 bool
 rs_outcome_file_check(rs_error *error)
 {
-	rs_outcome_file file;
+	rs_outcome_file file = {0};
 
 	if (!rs_outcome_file_create(&file, error))
 	{
