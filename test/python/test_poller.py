@@ -185,13 +185,13 @@ def test_a_conflict_at_commit_is_no_lost_session(db, work, monkeypatch, form, se
     db.execute((Path(__file__).parent.parent / "commit-conflict.sql").read_text())
     subscribe(db, "q", 2, form=form, settings="max_attempts => 1, timeout => '1 h'")
     db.execute("SELECT ruststream.alter_subscription('q', handler => 'clash')")
-    recover = Poller.recover_from_conflict
-
-    def recover_unclean(self, session, name):
-        session.run("SET search_path = public")
-        return recover(self, session, name)
-
     if sessions > 1:
+        recover = Poller.recover_from_conflict
+
+        def recover_unclean(self, session, name):
+            session.run("SET search_path = public")
+            return recover(self, session, name)
+
         monkeypatch.setattr(Poller, "recover_from_conflict", recover_unclean)
     work()
     db.until("outcome IS NOT NULL FROM q")
