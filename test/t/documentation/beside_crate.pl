@@ -1,5 +1,5 @@
-# Create the queue of docs/evaluation/beside-ruststream-sqlx.md.  The extension and the statements that the crate documents must
-# both be able to deliver from it, in the same order.
+# Create the queues of docs/evaluation/beside-ruststream-sqlx.md.  The extension and the crate's statements must both be
+# able to deliver from them, in the same order, and never the same task.
 use strict;
 use warnings;
 
@@ -121,6 +121,73 @@ ask("SELECT ruststream.redrive('jobs')");
 is($crate->query_safe("EXECUTE claim('mail', now())"), '4', 'the crate gets a redriven task');
 $crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 4');
 is(ask("SELECT ruststream.redrive('jobs')"), '0', 'it is not dead after the crate has ended it');
+
+# Return the statements that the crate uses for a struct: the search for one task, the steps that reserve the task with
+# the id 1, and the steps that finish that task.
+sub statements_of
+{
+	my ($table, $struct) = @_;
+	my $due = "FROM $table WHERE group_name = 'mail' AND processed_at IS NULL AND retry_after <= now()";
+	my $order = 'ORDER BY priority, retry_after, id';
+	my $ack = "UPDATE $table SET processed_at = now() WHERE id = 1";
+
+	if (my ($prefix) = $struct =~ /advisory_lock = "(.*)\{id\}"/)
+	{
+		my $key = "hashtextextended('${prefix}1', 0)";
+
+		return (
+			"SELECT id FROM (SELECT id, concat('$prefix', id) AS key $due $order OFFSET 0) AS candidate
+			WHERE pg_try_advisory_xact_lock_shared(hashtextextended(key, 0)) LIMIT 1",
+			"COMMIT; SELECT pg_try_advisory_lock($key); UPDATE $table SET attempt = attempt + 1 WHERE id = 1",
+			"$ack; SELECT pg_advisory_unlock($key)");
+	}
+	if ($struct =~ /field\(locked_until\)/)
+	{
+		return (
+			"SELECT id $due AND (locked_until IS NULL OR locked_until <= now()) $order LIMIT 1 FOR UPDATE SKIP LOCKED",
+			"UPDATE $table SET locked_until = now() + interval '1 hour', attempt = attempt + 1 WHERE id = 1; COMMIT",
+			$ack);
+	}
+	return ("SELECT id $due $order LIMIT 1 FOR UPDATE SKIP LOCKED", 'SAVEPOINT claimed', "$ack; COMMIT");
+}
+
+# Create a queue with two tasks, and drain it while the crate processes the first.  Return each task that the extension
+# has delivered, with the number of tasks that the crate could find during that delivery.
+sub deliver_beside
+{
+	my ($queue, $struct) = @_;
+	my ($table) = $struct =~ /table = "(\w+)"/;
+	my ($search, $reserve, $finish) = statements_of($table, $struct);
+
+	$node->safe_psql('postgres', <<"SQL");
+$queue
+TRUNCATE done;
+CREATE OR REPLACE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE sql AS \$\$
+	INSERT INTO done (id, the_crate_sees) VALUES (delivery.id::bigint, ruststream.autonomous(\$q\$$search\$q\$))
+\$\$;
+SELECT ruststream.subscribe('mail', '$table', 'handle', workers => 0);
+SELECT ruststream.publish('$table', to_jsonb(i), 'mail') FROM generate_series(1, 2) AS i;
+SQL
+	$crate->query_safe("BEGIN; $search") eq '1' or die 'the crate does not find the first task';
+	$crate->query_safe($reserve);
+	$node->safe_psql('postgres', "CALL ruststream.drain('mail')");
+	$crate->query_safe($finish);
+	$node->safe_psql('postgres', "CALL ruststream.drain('mail'); DROP TABLE $table");
+	return $node->safe_psql('postgres', 'SELECT id, the_crate_sees FROM done ORDER BY number');
+}
+
+# The three forms.  The page's SQL configures the extension, and the page's struct selects the crate's statements.
+my %queue = $page =~ /^### (\N+)\n.*?^```sql\n(.*?)^```$/msg;
+my %struct = $page =~ /^### (\N+)\n.*?^```rust\n(.*?)^```$/msg;
+$node->safe_psql('postgres', 'DROP TABLE jobs');
+foreach my $form ('Row lock', 'Lease', 'Advisory lock')
+{
+	is(deliver_beside($queue{$form}, $struct{$form}), '2|0', "$form: each side skips the task that the other runs");
+}
+is(deliver_beside($queue{'Row lock'}, 'table = "jobs", advisory_lock = "jobs-{id}"'),
+	"1|1\n2|1", 'with different forms, both sides get the same task, as the page warns');
+is(deliver_beside($queue{'Advisory lock'}, 'table = "payouts", advisory_lock = "other-{id}"'),
+	"1|1\n2|1", 'so they do with different lock keys');
 $crate->quit;
 
 $node->stop;
