@@ -216,7 +216,7 @@
 	" RETURNING ruststream_found.*"
 
 #define CLAIMING (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
-#define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
+#define ADVISORY RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
 /*
  * Only the head of an ordering group is claimed.  The query for its id goes between these two

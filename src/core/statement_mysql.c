@@ -240,8 +240,8 @@
 	" AND " PARTITION " COLLATE utf8mb4_bin = :key FOR UPDATE SKIP LOCKED"
 
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
-#define UNKEYED (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
-#define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
+#define NOT_ADVISORY (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
+#define ADVISORY RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
 static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	/*
@@ -266,12 +266,12 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * ORDER BY .. LIMIT 1 FOR UPDATE
 	 */
 	[RS_OP_CLAIM_ROW] = {.statements = {"[fifo:" HEAD "][!fifo:" CLAIM(DUE, CLAIM_ORDER) "]"},
-						 .forms = UNKEYED},
+						 .forms = NOT_ADVISORY},
 
 	/* .. AND ruststream_row.`priority` = :priority AND ruststream_row.`retry_after` <= :now .. */
 	[RS_OP_CLAIM_COME_DUE] = {.statements = {CLAIM(COME_DUE, BY_DELAY)},
 							  .needs = RS_ROLE_RETRY_AFTER,
-							  .forms = UNKEYED},
+							  .forms = NOT_ADVISORY},
 
 	/*
 	 * SELECT ruststream_row.`priority` FROM .. WHERE .. ORDER BY ruststream_row.`priority` LIMIT 1
@@ -301,7 +301,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 						"[locked_until:COUNT(ruststream_row.{locked_until})][!locked_until:0]" ROWS
 							READ_GROUP UNPROCESSED " FOR UPDATE SKIP LOCKED"},
 		 .needs = RS_ROLE_GROUP,
-		 .forms = UNKEYED},
+		 .forms = NOT_ADVISORY},
 
 	/*
 	 * SELECT ruststream_row.`id`, the key, CONCAT(ruststream_row.`partition_key`) FROM .. WHERE ..
@@ -360,7 +360,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 												 UNLEASED KEY_UNLEASED WHERE " " PARTITION
 											 " COLLATE utf8mb4_bin = :key FOR UPDATE SKIP LOCKED"},
 							  .needs = RS_ROLE_PARTITION_KEY,
-							  .forms = UNKEYED},
+							  .forms = NOT_ADVISORY},
 
 	/*
 	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
@@ -399,13 +399,13 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	"SELECT " CLAIMED " FROM {table} AS ruststream_row" WHERE                                      \
 	" ruststream_row.{id} = :id" READ_GROUP UNPROCESSED DUE WHERE " " KEY                          \
 	" COLLATE utf8mb4_bin = :key FOR UPDATE"
-	[RS_OP_TAKE_ROW] = {.statements = {TAKE}, .forms = KEYED},
-	[RS_OP_TAKE_PAYLOAD] = {.statements = {TAKE}, .needs = RS_ROLE_PAYLOAD, .forms = KEYED},
+	[RS_OP_TAKE_ROW] = {.statements = {TAKE}, .forms = ADVISORY},
+	[RS_OP_TAKE_PAYLOAD] = {.statements = {TAKE}, .needs = RS_ROLE_PAYLOAD, .forms = ADVISORY},
 
 	/* UPDATE `db`.`table` SET `attempt` = GREATEST(IFNULL(`attempt`, 1), 1) + 1 WHERE .. */
 	[RS_OP_COUNT_ATTEMPT] = {.statements = {"UPDATE {table} SET " COUNT_ATTEMPT THIS_ROW},
 							 .needs = RS_ROLE_ATTEMPT,
-							 .forms = KEYED},
+							 .forms = ADVISORY},
 
 	/*
 	 * SELECT ruststream_row.`retry_after` FROM .. WHERE ruststream_row.`group` = :group

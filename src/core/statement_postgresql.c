@@ -178,10 +178,10 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * The statement locks no row, so finding a candidate does not reserve it.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {FIND(OF_CANDIDATES, DUE)},
-						  .forms = KEYED,
+						  .forms = ADVISORY,
 						  .any_form = KEYS},
 	[RS_OP_CANDIDATES_BEHIND] = {.statements = {FIND(OF_CANDIDATES, BEHIND)},
-								 .forms = KEYED,
+								 .forms = ADVISORY,
 								 .any_form = KEYS},
 
 	/*
@@ -373,9 +373,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * search_postgresql.c has the first of these two statements.
 	 */
-	[RS_OP_ORDERING_GROUP_CANDIDATE] = {.statements = {""}, .forms = KEYED, .ordering = KEYS},
+	[RS_OP_ORDERING_GROUP_CANDIDATE] = {.statements = {""}, .forms = ADVISORY, .ordering = KEYS},
 	[RS_OP_KEYLESS_CANDIDATE] = {.statements = {FIND(OF_KEYLESS_CANDIDATES, DUE)},
-								 .forms = KEYED,
+								 .forms = ADVISORY,
 								 .ordering = KEYS},
 
 	/*
@@ -389,9 +389,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * so they must not use up the LIMIT.  The search holds its own row locks only until its
 	 * transaction ends.
 	 */
-	[RS_OP_FREE_CANDIDATES] = {.statements = {FIND(OF_FREE_CANDIDATES, DUE)}, .forms = KEYED},
+	[RS_OP_FREE_CANDIDATES] = {.statements = {FIND(OF_FREE_CANDIDATES, DUE)}, .forms = ADVISORY},
 	[RS_OP_FREE_CANDIDATES_BEHIND] = {.statements = {FIND(OF_FREE_CANDIDATES, BEHIND)},
-									  .forms = KEYED},
+									  .forms = ADVISORY},
 
 	/*
 	 * WITH ruststream_found (id, attempt, headers, input, priority, retry_after) AS MATERIALIZED (
@@ -411,10 +411,10 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * or, without attempt, SELECT ruststream_found.* FROM ruststream_found
 	 */
-	[RS_OP_TAKE_ROW] = {.statements = {TAKE("ruststream_row")}, .forms = KEYED},
+	[RS_OP_TAKE_ROW] = {.statements = {TAKE("ruststream_row")}, .forms = ADVISORY},
 	[RS_OP_TAKE_PAYLOAD] = {.statements = {TAKE("ruststream_row.{payload}")},
 							.needs = RS_ROLE_PAYLOAD,
-							.forms = KEYED},
+							.forms = ADVISORY},
 
 	/*
 	 * SELECT ruststream_row."retry_after"
@@ -481,7 +481,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 			"NOT EXISTS (SELECT FROM {table} AS ruststream_row{}" THIS_ROW
 			"[advisory_lock:" UNPROCESSED "]" STILL_TAKEN
 			")[locked_until: AND :token OPERATOR(pg_catalog.>) :now]"},
-		.forms = RS_IN_FORM(RS_FORM_LEASE) | KEYED},
+		.forms = RS_IN_FORM(RS_FORM_LEASE) | ADVISORY},
 	/* clang-format on */
 
 	/* SELECT 1 .. WHERE .. it has this id, and is unprocessed and due .. */

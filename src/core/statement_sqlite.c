@@ -247,7 +247,7 @@
 	" ORDER BY +ruststream_row.{id}"
 
 #define LEASED RS_IN_FORM(RS_FORM_LEASE)
-#define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
+#define ADVISORY RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
 static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	/*
@@ -298,7 +298,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * Only one process may serve a database's advisory lock queues (driver/sqlite/claim.c).  So no
 	 * other process can take the candidate's key, and one candidate is enough.
 	 */
-	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_bundles = true},
+	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = ADVISORY, .of_bundles = true},
 
 	/* The same for many candidates.  This statement also reads rows that are not due. */
 	[RS_OP_MORE_CANDIDATES] =
@@ -306,7 +306,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 						"[retry_after:" WHERE
 						" {due ruststream_row} <= {due:now}]" KEY_NOT_RUNNING NOT_SKIPPED
 							CLAIM_ORDER " LIMIT :limit"},
-		 .forms = KEYED},
+		 .forms = ADVISORY},
 
 	/*
 	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
@@ -337,13 +337,13 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_TAKE_ROW] = {.statements = {TAKE
 									   "[partition_key:" TAKE_HEAD FIND_OF_KEY("") ")]" TAKE_END},
-						.forms = KEYED},
+						.forms = ADVISORY},
 	/* clang-format off */
 	[RS_OP_TAKE_PAYLOAD] = {
 		.statements = {
 			TAKE "[partition_key:" TAKE_HEAD FIND_OF_KEY("") ")]" TAKE_END},
 		.needs = RS_ROLE_PAYLOAD,
-		.forms = KEYED},
+		.forms = ADVISORY},
 	/* clang-format on */
 
 	/*

@@ -277,7 +277,7 @@ test_settle(void)
 {
 	rs_policy policy;
 	rs_table lease = full;
-	rs_table keyed = full;
+	rs_table advisory = full;
 	rs_table history = full;
 
 	policy = default_policy(&plain, false, 0);
@@ -329,16 +329,16 @@ test_settle(void)
 	print_settlements("outcome column, no retention, at the cap", &history, &policy, 3);
 
 	lease.column[RS_ROLE_LOCKED_UNTIL] = "locked_until";
-	keyed.lock_key = "jobs-{id}";
+	advisory.lock_key = "jobs-{id}";
 	policy = default_policy(&lease, true, 0);
 	print_settlements("lease", &lease, &policy, 1);
 	policy.transactional = false;
 	print_settlements("lease, not transactional", &lease, &policy, 1);
 
-	policy = default_policy(&keyed, true, 0);
-	print_settlements("advisory lock", &keyed, &policy, 1);
+	policy = default_policy(&advisory, true, 0);
+	print_settlements("advisory lock", &advisory, &policy, 1);
 	policy.transactional = false;
-	print_settlements("advisory lock, not transactional", &keyed, &policy, 1);
+	print_settlements("advisory lock, not transactional", &advisory, &policy, 1);
 
 	policy = default_policy(&full, true, 0);
 	policy.transactional = false;
