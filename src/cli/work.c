@@ -217,7 +217,7 @@ check_schedules(rs_session *session)
 
 /* Read from our tables which subscriptions need workers.  Return an exit code. */
 static int
-choose_from_tables(const request *asked)
+choose_on_sqlite_mysql(const request *asked)
 {
 	static const char *const settings[] = {"exec",       "url",         "http-headers", "workers",
 										   "batch-size", "concurrency", "timeout"};
@@ -496,7 +496,7 @@ run_work(const request *asked, ruststream *db)
 	if (is_postgres(asked))
 		result = choose_from_arguments(asked);
 	else
-		result = choose_from_tables(asked);
+		result = choose_on_sqlite_mysql(asked);
 	if (result != EXIT_DONE)
 		return result;
 	if (threads != NULL)

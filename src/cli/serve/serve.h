@@ -11,8 +11,8 @@
  *	history.c			each subscription's deliveries, lag and load in the last hour
  *	metrics.c			the metrics in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
- *	tables.c			answers from SQLite, MySQL and MariaDB
- *	tables_*.c			their queries, their locks, their tasks, and why these wait
+ *	sqlite_mysql.c		answers from SQLite, MySQL and MariaDB
+ *	sqlite_mysql_*.c	their queries, their locks, their tasks, and why these wait
  *	why.c				ruststream why
  *	page.*				the page, which is built into the program
  *
@@ -66,7 +66,7 @@ typedef struct source
 /* Connect to the database that the request names.  Report an error and return NULL on failure. */
 extern source *source_connect(const request *asked);
 extern source *source_open_postgres(const request *asked);
-extern source *source_open_tables(const request *asked);
+extern source *source_open_sqlite_mysql(const request *asked);
 
 /* Connect, and check that the database can give an overview. */
 extern source *source_open(const request *asked);

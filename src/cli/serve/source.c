@@ -19,7 +19,7 @@ source_connect(const request *asked)
 		return source_open_postgres(asked);
 	}
 #endif
-	return source_open_tables(asked);
+	return source_open_sqlite_mysql(asked);
 }
 
 bool

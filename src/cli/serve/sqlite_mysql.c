@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * tables.c
+ * sqlite_mysql.c
  *	  Answers from SQLite, MySQL and MariaDB, for the commands serve and why.
  *
  * This file calls the client library if it has a suitable function.  Otherwise it uses queries
@@ -8,9 +8,9 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables_query.h"
-#include "cli/serve/tables_tasks.h"
-#include "cli/serve/tables_why.h"
+#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql_tasks.h"
+#include "cli/serve/sqlite_mysql_why.h"
 
 #include <stdlib.h>
 #include <string.h>
@@ -20,7 +20,7 @@
 
 /* Return the seconds since a time of the database, or null. */
 static json_t *
-seconds_since(const tables *me, const char *text)
+seconds_since(const sqlite_mysql *me, const char *text)
 {
 	int64_t time;
 
@@ -49,7 +49,7 @@ add_status(void *arg, const ruststream_status *row)
 
 /* Return the number of failures that each subscription has recorded in the last hour. */
 static const json_t *
-count_recent_failures(tables *me)
+count_recent_failures(sqlite_mysql *me)
 {
 	const char *query = "SELECT subscription, COUNT(*) FROM ruststream_failure"
 						" WHERE at > UTC_TIMESTAMP() - INTERVAL 1 HOUR GROUP BY subscription";
@@ -57,19 +57,19 @@ count_recent_failures(tables *me)
 	if (me->db->driver->dialect == RS_DIALECT_SQLITE)
 		query = "SELECT subscription, COUNT(*) FROM ruststream_failure"
 				" WHERE julianday(at) > julianday('now', '-1 hour') GROUP BY subscription";
-	return tables_query(me, "subscription,failed_in_hour", query, NULL, NULL);
+	return sqlite_mysql_query(me, "subscription,failed_in_hour", query, NULL, NULL);
 }
 
 static json_t *
-answer_overview(tables *me)
+answer_overview(sqlite_mysql *me)
 {
 	json_t *rows = json_array();
 	const json_t *counters =
-		tables_query(me, COUNTERS,
-					 "SELECT subscription, acked, retried, `delayed`, discarded, "
-					 "dead_lettered, lease_lost, transient FROM ruststream_counter",
-					 NULL, NULL);
-	const json_t *settings = tables_query(
+		sqlite_mysql_query(me, COUNTERS,
+						   "SELECT subscription, acked, retried, `delayed`, discarded, "
+						   "dead_lettered, lease_lost, transient FROM ruststream_counter",
+						   NULL, NULL);
+	const json_t *settings = sqlite_mysql_query(
 		me, "subscription,max_wait,schedule,next_time",
 		"SELECT s.name, s.max_wait_ms / 1e3, s.schedule, CASE WHEN NOT s.paused THEN r.due END"
 		" FROM ruststream_subscription AS s LEFT JOIN ruststream_schedule AS r ON r.id = s.name",
@@ -79,7 +79,7 @@ answer_overview(tables *me)
 	size_t i;
 
 	if (ruststream_each_status(me->db, NULL, add_status, rows) != RUSTSTREAM_OK)
-		(void) tables_fail(me);
+		(void) sqlite_mysql_fail(me);
 	json_array_foreach(rows, i, row)
 	{
 		const char *name = text_of(row, "subscription");
@@ -121,9 +121,9 @@ static const char schedule_query[] =
 
 /* Return the runs that workers have reported. */
 static json_t *
-find_running(tables *me, const char *name, const char *queue)
+find_running(sqlite_mysql *me, const char *name, const char *queue)
 {
-	const json_t *workers = tables_workers(me, queue);
+	const json_t *workers = sqlite_mysql_workers(me, queue);
 	json_t *running = json_array();
 	json_t *row;
 	size_t i;
@@ -138,23 +138,23 @@ find_running(tables *me, const char *name, const char *queue)
 }
 
 static json_t *
-answer_subscription(tables *me, const char *name)
+answer_subscription(sqlite_mysql *me, const char *name)
 {
-	json_t *settings = first_row(tables_query(me, SETTINGS, settings_query, name, NULL));
-	json_t *schedule =
-		first_row(tables_query(me, "schedule,time_zone,next_time", schedule_query, name, NULL));
+	json_t *settings = first_row(sqlite_mysql_query(me, SETTINGS, settings_query, name, NULL));
+	json_t *schedule = first_row(
+		sqlite_mysql_query(me, "schedule,time_zone,next_time", schedule_query, name, NULL));
 	const char *queue = text_of(settings, "queue");
 	const rs_plan *plan;
 
 	if (queue == NULL)
 		return source_error("there is no such subscription", NULL);
 	/* A broken queue has no plan, but its settings and failures still matter. */
-	plan = tables_queue(me, queue);
+	plan = sqlite_mysql_queue(me, queue);
 	return json_pack("{s:O, s:[s, s, s, s, s, s], s:O?, s:O, s:o, s:b, s:b, s:b}", "settings",
 					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout",
 					 "max_wait", "poll_interval", "schedule", schedule, "failures",
-					 tables_failures(me, name, NULL), "running", find_running(me, name, queue),
-					 "has_tasks", schedule == NULL, "keeps_ended",
+					 sqlite_mysql_failures(me, name, NULL), "running",
+					 find_running(me, name, queue), "has_tasks", schedule == NULL, "keeps_ended",
 					 plan != NULL && plan->table.column[RS_ROLE_PROCESSED_AT] != NULL,
 					 "has_outcome", plan != NULL && plan->table.column[RS_ROLE_OUTCOME] != NULL);
 }
@@ -162,16 +162,16 @@ answer_subscription(tables *me, const char *name)
 /* -------------------------------------------------------------------- actions */
 
 static json_t *
-result_of(tables *me, ruststream_code code)
+result_of(sqlite_mysql *me, ruststream_code code)
 {
 	if (code != RUSTSTREAM_OK)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	return json_object();
 }
 
 /* Return an error if the last statement has found no row. */
 static json_t *
-require_row(const tables *me, const char *message)
+require_row(const sqlite_mysql *me, const char *message)
 {
 	if (me->db->session->found == 0)
 		return source_error(message, NULL);
@@ -179,13 +179,13 @@ require_row(const tables *me, const char *message)
 }
 
 static json_t *
-cancel(tables *me, const rs_plan *plan, const char *id)
+cancel(sqlite_mysql *me, const rs_plan *plan, const char *id)
 {
 	bool is_cancelled;
 
 	if (plan == NULL || ruststream_cancel(me->db, plan->subscription.queue, id, CANCEL_REASON,
 										  &is_cancelled) != RUSTSTREAM_OK)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	return json_pack("{s:b}", "cancelled", is_cancelled);
 }
 
@@ -195,7 +195,7 @@ cancel(tables *me, const rs_plan *plan, const char *id)
  * bring that retry forward.
  */
 static json_t *
-run_now(tables *me, const rs_plan *plan)
+run_now(sqlite_mysql *me, const rs_plan *plan)
 {
 	static const char template[] =
 		"UPDATE ruststream_schedule"
@@ -205,50 +205,50 @@ run_now(tables *me, const rs_plan *plan)
 		" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)";
 
 	if (plan == NULL)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	if (plan->subscription.schedule == NULL)
 		return source_error("this subscription has no schedule", NULL);
 	me->now -= me->now % RS_SECOND;
-	(void) tables_find(me, plan, "", template, plan->subscription.name);
+	(void) sqlite_mysql_find(me, plan, "", template, plan->subscription.name);
 	return require_row(me, "the schedule is paused, or its run is already due");
 }
 
 static json_t *
-redrive(tables *me, const rs_plan *plan, const char *id)
+redrive(sqlite_mysql *me, const rs_plan *plan, const char *id)
 {
 	const char *group = NULL;
 	int64_t moved;
 
 	if (plan == NULL)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	if (plan->table.column[RS_ROLE_GROUP] != NULL)
 		group = plan->group;
 	if (ruststream_redrive(me->db, plan->subscription.queue, id, group, &moved) != RUSTSTREAM_OK)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	return json_pack("{s:I}", "moved", (json_int_t) moved);
 }
 
 static json_t *
-retry(tables *me, const char *name, const char *id)
+retry(sqlite_mysql *me, const char *name, const char *id)
 {
-	const rs_plan *plan = tables_subscription(me, name);
+	const rs_plan *plan = sqlite_mysql_subscription(me, name);
 
 	if (plan == NULL)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	if (plan->subscription.schedule != NULL)
 		return run_now(me, plan);
 	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
-		(void) tables_find(me, plan, "",
-						   "UPDATE {table} SET {retry_after} = {retry_after:now}"
-						   " WHERE {id} = :id AND {due} > {due:now}",
-						   id);
+		(void) sqlite_mysql_find(me, plan, "",
+								 "UPDATE {table} SET {retry_after} = {retry_after:now}"
+								 " WHERE {id} = :id AND {due} > {due:now}",
+								 id);
 	return json_object();
 }
 
 /* ------------------------------------------------------------------- the source */
 
 static json_t *
-answer(tables *me, question asked, const char *name, const char *id)
+answer(sqlite_mysql *me, question asked, const char *name, const char *id)
 {
 	switch (asked)
 	{
@@ -257,23 +257,23 @@ answer(tables *me, question asked, const char *name, const char *id)
 		case ASK_SUBSCRIPTION:
 			return answer_subscription(me, name);
 		case ASK_TASKS:
-			return tables_tasks(me, name, id);
+			return sqlite_mysql_tasks(me, name, id);
 		case ASK_FAILURES:
-			return json_pack("{s:O}", "failures", tables_failures(me, name, id));
+			return json_pack("{s:O}", "failures", sqlite_mysql_failures(me, name, id));
 		case ASK_WHY:
-			return tables_why(me, name, id);
+			return sqlite_mysql_why(me, name, id);
 		case DO_PAUSE:
 			return result_of(me, ruststream_pause(me->db, name));
 		case DO_RESUME:
 			return result_of(me, ruststream_resume(me->db, name));
 		case DO_CANCEL:
-			return cancel(me, tables_subscription(me, name), id);
+			return cancel(me, sqlite_mysql_subscription(me, name), id);
 		case DO_RETRY:
 			return retry(me, name, id);
 		case DO_REDRIVE:
-			return redrive(me, tables_subscription(me, name), id);
+			return redrive(me, sqlite_mysql_subscription(me, name), id);
 		case DO_RUN:
-			return run_now(me, tables_subscription(me, name));
+			return run_now(me, sqlite_mysql_subscription(me, name));
 		default:
 			return source_error("only PostgreSQL supports this request", NULL);
 	}
@@ -282,20 +282,20 @@ answer(tables *me, question asked, const char *name, const char *id)
 static json_t *
 ask(source *base, question asked, const char *name, const char *id)
 {
-	tables *me = (tables *) base;
+	sqlite_mysql *me = (sqlite_mysql *) base;
 
-	/* After a failover, an action needs a new connection, which tables_begin then opens. */
+	/* After a failover, an action needs a new connection, which sqlite_mysql_begin then opens. */
 	if (asked >= DO_PAUSE && me->db->session != NULL)
 		(void) rs_require_primary(&me->db->session);
-	if (!tables_begin(me))
-		return tables_end(me, tables_fail(me));
-	return tables_end(me, answer(me, asked, name, id));
+	if (!sqlite_mysql_begin(me))
+		return sqlite_mysql_end(me, sqlite_mysql_fail(me));
+	return sqlite_mysql_end(me, answer(me, asked, name, id));
 }
 
 static void
 close_source(source *base)
 {
-	tables *me = (tables *) base;
+	sqlite_mysql *me = (sqlite_mysql *) base;
 
 	ruststream_close(me->db);
 	for (int i = 0; i < 2; i++)
@@ -307,13 +307,13 @@ close_source(source *base)
 }
 
 source *
-source_open_tables(const request *asked)
+source_open_sqlite_mysql(const request *asked)
 {
-	tables *me = malloc(sizeof(tables));
+	sqlite_mysql *me = malloc(sizeof(sqlite_mysql));
 
 	if (me == NULL)
 		return NULL;
-	*me = (tables){.base = {ask, close_source}, .url = asked->url, .files = {-1, -1}};
+	*me = (sqlite_mysql){.base = {ask, close_source}, .url = asked->url, .files = {-1, -1}};
 	if (rs_open(asked->url, true, &me->db) == RUSTSTREAM_OK)
 		return &me->base;
 	(void) show_error(asked, me->db);

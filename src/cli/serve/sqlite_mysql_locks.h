@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * tables_locks.h
+ * sqlite_mysql_locks.h
  *	  Find the holders of locks on SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_TABLES_LOCKS_H
-#define RUSTSTREAM_TABLES_LOCKS_H
+#ifndef RUSTSTREAM_SQLITE_MYSQL_LOCKS_H
+#define RUSTSTREAM_SQLITE_MYSQL_LOCKS_H
 
-#include "cli/serve/tables_query.h"
+#include "cli/serve/sqlite_mysql_query.h"
 
 /* The holder of a lock. */
 typedef struct holder
@@ -19,13 +19,13 @@ typedef struct holder
 } holder;
 
 /* Find the holder of a lock that blocks all claims on the table. */
-extern holder tables_table_holder(tables *me, const rs_plan *plan);
+extern holder sqlite_mysql_table_holder(sqlite_mysql *me, const rs_plan *plan);
 /* Find the transaction that has locked a committed row, or has inserted an uncommitted one. */
-extern holder tables_row_holder(tables *me, const rs_plan *plan, const char *id);
-extern holder tables_inserter(tables *me, const rs_plan *plan, const char *id);
+extern holder sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, const char *id);
+extern holder sqlite_mysql_inserter(sqlite_mysql *me, const rs_plan *plan, const char *id);
 /* Find a session whose row lock has blocked a session of this database for some seconds. */
-extern holder tables_blocker(tables *me);
+extern holder sqlite_mysql_blocker(sqlite_mysql *me);
 /* Find the session that holds an advisory key. */
-extern holder tables_key_holder(tables *me, const char *key);
+extern holder sqlite_mysql_key_holder(sqlite_mysql *me, const char *key);
 
-#endif /* RUSTSTREAM_TABLES_LOCKS_H */
+#endif /* RUSTSTREAM_SQLITE_MYSQL_LOCKS_H */

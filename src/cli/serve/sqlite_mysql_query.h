@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * tables_query.h
+ * sqlite_mysql_query.h
  *	  The state and the queries of the source for SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_TABLES_QUERY_H
-#define RUSTSTREAM_TABLES_QUERY_H
+#ifndef RUSTSTREAM_SQLITE_MYSQL_QUERY_H
+#define RUSTSTREAM_SQLITE_MYSQL_QUERY_H
 
 #include "client/catalog/catalog.h"
 #include "cli/serve/serve.h"
@@ -16,7 +16,7 @@
 #define OUTCOME "COALESCE(" COLUMN("outcome") ", 'completed')" /* of an ended row */
 #define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {due},] {id}"
 
-typedef struct tables
+typedef struct sqlite_mysql
 {
 	source base;
 	ruststream *db;
@@ -29,56 +29,56 @@ typedef struct tables
 	json_t *results; /* owns the rows of all queries */
 	json_t *error;   /* the answer, after a query has failed */
 	int64_t now;     /* the database's time */
-} tables;
+} sqlite_mysql;
 
-/* Begin a question, or return false.  tables_end returns the answer, or else the first error. */
-extern bool tables_begin(tables *me);
-extern json_t *tables_end(tables *me, json_t *answer);
+/* Begin a question, or return false.  sqlite_mysql_end returns the answer, or the first error. */
+extern bool sqlite_mysql_begin(sqlite_mysql *me);
+extern json_t *sqlite_mysql_end(sqlite_mysql *me, json_t *answer);
 
 /*
  * Execute a statement with up to two parameters, and return its rows as objects.  names lists the
  * columns, separated by commas.  After an error, set me->error and return NULL, which reads like an
  * empty array.
  */
-extern json_t *tables_query(tables *me, const char *names, const char *text, const char *first,
-							const char *second);
+extern json_t *sqlite_mysql_query(sqlite_mysql *me, const char *names, const char *text,
+								  const char *first, const char *second);
 
-/* Like tables_query, for a template (core/template.h) with :id, :now, :group and :dead_group. */
-extern json_t *tables_find(tables *me, const rs_plan *plan, const char *names, const char *template,
-						   const char *id);
+/* Do the same for a template (core/template.h) with :id, :now, :group and :dead_group. */
+extern json_t *sqlite_mysql_find(sqlite_mysql *me, const rs_plan *plan, const char *names,
+								 const char *template, const char *id);
 
 /* Return the text of a template. */
-extern const char *tables_render(tables *me, const rs_plan *plan, const char *template);
+extern const char *sqlite_mysql_render(sqlite_mysql *me, const rs_plan *plan, const char *template);
 
 /* Make the handle's error the answer, unless there is one already.  Return NULL. */
-extern json_t *tables_fail(tables *me);
+extern json_t *sqlite_mysql_fail(sqlite_mysql *me);
 
 /* Load and check a queue or a subscription.  On failure, set the handle's error and return NULL. */
-extern rs_plan *tables_queue(tables *me, const char *name);
-extern rs_plan *tables_subscription(tables *me, const char *name);
+extern rs_plan *sqlite_mysql_queue(sqlite_mysql *me, const char *name);
+extern rs_plan *sqlite_mysql_subscription(sqlite_mysql *me, const char *name);
 
 /*
  * Return the live workers of a queue: worker, subscription, state and explanation.  If a worker has
  * reported a task, id and hex_id are that task.
  */
-extern json_t *tables_workers(tables *me, const char *queue);
+extern json_t *sqlite_mysql_workers(sqlite_mysql *me, const char *queue);
 
 /* Return the failures of a subscription, newest first.  With an id, return only those of that task.
  */
-extern json_t *tables_failures(tables *me, const char *name, const char *id);
+extern json_t *sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id);
 
 /*
  * Replace the "headers" of a task with its "reason" and "origin", and add the number of its
  * finished "attempts".  The task needs "state" and "attempt".  failure is its last failure, or
  * NULL.
  */
-extern void tables_describe(const rs_plan *plan, json_t *task, const json_t *failure);
+extern void sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure);
 
 /* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
-extern const char *tables_shell_quote(tables *me, const char *text);
+extern const char *sqlite_mysql_shell_quote(sqlite_mysql *me, const char *text);
 
 /* Return a shell command "ruststream VERB URL NAME [SECOND]", with safely quoted arguments. */
-extern const char *tables_command(tables *me, const char *verb, const char *name,
-								  const char *second);
+extern const char *sqlite_mysql_command(sqlite_mysql *me, const char *verb, const char *name,
+										const char *second);
 
-#endif /* RUSTSTREAM_TABLES_QUERY_H */
+#endif /* RUSTSTREAM_SQLITE_MYSQL_QUERY_H */

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * tables_locks.c
+ * sqlite_mysql_locks.c
  *	  Find the holders of locks on SQLite, MySQL and MariaDB.
  *
  * SQLite has one write lock, whose holder the operating system knows.  MySQL names the holder of
@@ -9,8 +9,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables_locks.h"
-#include "cli/serve/tables_query.h"
+#include "cli/serve/sqlite_mysql_locks.h"
+#include "cli/serve/sqlite_mysql_query.h"
 
 #include <fcntl.h>
 #include <string.h>
@@ -18,14 +18,14 @@
 static const holder no_holder = {NULL, NULL, 0};
 
 static bool
-is_sqlite(const tables *me)
+is_sqlite(const sqlite_mysql *me)
 {
 	return me->db->driver->dialect == RS_DIALECT_SQLITE;
 }
 
 /* Return the rows of a query, and clear its error, because the user may lack a privilege. */
 static json_t *
-ignore_error(tables *me, json_t *rows)
+ignore_error(sqlite_mysql *me, json_t *rows)
 {
 	json_decref(me->error);
 	me->error = NULL;
@@ -37,7 +37,7 @@ ignore_error(tables *me, json_t *rows)
  * because closing a file would release this process's own locks on it.
  */
 static holder
-find_writer(tables *me)
+find_writer(sqlite_mysql *me)
 {
 	/* The offsets of SQLite's write lock: in the database, and with WAL in the -shm file. */
 	static const off_t bytes[] = {0x40000001, 120};
@@ -63,13 +63,13 @@ find_writer(tables *me)
 }
 
 static holder
-session_holder(tables *me, const char *id, const char *since)
+session_holder(sqlite_mysql *me, const char *id, const char *since)
 {
 	const json_t *session =
-		first_row(tables_query(me, "user,query",
-							   "SELECT user, LEFT(COALESCE(info, 'none'), 200)"
-							   " FROM information_schema.processlist WHERE id = ?",
-							   id, NULL));
+		first_row(sqlite_mysql_query(me, "user,query",
+									 "SELECT user, LEFT(COALESCE(info, 'none'), 200)"
+									 " FROM information_schema.processlist WHERE id = ?",
+									 id, NULL));
 	holder found = {.remedy = rs_print(&me->arena, "KILL %s", id)};
 
 	if (session == NULL)
@@ -81,11 +81,11 @@ session_holder(tables *me, const char *id, const char *since)
 }
 
 static holder
-find_transaction(tables *me)
+find_transaction(sqlite_mysql *me)
 {
 	const json_t *rows = ignore_error(
 		me,
-		tables_query(
+		sqlite_mysql_query(
 			me, "id,since",
 			"SELECT CONCAT(trx_mysql_thread_id), CONCAT(', in a transaction since ', trx_started)"
 			" FROM information_schema.innodb_trx WHERE trx_rows_locked + trx_rows_modified > 0"
@@ -102,50 +102,51 @@ find_transaction(tables *me)
 }
 
 holder
-tables_table_holder(tables *me, const rs_plan *plan)
+sqlite_mysql_table_holder(sqlite_mysql *me, const rs_plan *plan)
 {
 	static const char probe[] = "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE";
 	const json_t *rows;
 
 	if (is_sqlite(me))
 		return find_writer(me);
-	rows = ignore_error(me, tables_find(me, plan, "one", probe, NULL));
+	rows = ignore_error(me, sqlite_mysql_find(me, plan, "one", probe, NULL));
 	if (rows != NULL || me->db->error.kind != RS_TRANSIENT)
 		return no_holder;
 	return (holder){.who = "Another session"};
 }
 
 holder
-tables_row_holder(tables *me, const rs_plan *plan, const char *id)
+sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, const char *id)
 {
 	const json_t *rows;
 
 	if (is_sqlite(me) || me->error != NULL)
 		return no_holder;
 	rows = ignore_error(
-		me, tables_find(me, plan, "one",
-						"SELECT 1 FROM {table} WHERE {id} = :id FOR UPDATE SKIP LOCKED", id));
+		me, sqlite_mysql_find(me, plan, "one",
+							  "SELECT 1 FROM {table} WHERE {id} = :id FOR UPDATE SKIP LOCKED", id));
 	if (rows == NULL || json_array_size(rows) > 0)
 		return no_holder;
 	return find_transaction(me);
 }
 
 holder
-tables_inserter(tables *me, const rs_plan *plan, const char *id)
+sqlite_mysql_inserter(sqlite_mysql *me, const rs_plan *plan, const char *id)
 {
 	static const char exists[] = "SELECT 1 FROM {table} WHERE {id} = :id";
 
 	if (is_sqlite(me))
 		return no_holder;
 	/* This level applies only to the next statement. */
-	(void) tables_query(me, "", "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", NULL, NULL);
-	if (first_row(tables_find(me, plan, "one", exists, id)) == NULL)
+	(void) sqlite_mysql_query(me, "", "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", NULL,
+							  NULL);
+	if (first_row(sqlite_mysql_find(me, plan, "one", exists, id)) == NULL)
 		return no_holder;
 	return find_transaction(me);
 }
 
 holder
-tables_blocker(tables *me)
+sqlite_mysql_blocker(sqlite_mysql *me)
 {
 	static const char longest[] =
 		"SELECT CONCAT(w.blocking_pid) FROM sys.innodb_lock_waits AS w"
@@ -155,14 +156,15 @@ tables_blocker(tables *me)
 
 	if (is_sqlite(me) || me->error != NULL)
 		return no_holder;
-	id = text_of(first_row(ignore_error(me, tables_query(me, "id", longest, NULL, NULL))), "id");
+	id = text_of(first_row(ignore_error(me, sqlite_mysql_query(me, "id", longest, NULL, NULL))),
+				 "id");
 	if (id == NULL)
 		return no_holder;
 	return session_holder(me, id, "");
 }
 
 holder
-tables_key_holder(tables *me, const char *key)
+sqlite_mysql_key_holder(sqlite_mysql *me, const char *key)
 {
 	/* If the server would refuse a lock's name, workers use its hash.  So try both names. */
 	static const char *const queries[] = {
@@ -175,7 +177,7 @@ tables_key_holder(tables *me, const char *key)
 	for (int i = 0; i < RS_COUNT_OF(queries); i++)
 	{
 		const char *id = text_of(
-			first_row(ignore_error(me, tables_query(me, "id", queries[i], key, NULL))), "id");
+			first_row(ignore_error(me, sqlite_mysql_query(me, "id", queries[i], key, NULL))), "id");
 
 		if (id != NULL)
 			return session_holder(me, id, "");

@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * tables_tasks.c
+ * sqlite_mysql_tasks.c
  *	  List the tasks of SQLite, MySQL and MariaDB.  tasks.c describes the choice and the answer.
  *
  * SQLite has no time limit for statements, so a thread interrupts the query, on all engines.
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables_query.h"
-#include "cli/serve/tables_tasks.h"
+#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql_tasks.h"
 
 #include <semaphore.h>
 
@@ -97,9 +97,9 @@ stop_watchdog(watchdog *dog)
 
 /* Return the template for the state of a row, or NULL if memory is exhausted. */
 static const char *
-state_template(tables *me, const rs_plan *plan)
+state_template(sqlite_mysql *me, const rs_plan *plan)
 {
-	const json_t *workers = tables_workers(me, plan->subscription.queue);
+	const json_t *workers = sqlite_mysql_workers(me, plan->subscription.queue);
 	const char *ids = "NULL";
 
 	for (size_t i = 0; i < json_array_size(workers) && ids != NULL; i++)
@@ -116,7 +116,7 @@ state_template(tables *me, const rs_plan *plan)
 
 /* Return the condition and the order for a choice.  The parameter :id is its id or its text. */
 static const char *
-condition_of(tables *me, const rs_plan *plan, const json_t *choice, const char *state_of_row)
+condition_of(sqlite_mysql *me, const rs_plan *plan, const json_t *choice, const char *state_of_row)
 {
 	const char *state = text_of(choice, "state"); /* tasks.c has checked this word */
 
@@ -166,7 +166,7 @@ number_of(const json_t *choice, const char *name)
 
 /* Return the chosen tasks among the rows of "from", or NULL after an error. */
 static json_t *
-find_tasks(tables *me, const rs_plan *plan, const json_t *choice, const char *from)
+find_tasks(sqlite_mysql *me, const rs_plan *plan, const json_t *choice, const char *from)
 {
 	const char *value = text_of(choice, "id");
 	const char *state = state_template(me, plan);
@@ -182,12 +182,12 @@ find_tasks(tables *me, const rs_plan *plan, const json_t *choice, const char *fr
 		return NULL;
 	if (value == NULL)
 		value = text_of(choice, "text");
-	return tables_find(me, plan, MEMBERS, template, value);
+	return sqlite_mysql_find(me, plan, MEMBERS, template, value);
 }
 
 /* An interrupted query returns nothing, so search a text in the newest rows first. */
 static json_t *
-find_newest_first(tables *me, const rs_plan *plan, const json_t *choice)
+find_newest_first(sqlite_mysql *me, const rs_plan *plan, const json_t *choice)
 {
 	json_t *newest = NULL;
 	json_t *all;
@@ -201,9 +201,9 @@ find_newest_first(tables *me, const rs_plan *plan, const json_t *choice)
 }
 
 static json_t *
-list_tasks(tables *me, const rs_plan *plan, const json_t *choice)
+list_tasks(sqlite_mysql *me, const rs_plan *plan, const json_t *choice)
 {
-	const json_t *failures = tables_failures(me, plan->subscription.name, NULL);
+	const json_t *failures = sqlite_mysql_failures(me, plan->subscription.name, NULL);
 	json_t *tasks;
 	bool is_late;
 	watchdog dog;
@@ -224,20 +224,20 @@ list_tasks(tables *me, const rs_plan *plan, const json_t *choice)
 	{
 		json_t *task = json_array_get(tasks, i);
 
-		tables_describe(plan, task, find_member(failures, "id", text_of(task, "id")));
+		sqlite_mysql_describe(plan, task, find_member(failures, "id", text_of(task, "id")));
 	}
 	return json_pack("{s:o, s:b}", "tasks", tasks, "timed_out", is_late);
 }
 
 json_t *
-tables_tasks(tables *me, const char *name, const char *text)
+sqlite_mysql_tasks(sqlite_mysql *me, const char *name, const char *text)
 {
-	const rs_plan *plan = tables_subscription(me, name);
+	const rs_plan *plan = sqlite_mysql_subscription(me, name);
 	json_t *choice;
 	json_t *answer;
 
 	if (plan == NULL)
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	choice = json_loads(text, 0, NULL);
 	answer = list_tasks(me, plan, choice);
 	json_decref(choice);

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * tables_why.c
+ * sqlite_mysql_why.c
  *	  Say why a task of SQLite, MySQL or MariaDB waits or how it ended, and what to do about it.
  *
  * The causes have the same names as in ruststream.why.  The array "causes" lists them in the order
@@ -12,16 +12,16 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/tables_locks.h"
-#include "cli/serve/tables_query.h"
-#include "cli/serve/tables_why.h"
+#include "cli/serve/sqlite_mysql_locks.h"
+#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql_why.h"
 #include "core/template.h"
 
 #include <string.h>
 
 typedef struct inquiry
 {
-	tables *me;
+	sqlite_mysql *me;
 	const char *queue;
 	const json_t *subscriptions; /* of the queue */
 	const json_t *workers;       /* of those subscriptions */
@@ -71,7 +71,7 @@ answer(inquiry *why, const char *sentence, const char *remedy)
 static json_t *
 find_row(inquiry *why, const char *names, const char *template)
 {
-	return first_row(tables_find(why->me, why->plan, names, template, why->id));
+	return first_row(sqlite_mysql_find(why->me, why->plan, names, template, why->id));
 }
 
 static void
@@ -105,8 +105,8 @@ read_task(inquiry *why, const char *id)
 static const char *
 literal(inquiry *why, const char *text)
 {
-	const char *quoted =
-		text_of(first_row(tables_query(why->me, "text", "SELECT QUOTE(?)", text, NULL)), "text");
+	const char *quoted = text_of(
+		first_row(sqlite_mysql_query(why->me, "text", "SELECT QUOTE(?)", text, NULL)), "text");
 
 	return quoted != NULL ? quoted : "NULL";
 }
@@ -116,16 +116,16 @@ static const char *
 set_column(inquiry *why, const char *column, const char *value)
 {
 	return PRINT("UPDATE %s SET %s = %s WHERE %s = %s",
-				 tables_render(why->me, why->plan, "{table}"),
-				 tables_render(why->me, why->plan, column), value,
-				 tables_render(why->me, why->plan, "{id}"), literal(why, why->id));
+				 sqlite_mysql_render(why->me, why->plan, "{table}"),
+				 sqlite_mysql_render(why->me, why->plan, column), value,
+				 sqlite_mysql_render(why->me, why->plan, "{id}"), literal(why, why->id));
 }
 
 /* Return a statement that makes the task due now. */
 static const char *
 make_due(inquiry *why)
 {
-	const tables *me = why->me;
+	const sqlite_mysql *me = why->me;
 	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
 	const char *now = literal(why, time.text);
 
@@ -155,7 +155,7 @@ is_uncommitted(inquiry *why)
 
 	if (why->task != NULL || why->has_invalid_id)
 		return false;
-	who = tables_inserter(why->me, why->plan, why->id).who;
+	who = sqlite_mysql_inserter(why->me, why->plan, why->id).who;
 	if (who == NULL)
 		return false;
 	return answer(
@@ -182,9 +182,9 @@ is_gone(inquiry *why)
 
 	if (why->task != NULL)
 		return false;
-	row = first_row(tables_query(why->me, "ms",
-								 "SELECT retention_ms FROM ruststream_queue WHERE name = ?",
-								 why->queue, NULL));
+	row = first_row(sqlite_mysql_query(why->me, "ms",
+									   "SELECT retention_ms FROM ruststream_queue WHERE name = ?",
+									   why->queue, NULL));
 	if (!rs_table_keeps_ended(&why->plan->table))
 		deletion = "It was deleted when it ended";
 	else if (json_is_integer(json_object_get(row, "ms")))
@@ -204,7 +204,7 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
 		" AND id = ? ORDER BY number DESC LIMIT 1";
 	const json_t *failure =
-		first_row(tables_query(why->me, "at,message", newest, why->queue, why->id));
+		first_row(sqlite_mysql_query(why->me, "at,message", newest, why->queue, why->id));
 	json_t *task = json_copy(why->task); /* the next subscription needs the original */
 	const char *attempts = "";
 	const char *reason = "";
@@ -212,7 +212,7 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 	long long count;
 
 	json_object_set_new(task, "state", json_string(state));
-	tables_describe(why->plan, task, NULL);
+	sqlite_mysql_describe(why->plan, task, NULL);
 	count = json_integer_value(json_object_get(task, "attempts"));
 	if (count > 0)
 		attempts = PRINT(", after %lld attempt%s", count, count == 1 ? "" : "s");
@@ -234,7 +234,7 @@ static bool
 answer_dead(inquiry *why, const char *verb)
 {
 	return answer_ended(why, "dead", verb, " Fix the cause and redrive it, or cancel it.",
-						tables_command(why->me, "redrive", why->queue, why->id));
+						sqlite_mysql_command(why->me, "redrive", why->queue, why->id));
 }
 
 static bool
@@ -257,8 +257,8 @@ is_dead_letter(inquiry *why)
 static bool
 answer_finished(inquiry *why, const char *state)
 {
-	const char *values = tables_render(why->me, why->plan,
-									   "NULL[outcome:, {outcome} = NULL][attempt:, {attempt} = 1]");
+	const char *values = sqlite_mysql_render(
+		why->me, why->plan, "NULL[outcome:, {outcome} = NULL][attempt:, {attempt} = 1]");
 
 	return answer_ended(why, state, PRINT("was %s", state), " The remedy runs it again.",
 						set_column(why, "{processed_at}", values));
@@ -293,13 +293,13 @@ subscribe(inquiry *why, const char *group)
 	const char *name = stem;
 	const char *verb = "subscribe --exec ./handler";
 
-	for (int i = 2; first_row(tables_query(why->me, "", is_used, name, NULL)) != NULL; i++)
+	for (int i = 2; first_row(sqlite_mysql_query(why->me, "", is_used, name, NULL)) != NULL; i++)
 		name = PRINT("%s_%d", stem, i);
 	if (group != NULL && name != stem)
-		verb = PRINT("%s --group %s", verb, tables_shell_quote(why->me, group));
+		verb = PRINT("%s --group %s", verb, sqlite_mysql_shell_quote(why->me, group));
 	if (name == NULL || verb == NULL)
 		return NULL;
-	return tables_command(why->me, verb, name, why->queue);
+	return sqlite_mysql_command(why->me, verb, name, why->queue);
 }
 
 static bool
@@ -330,7 +330,7 @@ has_no_subscription(inquiry *why)
 static bool
 answer_blocked(inquiry *why, const char *sentence)
 {
-	const char *who = tables_blocker(why->me).who;
+	const char *who = sqlite_mysql_blocker(why->me).who;
 
 	if (who == NULL)
 		return false;
@@ -362,7 +362,7 @@ is_paused(inquiry *why)
 	if (json_integer_value(json_object_get(why->subscription, "paused")) == 0)
 		return false;
 	return answer(why, PRINT("Subscription %s is paused.", why->name),
-				  tables_command(why->me, "resume", why->name, NULL));
+				  sqlite_mysql_command(why->me, "resume", why->name, NULL));
 }
 
 static bool
@@ -395,7 +395,7 @@ drain_command(inquiry *why)
 
 	if (subscription->handler == NULL && subscription->program == NULL)
 		return NULL;
-	return tables_command(why->me, "work --drain", why->name, NULL);
+	return sqlite_mysql_command(why->me, "work --drain", why->name, NULL);
 }
 
 static bool
@@ -416,8 +416,8 @@ writing_worker(inquiry *why)
 
 	if (why->table_holder.pid == 0)
 		return NULL;
-	rows = tables_query(why->me, "worker", "SELECT id FROM ruststream_worker WHERE id LIKE ?",
-						PRINT("%%:%d:%%", why->table_holder.pid), NULL);
+	rows = sqlite_mysql_query(why->me, "worker", "SELECT id FROM ruststream_worker WHERE id LIKE ?",
+							  PRINT("%%:%d:%%", why->table_holder.pid), NULL);
 	return text_of(first_row(rows), "worker");
 }
 
@@ -476,7 +476,7 @@ is_database_locked(inquiry *why)
 static bool
 is_locked(inquiry *why)
 {
-	return answer_locked(why, tables_row_holder(why->me, why->plan, why->id),
+	return answer_locked(why, sqlite_mysql_row_holder(why->me, why->plan, why->id),
 						 PRINT("task %s", why->id));
 }
 
@@ -568,7 +568,8 @@ is_behind_in_key(inquiry *why)
 		return true;
 	if (why->me->db->driver->dialect == RS_DIALECT_MYSQL)
 	{
-		holder found = tables_key_holder(why->me, text_of(find_row(why, "name", lock), "name"));
+		holder found =
+			sqlite_mysql_key_holder(why->me, text_of(find_row(why, "name", lock), "name"));
 
 		if (answer_locked(why, found, PRINT("the partition key of task %s", why->id)))
 			return true;
@@ -585,7 +586,7 @@ is_key_locked(inquiry *why)
 		return false;
 	if (!why->is_first && is_behind_running(why, "lock_key", "lock key"))
 		return true;
-	return answer_locked(why, tables_key_holder(why->me, key),
+	return answer_locked(why, sqlite_mysql_key_holder(why->me, key),
 						 PRINT("the lock key of task %s", why->id));
 }
 
@@ -594,7 +595,7 @@ is_key_locked(inquiry *why)
 static const char *
 last_failure(inquiry *why)
 {
-	const json_t *row = first_row(tables_failures(why->me, why->name, why->id));
+	const json_t *row = first_row(sqlite_mysql_failures(why->me, why->name, why->id));
 
 	if (row == NULL)
 		return NULL;
@@ -718,7 +719,7 @@ is_in_group(const inquiry *why, const char *group)
 
 	plan.group = group;
 	return plan.table.column[RS_ROLE_GROUP] == NULL ||
-		   first_row(tables_find(why->me, &plan, "", template, why->id)) != NULL;
+		   first_row(sqlite_mysql_find(why->me, &plan, "", template, why->id)) != NULL;
 }
 
 /* Explain the task for each subscription that reads it.  Keep the cause latest in causes[]. */
@@ -735,7 +736,7 @@ find_cause(inquiry *why)
 		each.name = text_of(each.subscription, "name");
 		if (!is_in_group(&asked, text_of(each.subscription, "group")))
 			continue;
-		each.plan = tables_subscription(why->me, each.name);
+		each.plan = sqlite_mysql_subscription(why->me, each.name);
 		if (each.plan == NULL)
 		{
 			each.problem = why->me->db->error;
@@ -761,23 +762,24 @@ answer_json(const char *sentence, const char *cause, const char *remedy)
 }
 
 json_t *
-tables_why(tables *me, const char *queue, const char *id)
+sqlite_mysql_why(sqlite_mysql *me, const char *queue, const char *id)
 {
-	inquiry why = {.me = me, .queue = queue, .plan = tables_queue(me, queue)};
+	inquiry why = {.me = me, .queue = queue, .plan = sqlite_mysql_queue(me, queue)};
 
 	if (why.plan == NULL)
-		return tables_fail(me);
-	why.table_holder = tables_table_holder(me, why.plan);
+		return sqlite_mysql_fail(me);
+	why.table_holder = sqlite_mysql_table_holder(me, why.plan);
 	/* Answer immediately, because reading a locked table may fail. */
 	if (why.table_holder.who != NULL && me->db->driver->dialect == RS_DIALECT_MYSQL)
 		return answer_json("Another session has locked the table, or is altering it. Run the "
 						   "remedy in that session.",
 						   "table_locked", "UNLOCK TABLES");
-	why.subscriptions = tables_query(me, "name,group,dead_letter,paused",
-									 "SELECT name, COALESCE(group_name, name), dead_letter, paused "
-									 "FROM ruststream_subscription WHERE queue = ? ORDER BY name",
-									 queue, NULL);
-	why.workers = tables_workers(me, queue);
+	why.subscriptions =
+		sqlite_mysql_query(me, "name,group,dead_letter,paused",
+						   "SELECT name, COALESCE(group_name, name), dead_letter, paused "
+						   "FROM ruststream_subscription WHERE queue = ? ORDER BY name",
+						   queue, NULL);
+	why.workers = sqlite_mysql_workers(me, queue);
 	read_task(&why, id);
 	find_cause(&why);
 	return answer_json(why.sentence, causes[why.cause].word, why.remedy);

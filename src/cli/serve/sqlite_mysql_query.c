@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * tables_query.c
+ * sqlite_mysql_query.c
  *	  Query SQLite, MySQL and MariaDB, and return the rows as JSON.  Write remedies for the shell.
  *
  *-------------------------------------------------------------------------
  */
 #include "core/template.h"
-#include "cli/serve/tables_query.h"
+#include "cli/serve/sqlite_mysql_query.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -62,7 +62,7 @@ row_json(const char *names, const rs_value *columns)
 }
 
 bool
-tables_begin(tables *me)
+sqlite_mysql_begin(sqlite_mysql *me)
 {
 	/* A locked table must not block the page.  MySQL raises this timeout to a second. */
 	static const char no_wait[] = "SET SESSION lock_wait_timeout = 0";
@@ -86,7 +86,7 @@ tables_begin(tables *me)
 }
 
 json_t *
-tables_end(tables *me, json_t *answer)
+sqlite_mysql_end(sqlite_mysql *me, json_t *answer)
 {
 	if (me->arena.is_exhausted && me->error == NULL)
 		me->error = source_error("out of memory", NULL);
@@ -101,7 +101,7 @@ tables_end(tables *me, json_t *answer)
 }
 
 json_t *
-tables_fail(tables *me)
+sqlite_mysql_fail(sqlite_mysql *me)
 {
 	const char *hint = ruststream_hint(me->db);
 
@@ -115,7 +115,7 @@ tables_fail(tables *me)
 
 /* Keep a value until the end of the question.  Return it, or NULL if memory is exhausted. */
 static json_t *
-keep(tables *me, json_t *value)
+keep(sqlite_mysql *me, json_t *value)
 {
 	if (json_array_append_new(me->results, value) != 0)
 		return NULL;
@@ -123,14 +123,14 @@ keep(tables *me, json_t *value)
 }
 
 static json_t *
-execute(tables *me, const char *names, rs_sql sql, const rs_value *values, int count)
+execute(sqlite_mysql *me, const char *names, rs_sql sql, const rs_value *values, int count)
 {
 	rs_rows rows = {.arena = &me->arena};
 	json_t *result;
 
 	if (me->error != NULL || !rs_check_memory(me->db->session, &me->arena) ||
 		!rs_execute_sql(me->db->session, &rows, sql, values, count))
-		return tables_fail(me);
+		return sqlite_mysql_fail(me);
 	result = json_array();
 	for (int i = 0; i < rows.count; i++)
 		json_array_append_new(result, row_json(names, rows.row[i]));
@@ -138,7 +138,8 @@ execute(tables *me, const char *names, rs_sql sql, const rs_value *values, int c
 }
 
 json_t *
-tables_query(tables *me, const char *names, const char *text, const char *first, const char *second)
+sqlite_mysql_query(sqlite_mysql *me, const char *names, const char *text, const char *first,
+				   const char *second)
 {
 	const rs_value values[] = {rs_text(first), rs_text(second)};
 
@@ -147,7 +148,7 @@ tables_query(tables *me, const char *names, const char *text, const char *first,
 
 /* Render a template.  Return NULL if memory is exhausted. */
 static const char *
-render(tables *me, const rs_plan *plan, const char *template, rs_statement *statement)
+render(sqlite_mysql *me, const rs_plan *plan, const char *template, rs_statement *statement)
 {
 	const char *const pieces[] = {template, NULL};
 	rs_dialect dialect = me->db->driver->dialect;
@@ -161,7 +162,7 @@ render(tables *me, const rs_plan *plan, const char *template, rs_statement *stat
 }
 
 const char *
-tables_render(tables *me, const rs_plan *plan, const char *template)
+sqlite_mysql_render(sqlite_mysql *me, const rs_plan *plan, const char *template)
 {
 	rs_statement statement;
 
@@ -169,8 +170,8 @@ tables_render(tables *me, const rs_plan *plan, const char *template)
 }
 
 json_t *
-tables_find(tables *me, const rs_plan *plan, const char *names, const char *template,
-			const char *id)
+sqlite_mysql_find(sqlite_mysql *me, const rs_plan *plan, const char *names, const char *template,
+				  const char *id)
 {
 	rs_time_text now = me->db->driver->format_time(me->now, false);
 	const char *const values[RS_PARAM_COUNT] = {[RS_PARAM_ID] = id,
@@ -190,7 +191,7 @@ tables_find(tables *me, const rs_plan *plan, const char *names, const char *temp
 
 /* Return an empty plan that lasts until the end of the question.  NULL: out of memory. */
 static rs_plan *
-new_plan(tables *me)
+new_plan(sqlite_mysql *me)
 {
 	kept_plan *kept = rs_alloc(&me->arena, sizeof(kept_plan));
 
@@ -202,7 +203,7 @@ new_plan(tables *me)
 }
 
 rs_plan *
-tables_queue(tables *me, const char *name)
+sqlite_mysql_queue(sqlite_mysql *me, const char *name)
 {
 	rs_plan *plan = new_plan(me);
 
@@ -214,7 +215,7 @@ tables_queue(tables *me, const char *name)
 }
 
 rs_plan *
-tables_subscription(tables *me, const char *name)
+sqlite_mysql_subscription(sqlite_mysql *me, const char *name)
 {
 	rs_plan *plan = new_plan(me);
 
@@ -226,15 +227,16 @@ tables_subscription(tables *me, const char *name)
 }
 
 json_t *
-tables_workers(tables *me, const char *queue)
+sqlite_mysql_workers(sqlite_mysql *me, const char *queue)
 {
 	rs_time_text since = me->db->driver->format_time(me->now - WORKER_SILENCE, false);
 
-	return tables_query(me, "worker,subscription,state,explanation,id,hex_id",
-						"SELECT w.id, w.subscription, w.state, w.explanation, w.task, HEX(w.task)"
-						" FROM ruststream_worker AS w JOIN ruststream_subscription AS s"
-						" ON s.name = w.subscription WHERE s.queue = ? AND w.seen_at >= ?",
-						queue, since.text);
+	return sqlite_mysql_query(
+		me, "worker,subscription,state,explanation,id,hex_id",
+		"SELECT w.id, w.subscription, w.state, w.explanation, w.task, HEX(w.task)"
+		" FROM ruststream_worker AS w JOIN ruststream_subscription AS s"
+		" ON s.name = w.subscription WHERE s.queue = ? AND w.seen_at >= ?",
+		queue, since.text);
 }
 
 #define FAILURES                                                                                   \
@@ -242,14 +244,14 @@ tables_workers(tables *me, const char *queue)
 	" FROM ruststream_failure"
 
 json_t *
-tables_failures(tables *me, const char *name, const char *id)
+sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id)
 {
 	const char *text = FAILURES " WHERE subscription = ? ORDER BY number DESC LIMIT 1000";
 
 	if (id != NULL)
 		text = FAILURES " WHERE subscription = ? AND id = ? ORDER BY number DESC LIMIT 50";
-	return tables_query(me, "count,at,id,attempt,sqlstate,message,detail,hint,worker,duration",
-						text, name, id);
+	return sqlite_mysql_query(
+		me, "count,at,id,attempt,sqlstate,message,detail,hint,worker,duration", text, name, id);
 }
 
 /* The column has the number of the next attempt, unless a delivery with a row lock has ended the
@@ -274,7 +276,7 @@ finished_attempts(const rs_plan *plan, const json_t *task)
 }
 
 void
-tables_describe(const rs_plan *plan, json_t *task, const json_t *failure)
+sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 {
 	json_t *headers =
 		json_loads(text_of(task, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
@@ -299,7 +301,7 @@ tables_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 }
 
 const char *
-tables_shell_quote(tables *me, const char *text)
+sqlite_mysql_shell_quote(sqlite_mysql *me, const char *text)
 {
 	static const char safe[] =
 		"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.:/@";
@@ -320,7 +322,7 @@ tables_shell_quote(tables *me, const char *text)
 }
 
 static const char *
-url_without_password(tables *me)
+url_without_password(sqlite_mysql *me)
 {
 	const char *url = me->url;
 	const char *colon = strchr(url + strcspn(url, "/"), ':');
@@ -336,14 +338,14 @@ url_without_password(tables *me)
 }
 
 const char *
-tables_command(tables *me, const char *verb, const char *name, const char *second)
+sqlite_mysql_command(sqlite_mysql *me, const char *verb, const char *name, const char *second)
 {
 	bool has_dash = name[0] == '-' || (second != NULL && second[0] == '-');
 	const char *line = rs_print(&me->arena, "ruststream %s %s %s%s", verb,
-								tables_shell_quote(me, url_without_password(me)),
-								has_dash ? "-- " : "", tables_shell_quote(me, name));
+								sqlite_mysql_shell_quote(me, url_without_password(me)),
+								has_dash ? "-- " : "", sqlite_mysql_shell_quote(me, name));
 
 	if (line == NULL || second == NULL)
 		return line;
-	return rs_print(&me->arena, "%s %s", line, tables_shell_quote(me, second));
+	return rs_print(&me->arena, "%s %s", line, sqlite_mysql_shell_quote(me, second));
 }

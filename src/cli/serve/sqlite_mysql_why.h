@@ -1,0 +1,15 @@
+/*-------------------------------------------------------------------------
+ *
+ * sqlite_mysql_why.h
+ *	  Explain a task of SQLite, MySQL and MariaDB.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_SQLITE_MYSQL_WHY_H
+#define RUSTSTREAM_SQLITE_MYSQL_WHY_H
+
+#include "cli/serve/sqlite_mysql_query.h"
+
+extern json_t *sqlite_mysql_why(sqlite_mysql *me, const char *queue, const char *id);
+
+#endif /* RUSTSTREAM_SQLITE_MYSQL_WHY_H */
