@@ -4,7 +4,8 @@
  *	  The directory api/drain/: drain and work, which run handlers in the caller's session.
  *
  * drain.c and work.c call rs_deliver as a worker does.  drain_session.c removes what a handler has
- * left in the session, but keeps the caller's own state.
+ * left in the session, but keeps the caller's own state.  A worker outside the server polls
+ * through due.c, and then runs one time slice per call through slice.c.
  *
  *-------------------------------------------------------------------------
  */
@@ -28,6 +29,15 @@ extern void rs_drain_check_subscription(int32 id);
 
 /* Repeat that check for a time slice, and let the session's slot show the subscription. */
 extern void rs_drain_begin_slice(RsEngine *engine);
+
+/* Run the next time slice of a worker's drain.  Return true if the drain has finished. */
+extern bool rs_drain_slice(int32 id, int64 stop_key);
+
+/*
+ * Run one time slice as ruststream.work does.  Return the milliseconds for which the subscription
+ * needs no further one.  Warnings call the subscription by this name.
+ */
+extern int32 rs_work_slice(int32 id, const char *name, NullableDatum stop_key);
 
 /* Return the id of a subscription.  Raise 42501 if the caller may not see its errors. */
 extern int32 rs_drain_find_subscription(const char *name);

@@ -7,8 +7,8 @@
  * The extension has it too, so that these calls still work after a switch to the extension.  It is
  * also useful on servers without workers.
  *
- * ruststream_internal.serve runs a single time slice, for a worker outside the server that polls
- * for due subscriptions itself.
+ * rs_work_slice runs a single time slice, for a worker outside the server that polls for due
+ * subscriptions itself, and then calls ruststream_internal.serve (slice.c).
  *
  *-------------------------------------------------------------------------
  */
@@ -20,15 +20,12 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
 
-#include "access/htup_details.h"
 #include "common/pg_prng.h"
-#include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/memutils.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_serve);
 PG_FUNCTION_INFO_V1(rs_sql_work);
 
 /* Skip a subscription for this long if it cannot deliver. */
@@ -342,41 +339,23 @@ serve_one(void *arg)
 			Min(work->next_poll, TimestampTzPlusMilliseconds(rs_steady_now(), IDLE_WAIT_MSEC));
 }
 
-/*
- * ruststream_internal.serve(subscription, stop_key, INOUT wait_ms): run one time slice, and return
- * how long the subscription needs no further one.  deliver.sql lists the errors.
- */
-Datum
-rs_sql_serve(PG_FUNCTION_ARGS)
+int32
+rs_work_slice(int32 id, const char *name, NullableDatum stop_key)
 {
-	Work work = {.serves_schedules = true, .serves_others = true, .next_poll = DT_NOEND};
-	Datum wait_ms = Int32GetDatum(IDLE_WAIT_MSEC);
-	bool isnull = false;
-	TupleDesc descriptor;
-	const RsRow *row;
-
-	rs_drain_check_call(fcinfo, "work");
-	PreventCommandIfReadOnly("ruststream.work()");
-	if (PG_ARGISNULL(0))
-		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-				errmsg("argument \"%s\" must not be null", "subscription"));
-	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
-		elog(ERROR, "return type must be a row type");
-	work.named =
-		rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
+	Work work = {.named = id,
+				 .serves_schedules = true,
+				 .serves_others = true,
+				 .polled_name = name,
+				 .next_poll = DT_NOEND};
+	const RsRow *row = rs_subscription_row_by_id(id);
+	RsEngine *engine;
 
 	/* The subscription may have been paused since the caller's poll. */
-	row = rs_subscription_row_by_id(work.named);
-	if (row != NULL && is_served(&work, row))
-	{
-		RsEngine *engine = lasting_engine(work.named);
-
-		work.polled_name = text_to_cstring(PG_GETARG_TEXT_PP(0));
-		engine->stop_key = fcinfo->args[1];
-		work.engines = list_make1(engine);
-		rs_drain_run(serve_one, &work, &work.engines);
-		wait_ms = Int32GetDatum(TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll));
-	}
-	PG_RETURN_DATUM(
-		HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), &wait_ms, &isnull)));
+	if (row == NULL || !is_served(&work, row))
+		return IDLE_WAIT_MSEC;
+	engine = lasting_engine(id);
+	engine->stop_key = stop_key;
+	work.engines = list_make1(engine);
+	rs_drain_run(serve_one, &work, &work.engines);
+	return (int32) TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll);
 }

@@ -1,0 +1,74 @@
+/*-------------------------------------------------------------------------
+ *
+ * slice.c
+ *	  The procedures with which a worker outside the server runs SQL handlers for one time slice.
+ *
+ * serve is a time slice of ruststream.work, and drain_slice is one of ruststream.drain.
+ * sql/extension/deliver.sql describes their arguments and errors.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/api/drain/drain.h"
+#include "backend/catalog/catalog.h"
+
+#include "access/htup_details.h"
+#include "funcapi.h"
+#include "miscadmin.h"
+#include "utils/builtins.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_drain_slice);
+PG_FUNCTION_INFO_V1(rs_sql_serve);
+
+/*
+ * Check the arguments of either procedure, and return the id of the subscription.  Store the row
+ * type of the result in *descriptor.
+ */
+static int32
+check_arguments(FunctionCallInfo fcinfo, bool needs_stop_key, TupleDesc *descriptor)
+{
+	if (PG_ARGISNULL(0) || (needs_stop_key && PG_ARGISNULL(1)))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null",
+					   PG_ARGISNULL(0) ? "subscription" : "stop_key"));
+	if (get_call_result_type(fcinfo, NULL, descriptor) != TYPEFUNC_COMPOSITE)
+		elog(ERROR, "return type must be a row type");
+	return rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
+}
+
+/* Return the result of a procedure that has one INOUT parameter. */
+static Datum
+make_result(TupleDesc descriptor, Datum value, bool isnull)
+{
+	return HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), &value, &isnull));
+}
+
+/* ruststream_internal.serve(subscription, stop_key, INOUT wait_ms) */
+Datum
+rs_sql_serve(PG_FUNCTION_ARGS)
+{
+	TupleDesc descriptor;
+	int32 wait_ms;
+	int32 id;
+
+	rs_drain_check_call(fcinfo, "work");
+	PreventCommandIfReadOnly("ruststream.work()");
+	id = check_arguments(fcinfo, /* needs_stop_key */ false, &descriptor);
+	wait_ms = rs_work_slice(id, text_to_cstring(PG_GETARG_TEXT_PP(0)), fcinfo->args[1]);
+	return make_result(descriptor, Int32GetDatum(wait_ms), /* isnull */ false);
+}
+
+/* ruststream_internal.drain_slice(subscription, stop_key, INOUT progress) */
+Datum
+rs_sql_drain_slice(PG_FUNCTION_ARGS)
+{
+	TupleDesc descriptor;
+	bool is_finished;
+	int32 id;
+
+	rs_drain_check_call(fcinfo, "drain");
+	id = check_arguments(fcinfo, /* needs_stop_key */ true, &descriptor);
+	is_finished = rs_drain_slice(id, PG_GETARG_INT64(1));
+	return make_result(descriptor, CStringGetTextDatum("{}"), /* isnull */ is_finished);
+}
