@@ -33,7 +33,7 @@ class Stopped(KeyboardInterrupt):
     """Ends a def.  "except Exception" misses it, and psycopg cancels its running query."""
 
 
-class _MainExecution(Execution):
+class _MainThreadExecution(Execution):
     """A def in the main thread.  _Child.on_signal stops it."""
 
     runner: "_Child"
@@ -90,7 +90,7 @@ class _AsyncExecution(Execution):
         return [each for each in self.programs if each.get_returncode() is None]
 
 
-class _LoopThreads(ThreadPoolExecutor):
+class _TrackingThreadPool(ThreadPoolExecutor):
     """The default executor of a child's loop, which notes each call in its execution."""
 
     def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -102,7 +102,7 @@ class _LoopThreads(ThreadPoolExecutor):
         return call
 
 
-def _noting_program(start: Callable[..., Any]) -> Callable[..., Any]:
+def _track_programs(start: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method of a loop that starts a program, so that the execution notes it."""
 
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -114,7 +114,7 @@ def _noting_program(start: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _read(link: socket.socket) -> Iterator[Any]:
+def _read_messages(link: socket.socket) -> Iterator[Any]:
     """Yield the worker's messages, until it retires this child."""
     received = bytearray()
     with suppress(ConnectionError):
@@ -150,9 +150,9 @@ class _Child(Runner):
 
     def new_loop(self) -> asyncio.AbstractEventLoop:
         loop = super().new_loop()  # The application may have chosen its class.
-        loop.set_default_executor(_LoopThreads())
+        loop.set_default_executor(_TrackingThreadPool())
         for name in "subprocess_exec", "subprocess_shell":
-            setattr(loop, name, _noting_program(getattr(loop, name)))
+            setattr(loop, name, _track_programs(getattr(loop, name)))
         return loop
 
     def run(self, job: Run) -> None:
@@ -161,7 +161,7 @@ class _Child(Runner):
         elif self.is_shared:
             self.start(_ThreadExecution(self, job))
         else:
-            execution = self.executions[job.job] = _MainExecution(self, job)
+            execution = self.executions[job.job] = _MainThreadExecution(self, job)
             escaped = self.run_here(execution)
             processes.kill(self.programs)
             self.end(execution, escaped)
@@ -177,7 +177,7 @@ class _Child(Runner):
 
 def serve(adapter: Adapter, link: socket.socket) -> None:
     """Run the jobs that arrive on a socket, until the worker closes it."""
-    incoming = _read(link)
+    incoming = _read_messages(link)
     settings = next(incoming, None)
     if settings is None:  # The worker is gone.
         return
