@@ -94,7 +94,7 @@ class Adapter(ABC):
     #: If true, the adapter enforces pool_size, and the worker does not.
     has_own_limit = False
 
-    #: The default for the option atomic of a def.
+    #: The default for the option atomic of a synchronous task.
     atomic = False
 
     @abstractmethod

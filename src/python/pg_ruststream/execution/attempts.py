@@ -468,7 +468,7 @@ class Attempt:
     def stop_here(self, error: BaseException) -> None:
         """Raise an error in the handler, from a signal handler in the handler's thread.
 
-        A def keeps its connection, so that its "finally" can still use the database.
+        A synchronous task keeps its connection, so that its "finally" can still use it.
         """
         if not self.is_open:
             return

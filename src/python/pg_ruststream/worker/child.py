@@ -1,7 +1,15 @@
-"""The main function of a child, and the ways in which it interrupts a task.
+"""A child process of the worker, which runs tasks and interrupts them on request.
 
-A child is either shared, or runs one task at a time.  In the latter case, a def runs in
-the main thread, where a signal can interrupt even a system call.
+After a timeout, a cancel or a shutdown, the worker asks the child to stop a task.  Each
+kind of task has a subclass of Execution for that:
+
+- Most children run one task at a time.  A synchronous task then runs in the main thread,
+  where the worker's signal can interrupt even a system call.
+- The shared child runs many tasks in parallel.  A synchronous task then has a thread, in
+  which the child raises an exception.
+- An async task runs on the child's event loop, and is cancelled.
+
+In each case, the child also kills the programs that the task has started.
 """
 
 import asyncio
@@ -30,26 +38,31 @@ _execution: ContextVar["_AsyncExecution | None"] = ContextVar(
 
 
 class Stopped(KeyboardInterrupt):
-    """Ends a def.  "except Exception" misses it, and psycopg cancels its running query."""
+    """The exception that interrupts a synchronous task.
+
+    It is a KeyboardInterrupt, so that "except Exception" does not catch it, and so that
+    psycopg cancels the task's running query.
+    """
 
 
 class _MainThreadExecution(Execution):
-    """A def in the main thread.  _Child.on_signal stops it."""
+    """A synchronous task in the main thread.  _Child.on_signal stops it."""
 
     runner: "_Child"
 
     def on_start(self, attempt: Attempt) -> None:
         super().on_start(attempt)
-        if self.runner.is_signalled:  # The signal has overtaken the job.
+        if self.runner.is_signalled:  # The signal arrived before the task started.
             attempt.stop()
 
     async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
-        # If the worker is gone, the task must not commit.
+        # The ack needs the lease's current token.  The task occupies the thread that reads
+        # messages, so read the reply here.  If the worker is gone, the task must not commit.
         self.runner.receive(next(self.runner.incoming, Token(self.job.job, None)))
 
 
 class _ThreadExecution(Execution):
-    """A def in a thread of the shared child."""
+    """A synchronous task in a thread of the shared child."""
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -58,7 +71,7 @@ class _ThreadExecution(Execution):
 
 
 def _interrupt_thread(thread: threading.Thread) -> None:
-    """Raise Stopped in a thread when it next runs Python code, and end its programs."""
+    """Raise Stopped in a thread when it next runs Python code.  Kill its programs."""
     assert thread.ident and thread.native_id
     programs = processes.started_by(thread.native_id)
     raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -68,7 +81,11 @@ def _interrupt_thread(thread: threading.Thread) -> None:
 
 
 class _AsyncExecution(Execution):
-    """An async def.  Cancelling it would leave its programs and its to_thread running."""
+    """An async task.
+
+    Cancelling a coroutine stops neither its programs nor its calls of asyncio.to_thread.
+    So if the task was stopped, kill the programs, and wait for the calls to return.
+    """
 
     def __init__(self, runner: Runner, job: Run) -> None:
         super().__init__(runner, job)
@@ -91,11 +108,12 @@ class _AsyncExecution(Execution):
 
 
 class _TrackingThreadPool(ThreadPoolExecutor):
-    """The default executor of a child's loop, which notes each call in its execution."""
+    """The threads of asyncio.to_thread.  Records each call in the task's execution."""
 
     def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         call = super().submit(function, *args, **kwargs)
-        # A slow name server has no effects, and is no reason to kill the child.
+        # The worker kills the child if a stopped task waits too long for its calls.  A DNS
+        # lookup can be slow but has no effects, so do not wait for it.
         if (execution := _execution.get()) and function is not socket.getaddrinfo:
             execution.thread_calls.add(call)
             call.add_done_callback(execution.thread_calls.discard)
@@ -103,7 +121,7 @@ class _TrackingThreadPool(ThreadPoolExecutor):
 
 
 def _track_programs(start: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of a loop that starts a program, so that the execution notes it."""
+    """Wrap a loop's method, to record each new program in the task's execution."""
 
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         transport, protocol = await start(*args, **kwargs)
@@ -115,7 +133,7 @@ def _track_programs(start: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _read_messages(link: socket.socket) -> Iterator[Any]:
-    """Yield the worker's messages, until it retires this child."""
+    """Yield the worker's messages, until the worker closes the socket."""
     received = bytearray()
     with suppress(ConnectionError):
         while data := link.recv(65536):
@@ -124,6 +142,8 @@ def _read_messages(link: socket.socket) -> Iterator[Any]:
 
 
 class _Child(Runner):
+    """The runner of a child process, which talks to the worker over a socket."""
+
     def __init__(
         self,
         adapter: Adapter,
@@ -136,12 +156,13 @@ class _Child(Runner):
         self.incoming = incoming
         self.pid = os.getpid()
         self.is_signalled = False
-        self.programs: list[psutil.Process] = []  # of the task that has got the signal
+        self.programs: list[psutil.Process] = []  # of the interrupted task
         self.is_shared = settings.is_shared
         super().__init__(adapter, settings, self.write)
 
     def write(self, message: Any) -> None:
-        if os.getpid() != self.pid:  # A task has forked, and the copy has returned too.
+        # If a task forks, both processes may return from it.  Only the original reports.
+        if os.getpid() != self.pid:
             os._exit(0)
         if isinstance(message, End):
             processes.flush_output()
@@ -167,8 +188,9 @@ class _Child(Runner):
             self.end(execution, escaped)
 
     def on_signal(self, number: int, frame: object) -> None:
+        """Interrupt the running task, because the worker has sent SIGUSR1."""
         self.is_signalled = True
-        # List them now, because the task's cleanup may end their parents.
+        # List the programs now, because the task's cleanup may kill their parents.
         self.programs = processes.descendants(self.pid)
         for execution in self.executions.values():
             if execution.attempt:

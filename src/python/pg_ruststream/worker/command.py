@@ -157,7 +157,7 @@ class Command(Worker):
         has_defs = bool(tasks.finders) or not all(h.has_coroutine for h in known)
         has_async = bool(tasks.finders) or any(h.has_coroutine for h in known)
         has_locks = not all(each.lease for each in self.subscriptions)
-        # Without defs, only the tasks that were separated after a crash run alone.
+        # If all tasks are async, only those that were separated after a crash run alone.
         single = self.concurrency if has_defs and not shares_defs else self.pool_size
         shared = 0
         if has_async or has_locks or shares_defs:

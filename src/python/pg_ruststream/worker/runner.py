@@ -1,4 +1,4 @@
-"""A runner calls the application's code: an async def on a loop, and a def in a thread."""
+"""A runner calls the application's tasks: async ones on a loop, and others in a thread."""
 
 import asyncio
 import inspect
@@ -247,7 +247,7 @@ class Runner:
         self.send(end)
 
     def running_loop(self) -> asyncio.AbstractEventLoop:
-        """Return the loop for async tasks.  A child that runs only defs never has one."""
+        """Return the loop for async tasks.  A child without such tasks never has one."""
         if self.loop is None:
             self.loop = self.new_loop()
             threading.Thread(target=_run_loop, args=[self.loop], daemon=True).start()
@@ -277,7 +277,7 @@ class Runner:
         self.for_threads.put(None)  # End the next thread.
 
     def run_here(self, execution: Execution) -> BaseException | None:
-        """Run a def in this thread.  Return the error that has escaped from its attempt."""
+        """Run a synchronous task in this thread.  Return any error that escapes the attempt."""
 
         def run() -> None:
             with self.adapter.around():
