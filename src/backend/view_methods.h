@@ -4,8 +4,8 @@
  *	  All that the queue's code knows of the views (view/).
  *
  * A subscription of derive or on_change has runs instead of deliveries.  The queue stores it, and
- * lends it workers and counters.  It leaves all else to these methods, and test/walls refuses any
- * other use of the views' code or SQL.
+ * lends it workers and counters.  It leaves all else to these methods, and test/lint/walls refuses
+ * any other use of the views' code or SQL.
  *
  * The library always has the methods, but a database may lack the extension ruststream_derive.  It
  * can be created or dropped at any time, and each method checks that itself.

@@ -1,6 +1,6 @@
 /*
  * The bridge to ruststream_derive.  Only this file and bridge_unsubscribe.sql use objects of that extension
- * (test/walls).
+ * (test/lint/walls).
  *
  * ruststream_derive can be created and dropped at any time, so no object here may depend on it.  The queue reads what
  * it must know from the views below, which are empty without it.  In the other direction, ruststream_derive uses our
