@@ -53,7 +53,7 @@ class Limits:
 
     single: int  # children that run one task at a time
     shared: int  # A second one starts while the first is being replaced.
-    shares_defs: bool
+    uses_threads: bool
     max_memory: int | None  # in megabytes
 
 
@@ -150,7 +150,7 @@ class Children(Executor):
     # Starting
 
     def can_share(self, job: Job) -> bool:
-        return job.has_coroutine or not job.has_lease or self.limits.shares_defs
+        return job.has_coroutine or not job.has_lease or self.limits.uses_threads
 
     def place(self, job: Job) -> bool:
         is_shared = self.can_share(job)

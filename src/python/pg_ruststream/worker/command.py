@@ -150,19 +150,19 @@ class Command(Worker):
         super()._load()
 
     def _limits(self) -> Limits:
-        shares_defs, max_memory = self.options["threads"], self.options["max_memory"]
+        uses_threads, max_memory = self.options["threads"], self.options["max_memory"]
         # A row can name any task, whatever its queue.  A finder can return both kinds.
         known: list[tasks.Handler] = [*tasks.tasks.values()]
         known += [h for s in self.subscriptions if s.lease for h in s.handlers()]
-        has_defs = bool(tasks.finders) or not all(h.has_coroutine for h in known)
+        has_sync = bool(tasks.finders) or not all(h.has_coroutine for h in known)
         has_async = bool(tasks.finders) or any(h.has_coroutine for h in known)
         has_locks = not all(each.lease for each in self.subscriptions)
         # If all tasks are async, only those that were separated after a crash run alone.
-        single = self.concurrency if has_defs and not shares_defs else self.pool_size
+        single = self.concurrency if has_sync and not uses_threads else self.pool_size
         shared = 0
-        if has_async or has_locks or shares_defs:
+        if has_async or has_locks or uses_threads:
             shared = 2 if max_memory else 1
-        return Limits(single, shared, shares_defs, max_memory)
+        return Limits(single, shared, uses_threads, max_memory)
 
     def _most_for_tasks(self) -> tuple[int, int]:
         if not self.zygote:
