@@ -106,4 +106,5 @@ nav:
   - The project:
       - Changes: CHANGELOG.md
       - The source: src/README.md
+      - The source of the views: src/backend/view/README.md
       - Contributing: CONTRIBUTING.md

@@ -9,7 +9,7 @@
  *
  * Three nouns describe the current work.  A claim (RsClaim) takes rows of the queue.  A delivery
  * (RsDelivery) is one attempt to handle one of these rows.  A call (RsCall) passes one delivery, or
- * a batch of them, to the handler.  src/README.md defines form, run and engine.
+ * a batch of them, to the handler.  src/README.md defines form, engine, time slice and leaf.
  *
  * These invariants hold in every form:
  *

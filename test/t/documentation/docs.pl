@@ -30,7 +30,7 @@ sub anchors
 
 my (@broken, @wide);
 foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
-	'docs/{,*/}*.md', 'src/*.md', 'examples/*.md', 'examples/workers/*/*.md')
+	'docs/{,*/}*.md', 'src/{,backend/view/}*.md', 'examples/*.md', 'examples/workers/*/*.md')
 {
 	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
 	{
@@ -47,6 +47,27 @@ foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
 }
 is_deeply(\@broken, [], 'all links between the pages are valid');
 is_deeply(\@wide, [], 'the pages are wrapped at 120 columns');
+
+# The table of a delivery's steps names a function in each of three directories, and a scenario.
+my ($head, $steps) = slurp_file(source_dir() . '/src/README.md') =~ /^(\| step .*)\n.*\n((?:\|.*\n)+)/m
+  or die 'src/README.md has no table of steps';
+my @directories = $head =~ /`(.*?)`/g;
+my $scenarios = slurp_file(source_dir() . '/' . pop @directories);
+my @missing;
+foreach my $step (split /\n/, $steps)
+{
+	my (undef, undef, @cells) = split / *\| */, $step;
+
+	foreach my $directory (@directories)
+	{
+		my ($function, $file) = shift(@cells) =~ /`(.*?)`/g;
+
+		push @missing, "$function in $directory$file"
+		  if slurp_file(source_dir() . "/src/$directory$file") !~ /^(?:CREATE [\w ]+\.)?$function\(/m;
+	}
+	push @missing, grep { $scenarios !~ /^== \Q$_\E$/m } @cells;
+}
+is_deeply(\@missing, [], "the functions and tests of a delivery's steps exist");
 
 my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/{,*/}*.md', 'examples/workers/*/*.md';
 is_deeply(
