@@ -595,8 +595,8 @@ def test_a_child_ends_quietly_if_its_input_ends(db, app, count):
         from pg_ruststream.worker import child
 
         # The input ends before Open, or before the Token that a short lease needs.
-        read = child._read
-        child._read = lambda link: itertools.islice(read(link), {count})
+        read = child._read_messages
+        child._read_messages = lambda link: itertools.islice(read(link), {count})
         queue(lease="5 s")
 
         @task
