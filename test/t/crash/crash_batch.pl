@@ -35,7 +35,7 @@ my @forms = (
 my $crash = RuststreamCrash->new('batch_crash');
 my $node = $crash->node;
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
@@ -47,7 +47,7 @@ sub create_queue
 {
 	my ($queue, $form) = @_;
 
-	ask(<<"SQL");
+	sql(<<"SQL");
 SELECT ruststream.create_queue('$queue', $form);
 CREATE TABLE ${queue}_published (id bigint);
 CREATE TABLE ${queue}_effect (id bigint, attempt integer, UNIQUE (id, attempt));
@@ -86,25 +86,25 @@ SQL
 	wait_for_empty($node, $queue, "$queue: every task ends");
 	# Many first attempts fail on purpose, which status may still show.
 	like(
-		ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
+		sql("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
 		qr/^(running|degraded|failing)$/,
 		"$queue: the subscription is served");
-	ask("SELECT ruststream.pause('$queue')");
+	sql("SELECT ruststream.pause('$queue')");
 	$crash->check_tasks($queue, "${queue}_");
-	is( ask(    "SELECT count(*) FROM ${queue}_effect AS e JOIN ruststream.failure AS f"
+	is( sql(    "SELECT count(*) FROM ${queue}_effect AS e JOIN ruststream.failure AS f"
 			  . " ON f.subscription = '$queue' AND f.id = e.id::text AND f.attempt = e.attempt AND f.sqlstate <> '55R01'"
 		),
 		'0',
 		"$queue: failed attempts have no effect");
 	note "$queue: "
-	  . ask("SELECT format('%s tasks, %s effects, %s failures', (SELECT count(*) FROM ${queue}_published),"
+	  . sql("SELECT format('%s tasks, %s effects, %s failures', (SELECT count(*) FROM ${queue}_published),"
 		  . " (SELECT count(*) FROM ${queue}_effect), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'))"
 	  );
 }
 
 # In the row lock form, a killed delivery leaves no trace.  Each attempt except the last was a
 # failure or a retry.
-is(ask(<<'SQL'), '0', 'locked: each attempt has one effect or one failure, and killed deliveries have neither');
+is(sql(<<'SQL'), '0', 'locked: each attempt has one effect or one failure, and killed deliveries have neither');
 WITH attempt AS (
 	SELECT id, attempt FROM locked_effect
 	UNION ALL SELECT id::bigint, attempt FROM ruststream.failure WHERE subscription = 'locked')

@@ -32,7 +32,7 @@ my @forms = (
 my $crash = RuststreamCrash->new('form_crash');
 my $node = $crash->node;
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
@@ -40,7 +40,7 @@ sub ask
 
 # A trigger records all changes of a row: its claims, the extensions of its lease, and its return to
 # the queue.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE event (
 	n bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
 	queue text, task bigint, what text, attempt integer, locked_until timestamptz, retry_after timestamptz,
@@ -65,7 +65,7 @@ sub create_form
 	my ($form) = @_;
 	my $queue = $form->{queue};
 
-	ask(<<"SQL");
+	sql(<<"SQL");
 SELECT ruststream.create_queue('$queue', $form->{arguments});
 CREATE TRIGGER note AFTER UPDATE ON $queue FOR EACH ROW EXECUTE FUNCTION note();
 CREATE TABLE ${queue}_published (id bigint);
@@ -133,10 +133,10 @@ sub run_form
 	wait_for_empty($node, $queue, "$queue: every task ends");
 	# Many first attempts fail on purpose, which status may still show.
 	like(
-		ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
+		sql("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
 		qr/^(running|degraded|failing)$/,
 		"$queue: the subscription is served");
-	ask("SELECT ruststream.pause('$queue')");
+	sql("SELECT ruststream.pause('$queue')");
 	return;
 }
 
@@ -146,7 +146,7 @@ sub check_effects
 
 	$crash->check_effects($queue, "${queue}_");
 	note "$queue: "
-	  . ask("SELECT string_agg(what || ' ' || n, ', ' ORDER BY what) FROM (SELECT what, count(*) AS n FROM event"
+	  . sql("SELECT string_agg(what || ' ' || n, ', ' ORDER BY what) FROM (SELECT what, count(*) AS n FROM event"
 		  . " WHERE queue = '$queue' GROUP BY what) AS counted");
 	return;
 }
@@ -155,21 +155,21 @@ sub check_attempts
 {
 	my ($queue) = @_;
 
-	is(ask(<<"SQL"), '0', "$queue: each committed claim has counted one attempt, and nothing else has");
+	is(sql(<<"SQL"), '0', "$queue: each committed claim has counted one attempt, and nothing else has");
 SELECT count(*) FROM (
 	SELECT attempt, 1 + count(*) FILTER (WHERE what = 'claimed') OVER (PARTITION BY task ORDER BY n) AS counted
 	FROM event WHERE queue = '$queue') AS e
 WHERE attempt <> counted
 SQL
-	is(ask(<<"SQL"), '0', "$queue: a delivery reports the number of claims, including its own");
+	is(sql(<<"SQL"), '0', "$queue: a delivery reports the number of claims, including its own");
 SELECT count(*) FROM ${queue}_effect AS e
 JOIN (SELECT task, count(*) AS claims FROM event WHERE queue = '$queue' AND what = 'claimed' GROUP BY task) AS c
 	ON c.task = e.id
 WHERE e.attempt <> c.claims
 SQL
-	is(ask("SELECT count(*) FROM ${queue}_effect WHERE attempt = 1 AND id % 3 <> 0"),
+	is(sql("SELECT count(*) FROM ${queue}_effect WHERE attempt = 1 AND id % 3 <> 0"),
 		'0', "$queue: no first attempt that should fail has been acked");
-	cmp_ok(ask("SELECT count(*) FROM ${queue}_effect WHERE attempt > CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END"),
+	cmp_ok(sql("SELECT count(*) FROM ${queue}_effect WHERE attempt > CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END"),
 		'>', 0, "$queue: some deliveries were killed after their claims");
 	return;
 }
@@ -179,7 +179,7 @@ sub check_failures
 {
 	my ($queue) = @_;
 
-	is(ask(<<"SQL"), '0', "$queue: every failure is recorded once, and nothing else");
+	is(sql(<<"SQL"), '0', "$queue: every failure is recorded once, and nothing else");
 WITH failed AS (
 	SELECT r.task::text FROM event AS r
 	WHERE r.queue = '$queue' AND r.what = 'returned' AND r.attempt = 2 AND r.task % 3 = 2),
@@ -202,7 +202,7 @@ sub check_redelivery
 	my ($form) = @_;
 	my $queue = $form->{queue};
 
-	ask(<<"SQL");
+	sql(<<"SQL");
 DROP TABLE IF EXISTS redelivery;
 CREATE TABLE redelivery AS
 SELECT task, died, due, at
@@ -216,9 +216,9 @@ FROM (
 WHERE what = 'claimed' AND due IS NOT NULL
 SQL
 	# Omit the tasks that answer retry(), because that writes nothing in the advisory lock form.
-	cmp_ok(ask('SELECT count(*) FROM redelivery WHERE died AND task % 6 <> 4'),
+	cmp_ok(sql('SELECT count(*) FROM redelivery WHERE died AND task % 6 <> 4'),
 		'>', 0, "$queue: some rows were delivered again after a kill");
-	is(ask("SELECT count(*) FROM redelivery WHERE at < due"), '0', "$queue: no row is delivered before it is due");
+	is(sql("SELECT count(*) FROM redelivery WHERE at < due"), '0', "$queue: no row is delivered before it is due");
 	return;
 }
 

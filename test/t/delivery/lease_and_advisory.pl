@@ -17,13 +17,13 @@ ruststream.crash_restart_delay = 100ms
 max_prepared_transactions = 1
 CONF
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
 }
 
-ask(<<'SQL');
+sql(<<'SQL');
 SELECT ruststream.create_queue('leased', form => 'lease', retention => '0');
 SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'jobs-{id}', retention => '0');
 CREATE TABLE ran (queue text, id text, attempt integer, what text, role name DEFAULT current_user,
@@ -33,7 +33,7 @@ SQL
 # ------------------------------------------------------------------ procedures
 
 # This procedure has two transactions.  The second one fails at the first two attempts.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE ROLE other;
 CREATE PROCEDURE in_steps(job jsonb, d ruststream.delivery) LANGUAGE plpgsql AS $$
 BEGIN
@@ -62,7 +62,7 @@ SQL
 for my $queue ('leased', 'keyed')
 {
 	wait_for_empty($node, $queue, "$queue: all rows end although their procedures commit");
-	is( ask(    "SELECT string_agg(concat_ws(' ', id, attempt, what, role, work_mem), ', ' ORDER BY id, attempt, what)"
+	is( sql(    "SELECT string_agg(concat_ws(' ', id, attempt, what, role, work_mem), ', ' ORDER BY id, attempt, what)"
 			  . " FROM ran WHERE queue = '$queue'"),
 		join(
 			', ',
@@ -73,17 +73,17 @@ for my $queue ('leased', 'keyed')
 			} 1,
 			2),
 		"$queue: committed writes remain, failed ones are undone, and settings are reset");
-	is(ask("SELECT count(*), min(message) FROM ruststream.failure WHERE subscription = '$queue'"),
+	is(sql("SELECT count(*), min(message) FROM ruststream.failure WHERE subscription = '$queue'"),
 		'4|not yet', "$queue: the failures are recorded");
 }
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no advisory lock remains', '0');
-is( ask(    "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND state = 'idle'"
+is( sql(    "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND state = 'idle'"
 		  . " AND application_name NOT IN ('ruststream: keyed', 'ruststream: leased', 'ruststream worker')"),
 	'0',
 	'pg_stat_activity still shows the subscriptions of the workers');
 
 # A procedure returns its outcome in an INOUT argument.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE PROCEDURE answers(job jsonb, INOUT answer ruststream.outcome) LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO ran VALUES (job #>> '{}', '1', 1, 'before');
@@ -102,20 +102,20 @@ for my $queue ('leased', 'keyed')
 		$node,
 		"SELECT retry_after > now() + '50 min' AND attempt = 2 FROM $queue",
 		"$queue: the outcome in the last argument is used");
-	is(ask("SELECT count(*) FROM ran WHERE queue = 'answered $queue'"),
+	is(sql("SELECT count(*) FROM ran WHERE queue = 'answered $queue'"),
 		'2', "$queue: the writes of the procedure remain");
 }
 # A session can also drain such a subscription.
-ask("UPDATE leased SET retry_after = 'epoch'; SELECT ruststream.alter_subscription('leased', workers => 0)");
+sql("UPDATE leased SET retry_after = 'epoch'; SELECT ruststream.alter_subscription('leased', workers => 0)");
 wait_until($node, "SELECT workers = 0 FROM ruststream.stat_subscription WHERE subscription = 'leased'");
-ask("UPDATE leased SET retry_after = 'epoch'");
+sql("UPDATE leased SET retry_after = 'epoch'");
 $node->safe_psql('postgres', "CALL ruststream.drain('leased')");
 wait_for($node, "SELECT retry_after > now() + '50 min' FROM leased", 'leased: a session has drained the row');
-ask("SELECT ruststream.alter_subscription('leased', workers => 1)");
+sql("SELECT ruststream.alter_subscription('leased', workers => 1)");
 
 # -------------------------------------------------- stopped and killed workers
 
-ask(<<'SQL');
+sql(<<'SQL');
 DELETE FROM leased;
 DELETE FROM keyed;
 CREATE FUNCTION slow(job jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
@@ -132,31 +132,31 @@ SQL
 sub start_slow
 {
 	my ($queue) = @_;
-	ask("DELETE FROM ran; INSERT INTO $queue (payload) VALUES ('1')");
+	sql("DELETE FROM ran; INSERT INTO $queue (payload) VALUES ('1')");
 	wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = '$queue'");
-	return ask("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
+	return sql("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
 }
 
 # A process that exits cannot be interrupted any more.  So it runs no SQL, not even to release its row.
 sub expire_lease
 {
-	is(ask('SELECT attempt, locked_until > now() FROM leased'),
+	is(sql('SELECT attempt, locked_until > now() FROM leased'),
 		'2|t', 'leased: the row is still leased after its worker has ended');
-	return ask('UPDATE leased SET locked_until = now()');
+	return sql('UPDATE leased SET locked_until = now()');
 }
 
 for my $queue ('leased', 'keyed')
 {
 	my $pid = start_slow($queue);
-	ask("SELECT pg_terminate_backend($pid, 60000)");
+	sql("SELECT pg_terminate_backend($pid, 60000)");
 	expire_lease() if $queue eq 'leased';
 	wait_for_empty($node, $queue, "$queue: the row of a terminated worker is delivered again");
-	is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = '$queue'"),
+	is(sql("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = '$queue'"),
 		'2', "$queue: the writes of its handler are undone, and the attempt was counted");
 }
 
 # Terminate the worker during the settlement.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE FUNCTION wait_for_key() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_advisory_xact_lock(7);
@@ -169,33 +169,33 @@ SELECT ruststream.alter_subscription('leased', handler => 'quick');
 SQL
 my $holder = $node->background_psql('postgres');
 $holder->query_safe('SELECT pg_advisory_lock(7)');
-ask("DELETE FROM ran; INSERT INTO leased (payload) VALUES ('1')");
+sql("DELETE FROM ran; INSERT INTO leased (payload) VALUES ('1')");
 wait_for(
 	$node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'",
 	'leased: a settlement is running');
-ask("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'"
+sql("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'"
 );
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;
 expire_lease();
 wait_for_empty($node, 'leased', 'leased: the row of a terminated settlement is delivered again');
-is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = 'leased'"),
+is(sql("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = 'leased'"),
 	'2', 'leased: the writes of its handler are undone, and the attempt was counted');
-ask("DROP TRIGGER settles_slowly ON leased; SELECT ruststream.alter_subscription('leased', handler => 'slow')");
+sql("DROP TRIGGER settles_slowly ON leased; SELECT ruststream.alter_subscription('leased', handler => 'slow')");
 
 # Kill the worker.  The keys of its session end with the process, but a lease does not.
 my $pid = start_slow('keyed');
 # A claim does not wait until it is flushed to disk, and a crash can undo a claim that was not
 # flushed.  So flush it.
-ask('CHECKPOINT');
+sql('CHECKPOINT');
 kill 'KILL', $pid;
 wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 wait_for_empty($node, 'keyed', 'keyed: the row of a killed worker is available again');
 $pid = start_slow('leased');
 # A claim does not wait until it is flushed to disk, and a crash can undo a claim that was not
 # flushed.  So flush it.
-ask('CHECKPOINT');
+sql('CHECKPOINT');
 kill 'KILL', $pid;
 wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 expire_lease();
@@ -203,24 +203,24 @@ wait_for_empty($node, 'leased', 'leased: the row is delivered when its lease end
 
 # -------------------------------------------------- default isolation level
 
-ask("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'; SELECT pg_reload_conf()");
+sql("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'; SELECT pg_reload_conf()");
 # When a new session has the setting, the postmaster has also signalled the workers.
 wait_until($node, 'SHOW default_transaction_isolation', 'repeatable read');
-ask("INSERT INTO leased (payload) VALUES ('1')");
+sql("INSERT INTO leased (payload) VALUES ('1')");
 wait_for(
 	$node,
 	"SELECT state = 'broken' AND explanation LIKE 'a lease queue cannot be delivered transactionally at repeatable read%'"
 	  . " FROM ruststream.status WHERE subscription = 'leased'",
 	'leased: the subscription stops at a default level that does not see extended leases');
 # The handler sleeps at the first attempt, so raise the attempt before the row can be claimed.
-ask('UPDATE leased SET attempt = 2');
-ask('ALTER SYSTEM RESET default_transaction_isolation; SELECT pg_reload_conf()');
+sql('UPDATE leased SET attempt = 2');
+sql('ALTER SYSTEM RESET default_transaction_isolation; SELECT pg_reload_conf()');
 wait_for_empty($node, 'leased', 'leased: the subscription resumes when the default level is changed back');
 
 # ------------------------------------------------------------- held keys
 
 # A prepared transaction has no pid.  With partition keys, more rows wait for it than the list of ordering groups holds.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE FUNCTION skip(jsonb) RETURNS void LANGUAGE sql AS '';
 BEGIN;
 SELECT pg_advisory_xact_lock(hashtextextended('held-0', 0));
@@ -231,7 +231,7 @@ for my $has_keys ('false', 'true')
 	my $queue = "held_$has_keys";
 	my ($column, $key) = $has_keys eq 'true' ? (', partition_key', ', 1000 + n') : ('', '');
 
-	is( ask(
+	is( sql(
 			<<"SQL"), 0, "partition_key => $has_keys: drain finds a row behind 999 whose key a prepared transaction holds");
 DO \$\$ BEGIN
 	PERFORM ruststream.create_queue('$queue', 'advisory_lock', partition_key => $has_keys, lock_key => 'held-{priority}', retention => '0');
@@ -242,10 +242,10 @@ CALL ruststream.drain('$queue');
 SELECT count(*) FROM $queue WHERE priority = 1;
 SQL
 }
-ask("ROLLBACK PREPARED 'holder'");
+sql("ROLLBACK PREPARED 'holder'");
 
 # The trigger keeps the first keys from being taken.  A migration gets its lock between two of them.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_advisory_xact_lock_shared(1) WHERE old.partition_key = '1008';
@@ -254,7 +254,7 @@ END $$;
 DELETE FROM held_true WHERE partition_key > '1020';
 CREATE TRIGGER refuse BEFORE UPDATE ON held_true FOR EACH ROW EXECUTE FUNCTION refuse();
 SQL
-my ($gate, $drainer, $migration) = map { $node->open_session('postgres', ask('SELECT current_user')) } 1 .. 3;
+my ($gate, $drainer, $migration) = map { $node->open_session('postgres', sql('SELECT current_user')) } 1 .. 3;
 $gate->do('SELECT pg_advisory_lock(1)');
 for ([ $drainer, "CALL ruststream.drain('held_true')" ], [ $migration, 'ALTER TABLE held_true RENAME TO migrated' ])
 {
@@ -263,7 +263,7 @@ for ([ $drainer, "CALL ruststream.drain('held_true')" ], [ $migration, 'ALTER TA
 }
 $gate->disconnect;
 $migration->pg_result;
-is(eval { $drainer->pg_result; ask('SELECT count(*) FROM migrated') } // $@,
+is(eval { $drainer->pg_result; sql('SELECT count(*) FROM migrated') } // $@,
 	19, 'drain follows a table that is renamed while it passes over keys');
 $_->disconnect for $drainer, $migration;
 
@@ -271,7 +271,7 @@ $_->disconnect for $drainer, $migration;
 
 # Reading such a value needs a snapshot.  A worker that has just read the catalogs has one by
 # chance, so deliver many tasks.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE toasted (queue text);
 SELECT ruststream.create_queue('long_key', partition_key => true, retention => '0'),
 	ruststream.create_queue('long_lock_key', 'advisory_lock', partition_key => true, lock_key => '{partition_key}', retention => '0'),
@@ -291,7 +291,7 @@ CREATE FUNCTION toasted_batch(tasks long_headers[], d ruststream.delivery[]) RET
 	'INSERT INTO toasted SELECT subscription FROM unnest(d)';
 SQL
 my $log_start = -s $node->logfile;
-ask(<<'SQL');
+sql(<<'SQL');
 SELECT ruststream.subscribe('long_key', 'long_key', 'toasted'),
 	ruststream.subscribe('long_lock_key', 'long_lock_key', 'toasted'),
 	ruststream.subscribe('long_group', 'long_group', 'toasted', group_name => '*'),
@@ -303,7 +303,7 @@ unlike(slurp_file($node->logfile, $log_start), qr/toast data/, 'no claim or deli
 # ------------------------------------------------------------- held lock keys
 
 # Another session holds account 1, which has 20,000 rows, and account 2, which has row 100.
-$holder = $node->open_session('postgres', ask('SELECT current_user'));
+$holder = $node->open_session('postgres', sql('SELECT current_user'));
 my $statistics = "FROM pg_stat_user_tables WHERE relname = 'backlog'";
 
 sub hold_backlog
@@ -313,7 +313,7 @@ sub hold_backlog
 	$holder->do(
 		"SELECT pg_advisory_unlock_all(); SELECT pg_advisory_lock(hashtextextended('account-' || n, 0)) FROM generate_series(1, 2) AS n"
 	);
-	ask(<<"SQL");
+	sql(<<"SQL");
 DROP TABLE IF EXISTS backlog, served CASCADE;
 CREATE TABLE backlog (id int PRIMARY KEY, account int, part int) WITH (autovacuum_enabled = false);
 CREATE TABLE served (n serial, id int);
@@ -334,24 +334,24 @@ for my $case (
 	my ($what, @layout) = @$case;
 
 	hold_backlog(@layout);
-	ask("CALL ruststream.drain('backlog'); SELECT pg_stat_force_next_flush()");
-	is(ask('SELECT count(*) FROM served'), 50, "$what: drain delivers 50 tasks behind a held key");
-	cmp_ok(ask("SELECT idx_tup_fetch / 20000 $statistics"),
+	sql("CALL ruststream.drain('backlog'); SELECT pg_stat_force_next_flush()");
+	is(sql('SELECT count(*) FROM served'), 50, "$what: drain delivers 50 tasks behind a held key");
+	cmp_ok(sql("SELECT idx_tup_fetch / 20000 $statistics"),
 		'<', 20, "$what: it reads the rows of that key only a few times");
-	cmp_ok(ask("SELECT idx_scan $statistics"), '<', 20000, "$what: it does not try them one by one");
+	cmp_ok(sql("SELECT idx_scan $statistics"), '<', 20000, "$what: it does not try them one by one");
 }
 
 # A poll scans the index at most twice.
-ask("SELECT pg_stat_reset_single_table_counters('backlog'::regclass), ruststream.alter_subscription('backlog', workers => 1)"
+sql("SELECT pg_stat_reset_single_table_counters('backlog'::regclass), ruststream.alter_subscription('backlog', workers => 1)"
 );
 wait_until($node, "SELECT idx_scan >= 80 $statistics");
-cmp_ok(ask("SELECT idx_tup_fetch / 20000.0 / idx_scan $statistics"),
+cmp_ok(sql("SELECT idx_tup_fetch / 20000.0 / idx_scan $statistics"),
 	'<', 0.1, 'most polls of an idle worker do not read those rows');
-ask('INSERT INTO backlog VALUES (0, 3), (20100, 3)');
+sql('INSERT INTO backlog VALUES (0, 3), (20100, 3)');
 wait_for($node, 'SELECT count(*) FROM served', 'the worker finds new rows on both sides of them', 52);
 
 # The handler of row 20101 waits until account 2 is free, and the worker then finds row 20102 behind the passed rows.
-ask(<<'SQL');
+sql(<<'SQL');
 TRUNCATE served;
 CREATE OR REPLACE FUNCTION serve(task backlog) RETURNS void LANGUAGE sql AS $$
 	SELECT pg_advisory_xact_lock(hashtextextended('account-2', 0)) WHERE task.id = 20101;
@@ -367,18 +367,18 @@ wait_for(
 	"SELECT (array_agg(id ORDER BY n))[:6] FROM served",
 	'the rows of a released key run in order',
 	'{20101,100,20102,1,2,3}');
-ask('DROP TABLE backlog CASCADE');
+sql('DROP TABLE backlog CASCADE');
 
 # ------------------------------------------------------------------ migrations
 
 # The handler of row 2 waits until ALTER TABLE waits for the queue.  So the migration runs as soon as
 # the handler's transaction ends, which is before a settlement in a separate transaction.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE SCHEMA migrated;
 CREATE TABLE migrated.ran (id text);
 CREATE FUNCTION migrated.audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM OLD.word; RETURN OLD; END';
 SQL
-($gate, $migration) = map { $node->open_session('postgres', ask('SELECT current_user')) } 1 .. 2;
+($gate, $migration) = map { $node->open_session('postgres', sql('SELECT current_user')) } 1 .. 2;
 my $lease = q{locked_until_column => 'locked_until'};
 my $key = q{lock_key => 'migrated-{id}'};
 my $word = 'ALTER word TYPE text';
@@ -391,7 +391,7 @@ for my $case (
 	my ($what, $form, $settings, $outcome, $change, $expected) = @$case;
 
 	$gate->do('SELECT pg_advisory_lock(5)');
-	ask(<<"SQL");
+	sql(<<"SQL");
 CREATE TABLE migrated.jobs (id int PRIMARY KEY, word varchar(3), attempt int DEFAULT 1, locked_until timestamptz,
 	processed_at timestamptz, outcome text);
 CREATE TRIGGER audit BEFORE DELETE ON migrated.jobs FOR EACH ROW EXECUTE FUNCTION migrated.audit();
@@ -424,11 +424,11 @@ SQL
 	my $failures = "SELECT string_agg(message, ', ') FROM ruststream.failure WHERE subscription = 'migrated'"
 	  . " AND message <> 'the handler returned dead_letter'";
 	wait_until($node, "SELECT NOT EXISTS (SELECT FROM migrated.jobs WHERE outcome IS NULL) OR ($failures) IS NOT NULL");
-	is( ask("SELECT (SELECT string_agg(id, ',' ORDER BY id) FROM migrated.ran),
+	is( sql("SELECT (SELECT string_agg(id, ',' ORDER BY id) FROM migrated.ran),
 			(SELECT string_agg(id::text, ',' ORDER BY id) FROM migrated.jobs WHERE outcome = 'dead'), ($failures)"),
 		"$expected|",
 		"no delivery fails if a migration changes $what");
-	ask("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs CASCADE; TRUNCATE migrated.ran");
+	sql("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs CASCADE; TRUNCATE migrated.ran");
 }
 $_->disconnect for $gate, $migration;
 

@@ -12,7 +12,7 @@ use Test::More;
 
 my $node = new_node('plans', conf => 'autovacuum = off');
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
@@ -22,7 +22,7 @@ sub ask
 sub pages
 {
 	my ($queue) = @_;
-	return ask('SELECT heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit'
+	return sql('SELECT heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit'
 		  . " FROM pg_statio_user_tables WHERE relname = '$queue'");
 }
 
@@ -44,7 +44,7 @@ foreach my $queue (sort keys %queues)
 	my $array = $queues{$queue}{batch} ? '[]' : '';
 	my $setting = $queues{$queue}{batch} ? ', batch_size => 5, transactional => false' : '';
 
-	ask(<<"SQL");
+	sql(<<"SQL");
 CREATE TABLE $queue (id bigint NOT NULL GENERATED ALWAYS AS IDENTITY, priority integer NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 	attempt integer, $queues{$queue}{column} payload text);
 CREATE INDEX ON $queue (priority, retry_after, id);
@@ -53,19 +53,19 @@ SELECT ruststream.attach_queue('$queue', 'id', priority_column => 'priority', re
 	attempt_column => 'attempt', payload_column => 'payload'$queues{$queue}{attach}, delete_finished => true);
 CREATE FUNCTION $queue($queue$array) RETURNS void LANGUAGE sql AS '';
 SQL
-	ask("VACUUM (ANALYZE) $queue");
-	ask("SELECT ruststream.subscribe('$queue', '$queue', '$queue'$setting)");
+	sql("VACUUM (ANALYZE) $queue");
+	sql("SELECT ruststream.subscribe('$queue', '$queue', '$queue'$setting)");
 	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 	# Deliver one row, so that its settlement is planned, too.
-	ask("INSERT INTO $queue (payload) VALUES ('1')");
+	sql("INSERT INTO $queue (payload) VALUES ('1')");
 	wait_until_empty($node, $queue);
 
 	# Flush the statistics, because the session could otherwise report its pages during the measurement.
-	ask(    "INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 20000) AS i;"
+	sql(    "INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 20000) AS i;"
 		  . ' SELECT pg_stat_force_next_flush()');
 	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 	my $before = pages($queue);
-	ask("INSERT INTO $queue (payload) SELECT i FROM generate_series(1, 50) AS i");
+	sql("INSERT INTO $queue (payload) SELECT i FROM generate_series(1, 50) AS i");
 	# Use the counter, because a query of the table would also read pages.
 	wait_for(
 		$node,
@@ -82,7 +82,7 @@ SQL
 
 # A policy hides the first rows from the claim, which waits at the first one.  The delivery must see
 # all rows of its snapshot, also in a trigger that runs during the settlement.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE ROLE held_owner LOGIN;
 CREATE SCHEMA held AUTHORIZATION held_owner;
 SET SESSION AUTHORIZATION held_owner;
@@ -115,9 +115,9 @@ SQL
 	my $gate = $node->background_psql('postgres');
 
 	$gate->query_safe('SELECT pg_advisory_lock(36)');
-	ask("SET SESSION AUTHORIZATION held_owner; SELECT ruststream.subscribe('held', 'held.held', 'held.handle')");
+	sql("SET SESSION AUTHORIZATION held_owner; SELECT ruststream.subscribe('held', 'held.held', 'held.handle')");
 	wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
-	ask('DELETE FROM held.held WHERE id <= 900');
+	sql('DELETE FROM held.held WHERE id <= 900');
 	$gate->query_safe('SELECT pg_advisory_unlock(36)');
 	$gate->quit;
 	wait_for(

@@ -11,9 +11,9 @@ use Test::More;
 my $node = new_node('derive_bounds', views => 1, conf => 'client_min_messages = error');
 need_failpoints($node);
 
-sub ask { return $node->safe_psql('postgres', $_[0]); }
-sub stat_of { return ask("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
-sub stale_rows { return ask("SELECT count(*) FROM (TABLE $_[0]_query EXCEPT TABLE $_[0]) AS stale"); }
+sub sql { return $node->safe_psql('postgres', $_[0]); }
+sub stat_of { return sql("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
+sub stale_rows { return sql("SELECT count(*) FROM (TABLE $_[0]_query EXCEPT TABLE $_[0]) AS stale"); }
 
 # Handle a change in batches of at most $keys keys.  Without page_time, the first run does not choose the whole view,
 # just as if that took long.
@@ -21,7 +21,7 @@ sub handle
 {
 	my ($target, $keys, $change) = @_;
 
-	return ask(<<"SQL");
+	return sql(<<"SQL");
 UPDATE ruststream_internal.progress SET page_time = 0, batch_keys = 5, fallback_at = DEFAULT;
 SELECT ruststream.reset_stats(), setval('ranked', 1);
 $change;
@@ -32,7 +32,7 @@ SQL
 
 # ---------------------------------------------------------------------- each batch ranks a league again
 
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE SEQUENCE ranked;
 CREATE FUNCTION counted(n int) RETURNS int LANGUAGE plpgsql IMMUTABLE COST 1 AS
 	$$BEGIN RETURN n + 0 * nextval('public.ranked'); END$$;
@@ -53,29 +53,29 @@ CREATE TRIGGER stall AFTER INSERT ON standing FOR EACH ROW WHEN (NEW.league = 10
 CALL ruststream.drain('standing');
 ANALYZE standing;
 SQL
-is(ask(q{SELECT relative_cost FROM ruststream.sources WHERE source = 'score'::regclass}),
+is(sql(q{SELECT relative_cost FROM ruststream.sources WHERE source = 'score'::regclass}),
 	1, 'the estimate counts the league once for each of its keys');
 
 # All batches would rank as many rows as 100 computations.
 handle('standing', 2, 'UPDATE score SET points = 1 WHERE league = 3 AND player = 2000');
-cmp_ok(ask('SELECT last_value / 20000.0 FROM ranked'), '<', 10, 'one score costs a few computations of the view');
+cmp_ok(sql('SELECT last_value / 20000.0 FROM ranked'), '<', 10, 'one score costs a few computations of the view');
 is( stat_of('standing', 'full_refreshes, last_full_refresh_reason'),
 	'1|the incremental run was too slow',
 	'a refresh has replaced the batches');
 is(stale_rows('standing'), 0, 'it has written their keys');
-is(ask('SELECT slow_runs FROM ruststream_internal.progress'), 0, 'it was no fallback, which new changes cannot pass');
+is(sql('SELECT slow_runs FROM ruststream_internal.progress'), 0, 'it was no fallback, which new changes cannot pass');
 
 handle('standing', 2, q{UPDATE player SET name = 'new' WHERE id = 1});
 is(stat_of('standing', 'full_refreshes, rows_written'), '0|10', 'a few batches are not replaced');
 
 # The range of this league fails, and lets the same keys wait again.
-ask('ALTER TABLE standing ADD CHECK (points > 0); UPDATE ruststream_internal.progress SET whole_time = 0');
+sql('ALTER TABLE standing ADD CHECK (points > 0); UPDATE ruststream_internal.progress SET whole_time = 0');
 handle('standing', 2, 'UPDATE score SET points = 0 WHERE league = 4 AND player = 2000');
 is(stat_of('standing', 'full_refreshes'), 1, 'a key that fails causes no further refresh');
 is(stale_rows('standing'), 1, 'and holds up no other key');
 
 # The view itself fails.  Batches of a few keys would rank the league once per key, as much as 250 computations.
-ask(<<'SQL');
+sql(<<'SQL');
 INSERT INTO player SELECT i, i FROM generate_series(2001, 5000) AS i;
 CREATE TABLE result AS SELECT league, id AS player, 10 * id AS points FROM generate_series(1, 20) AS league, player
 	ORDER BY 1, 2;
@@ -91,14 +91,14 @@ ANALYZE ratio;
 UPDATE ruststream_internal.progress SET whole_time = 0;
 SQL
 handle('ratio', 10000, 'UPDATE result SET points = 0 WHERE league = 2 AND player = 5000');
-my $computations = ask('SELECT last_value / 100000 FROM ranked');
+my $computations = sql('SELECT last_value / 100000 FROM ranked');
 cmp_ok($computations, '<', 80, 'a failing row costs a few computations for each halving');
 note "$computations computations";
-is(ask('SELECT player FROM ratio WHERE league = 2 AND place <> 5000 - player'), 5000, 'all other keys have arrived');
+is(sql('SELECT player FROM ratio WHERE league = 2 AND place <> 5000 - player'), 5000, 'all other keys have arrived');
 
 # ---------------------------------------------------------------------- a rank that is joined to a group's total
 
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE finish (race int, club int, runner int, seconds int NOT NULL, PRIMARY KEY (race, club, runner));
 INSERT INTO finish SELECT i / 100, i % 7, i % 100, 1000 + i * 7919 % 997 FROM generate_series(0, 4999) AS i;
 ANALYZE finish;
@@ -109,16 +109,16 @@ SELECT ruststream.derive('podium', 'podium_query', key => '{race, club, runner}'
 CALL ruststream.drain('podium');
 SQL
 handle('podium', 2, 'INSERT INTO finish VALUES (7, 3, 100, 1)');
-is(ask('SELECT last_value - 1 FROM ranked'), 101,
+is(sql('SELECT last_value - 1 FROM ranked'), 101,
 	'a key below the partition ranks one race once, even in tiny batches');
 is(stale_rows('podium'), 0, 'the places and the total have arrived');
-cmp_ok(ask(q{SELECT relative_cost FROM ruststream.explain('podium_query', '{race, club, runner}')}),
+cmp_ok(sql(q{SELECT relative_cost FROM ruststream.explain('podium_query', '{race, club, runner}')}),
 	'<', 0.5, 'explain predicts a part of a refresh');
 
 # ---------------------------------------------------------------------- fan-outs
 
 # The keys become expensive after the view was measured.  No index of the source gives it ranges.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE FUNCTION toil(steps int, id int) RETURNS numeric LANGUAGE plpgsql IMMUTABLE AS
 	'BEGIN RETURN sum(sqrt(n::numeric)) FROM generate_series(1, steps) AS n; END';
 CREATE TABLE brand (brand int PRIMARY KEY, steps int);
@@ -134,12 +134,12 @@ for my $case ([ 0, 'a small fan-out' ], [ 1, 'a large fan-out' ])
 {
 	my ($brand, $name) = @$case;
 
-	ask('UPDATE ruststream_internal.progress SET whole_time = 0');
+	sql('UPDATE ruststream_internal.progress SET whole_time = 0');
 	handle('offer', 10000, "UPDATE brand SET steps = 2000 WHERE brand = $brand");
 	is( stat_of('offer', 'full_refreshes, last_full_refresh_reason, runs < 10'),
 		'1|the incremental run was too slow|t',
 		"the whole view replaces the batches of $name");
-	is(ask("SELECT bool_and(toil IS NOT NULL) FROM offer JOIN item USING (id) WHERE brand = $brand"),
+	is(sql("SELECT bool_and(toil IS NOT NULL) FROM offer JOIN item USING (id) WHERE brand = $brand"),
 		't', 'and writes their keys');
 }
 

@@ -13,7 +13,7 @@ my $page = slurp_file(source_dir() . '/docs/evaluation/beside-ruststream-sqlx.md
 my ($recipe) = $page =~ /^```sql\n(.*?)^```$/msg;
 my $node = new_node('beside');
 
-sub ask { return $node->safe_psql('postgres', $_[0]); }
+sub sql { return $node->safe_psql('postgres', $_[0]); }
 
 # The crate's statements: the claim from a group, and the group lock and the first row of a FIFO group.
 my $claim = <<'SQL';
@@ -28,8 +28,8 @@ SELECT id FROM jobs WHERE id = (SELECT id FROM jobs WHERE group_name = $1 AND pr
 	AND retry_after <= $2 FOR UPDATE SKIP LOCKED;
 SQL
 
-ask($recipe);
-ask(<<'SQL');
+sql($recipe);
+sql(<<'SQL');
 CREATE TABLE done (number serial, id bigint, payload jsonb, the_crate_sees text);
 CREATE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -44,34 +44,34 @@ SELECT ruststream.publish('jobs', '4', 'mail', delay => '1 hour');
 SELECT ruststream.publish('jobs', '5', 'other');
 INSERT INTO jobs (group_name, payload, retry_after) VALUES ('mail', '6', now() - interval '1 hour');
 SQL
-is(ask("$claim EXECUTE claim('mail', now(), 10)"), "3\n6\n1\n2", 'the crate gets all tasks that are due, in order');
-ask("CALL ruststream.drain('mail', 1)");
-is(ask('SELECT id FROM done'), '3', 'the extension starts with the same task');
+is(sql("$claim EXECUTE claim('mail', now(), 10)"), "3\n6\n1\n2", 'the crate gets all tasks that are due, in order');
+sql("CALL ruststream.drain('mail', 1)");
+is(sql('SELECT id FROM done'), '3', 'the extension starts with the same task');
 
 # With the index of create_queue, neither the crate nor the extension sorts or scans the table.
-is( ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND pg_get_expr(indpred, indrelid) = '(processed_at IS NULL)'"
+is( sql("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND pg_get_expr(indpred, indrelid) = '(processed_at IS NULL)'"
 	),
 	'1',
 	'both sides share one index');
-my $plan = ask("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE claim('mail', now(), 10)");
+my $plan = sql("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE claim('mail', now(), 10)");
 like($plan, qr/Index Scan using jobs_group/, 'the crate uses this index') or diag($plan);
 unlike($plan, qr/Sort/, 'the crate does not sort');
-ask('INSERT INTO jobs (group_name, payload) SELECT \'bulk\', \'0\' FROM generate_series(1, 10000)');
+sql('INSERT INTO jobs (group_name, payload) SELECT \'bulk\', \'0\' FROM generate_series(1, 10000)');
 # The earlier sessions report their scans when they exit.
 poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'client backend'")
   or die 'the earlier sessions do not exit';
-my $scans = ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'");
+my $scans = sql("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'");
 
 # While the crate processes a task, the extension delivers the others, and vice versa.
 my $crate = $node->background_psql('postgres');
 $crate->query_safe("$claim BEGIN");
 is($crate->query_safe("EXECUTE claim('mail', now(), 1)"), '6', 'the crate is processing a task');
-ask("CALL ruststream.drain('mail')");
-is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
+sql("CALL ruststream.drain('mail')");
+is(sql('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
 	'3 1 2', 'the extension delivers the other tasks');
 $crate->query_safe("UPDATE jobs SET retry_after = now(), attempt = attempt + 1 WHERE id = 6");
 $crate->query_safe('COMMIT');
-ask(<<"SQL");
+sql(<<"SQL");
 CREATE OR REPLACE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
 	INSERT INTO done (id, payload, the_crate_sees) VALUES (delivery.id::bigint, payload, 'attempt ' || delivery.attempt
@@ -79,33 +79,33 @@ BEGIN
 			ORDER BY priority, retry_after, id FOR UPDATE SKIP LOCKED'));
 END \$\$;
 SQL
-ask("CALL ruststream.drain('mail')");
-is(ask('SELECT the_crate_sees FROM done WHERE id = 6'),
+sql("CALL ruststream.drain('mail')");
+is(sql('SELECT the_crate_sees FROM done WHERE id = 6'),
 	'attempt 2, 0', 'the extension delivers a task that the crate has returned, and the crate skips it meanwhile');
-is(ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"),
+is(sql("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"),
 	$scans, 'the extension uses this index as well');
-is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk' AND processed_at IS NULL"),
+is(sql("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk' AND processed_at IS NULL"),
 	'4 5', 'the remaining tasks are not due or have another group');
 
 # FIFO groups: only one task at a time, whether the crate or the extension processes it.
-ask('DROP TABLE jobs');
-ask($recipe =~ s/groups => true/groups => true, fifo => true/r);
-ask("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0)");
-ask("SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(1, 3) AS i");
-ask('TRUNCATE done');
+sql('DROP TABLE jobs');
+sql($recipe =~ s/groups => true/groups => true, fifo => true/r);
+sql("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0)");
+sql("SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(1, 3) AS i");
+sql('TRUNCATE done');
 $crate->query_safe("DEALLOCATE ALL; $claim_head BEGIN");
 is($crate->query_safe("EXECUTE group_lock('mail')"), 't', 'the crate takes the group lock of a group');
 is($crate->query_safe("EXECUTE claim('mail', now())"), '1', 'the crate takes the first row of the group');
-ask("CALL ruststream.drain('mail')");
-is(ask('SELECT count(*) FROM done'), '0', 'the extension delivers nothing from the group meanwhile');
+sql("CALL ruststream.drain('mail')");
+is(sql('SELECT count(*) FROM done'), '0', 'the extension delivers nothing from the group meanwhile');
 $crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 1');
 $crate->query_safe('COMMIT');
-ask("CALL ruststream.drain('mail')");
-is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
+sql("CALL ruststream.drain('mail')");
+is(sql('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
 	'2 3', 'afterwards the extension delivers the next rows');
 
 # Outcomes: the crate knows only processed_at.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE FUNCTION reject(jsonb) RETURNS ruststream.outcome RETURN ruststream.dead_letter();
 SELECT ruststream.alter_subscription('mail', handler => 'reject');
 SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(4, 6) AS i;
@@ -114,13 +114,13 @@ SELECT ruststream.cancel('jobs', 5);
 SQL
 is($crate->query_safe("EXECUTE claim('mail', now())"), '6', 'the crate skips dead and cancelled tasks');
 $crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 6');
-is(ask("SELECT cause FROM ruststream.why('jobs', '6')"), 'completed', 'a task that the crate has ended is completed');
-ask("UPDATE jobs SET processed_at = now() - interval '2 days'; CALL ruststream.drain('mail')");
-is(ask('SELECT id, outcome FROM jobs'), '4|dead', "the crate's rows expire too, and only the dead task stays");
-ask("SELECT ruststream.redrive('jobs')");
+is(sql("SELECT cause FROM ruststream.why('jobs', '6')"), 'completed', 'a task that the crate has ended is completed');
+sql("UPDATE jobs SET processed_at = now() - interval '2 days'; CALL ruststream.drain('mail')");
+is(sql('SELECT id, outcome FROM jobs'), '4|dead', "the crate's rows expire too, and only the dead task stays");
+sql("SELECT ruststream.redrive('jobs')");
 is($crate->query_safe("EXECUTE claim('mail', now())"), '4', 'the crate gets a redriven task');
 $crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 4');
-is(ask("SELECT ruststream.redrive('jobs')"), '0', 'it is not dead after the crate has ended it');
+is(sql("SELECT ruststream.redrive('jobs')"), '0', 'it is not dead after the crate has ended it');
 
 # Return the statements that the crate uses for a struct: the search for one task, the steps that reserve the task with
 # the id 1, and the steps that finish that task.
@@ -159,7 +159,7 @@ sub deliver_beside
 	my ($table) = $struct =~ /table = "(\w+)"/;
 	my ($search, $reserve, $finish) = statements_of($table, $struct);
 
-	$node->safe_psql('postgres', <<"SQL");
+	sql(<<"SQL");
 $queue
 TRUNCATE done;
 CREATE OR REPLACE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE sql AS \$\$
@@ -170,16 +170,16 @@ SELECT ruststream.publish('$table', to_jsonb(i), 'mail') FROM generate_series(1,
 SQL
 	$crate->query_safe("BEGIN; $search") eq '1' or die 'the crate does not find the first task';
 	$crate->query_safe($reserve);
-	$node->safe_psql('postgres', "CALL ruststream.drain('mail')");
+	sql("CALL ruststream.drain('mail')");
 	$crate->query_safe($finish);
-	$node->safe_psql('postgres', "CALL ruststream.drain('mail'); DROP TABLE $table");
-	return $node->safe_psql('postgres', 'SELECT id, the_crate_sees FROM done ORDER BY number');
+	sql("CALL ruststream.drain('mail'); DROP TABLE $table");
+	return sql('SELECT id, the_crate_sees FROM done ORDER BY number');
 }
 
 # The three forms.  The page's SQL configures the extension, and the page's struct selects the crate's statements.
 my %queue = $page =~ /^### (\N+)\n.*?^```sql\n(.*?)^```$/msg;
 my %struct = $page =~ /^### (\N+)\n.*?^```rust\n(.*?)^```$/msg;
-$node->safe_psql('postgres', 'DROP TABLE jobs');
+sql('DROP TABLE jobs');
 foreach my $form ('Row lock', 'Lease', 'Advisory lock')
 {
 	is(deliver_beside($queue{$form}, $struct{$form}), '2|0', "$form: each side skips the task that the other runs");

@@ -16,7 +16,7 @@ my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 my $claim = q{SELECT payload FROM ruststream.claim('outside') AS c, ruststream.settle('outside', c.id)};
 
-sub sql
+sub ask_as
 {
 	my ($role, $database, $sql) = @_;
 	return RuststreamNode::rows_of($node->open_session($database, $role), $sql);
@@ -24,7 +24,7 @@ sub sql
 
 sub error_of
 {
-	return eval { sql(@_); 'no error' } // $@;
+	return eval { ask_as(@_); 'no error' } // $@;
 }
 
 sub shell
@@ -41,8 +41,8 @@ sub handled
 {
 	my ($role, $database, $statements) = @_;
 
-	sql($role, $database, $_) for $statements, "SELECT ruststream.run_pending('index')";
-	return sql(
+	ask_as($role, $database, $_) for $statements, "SELECT ruststream.run_pending('index')";
+	return ask_as(
 		$role, $database,
 		q{SELECT string_agg(DISTINCT id::text, ' '), min(zone), (SELECT state FROM ruststream.status WHERE subscription = 'index')
 		FROM "My shop".seen});
@@ -52,15 +52,15 @@ sub create_database
 {
 	my ($name, $owner) = @_;
 
-	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner STRATEGY file_copy");
-	sql($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
+	ask_as($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner STRATEGY file_copy");
+	ask_as($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
 	return;
 }
 
 # Return all stored definitions, without the values that belong to one database or role.
 sub stored
 {
-	return sql($superuser, $_[0], <<'SQL');
+	return ask_as($superuser, $_[0], <<'SQL');
 SELECT (to_jsonb(q) - 'column_numbers')::text FROM ruststream_internal.queue AS q
 UNION ALL
 SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, database, catalog, system_identifier}'::text[]
@@ -79,9 +79,9 @@ ORDER BY 1
 SQL
 }
 
-sql($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN; CREATE ROLE other LOGIN');
+ask_as($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN; CREATE ROLE other LOGIN');
 create_database('shop', 'app');
-sql('app', 'shop', <<'SQL');
+ask_as('app', 'shop', <<'SQL');
 CREATE SCHEMA "My shop";
 CREATE TABLE "My shop".item (gone int, id int PRIMARY KEY, stock int, "it's" text);
 ALTER TABLE "My shop".item DROP gone;
@@ -99,7 +99,7 @@ SELECT ruststream.create_queue('"My shop".jobs', partition_key => true, isolatio
 SELECT ruststream.create_queue('"My shop".leased', 'lease', groups => true, fifo => true, payload_type => 'text');
 SELECT ruststream.create_queue('"My shop".locked', 'advisory_lock', lock_key => 'it''s\{id}');
 SQL
-sql('app', 'shop', $create_queues . <<'SQL');
+ask_as('app', 'shop', $create_queues . <<'SQL');
 SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent');
 SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
 CREATE FUNCTION "My shop".handle_all("My shop".leased[]) RETURNS void LANGUAGE sql AS '';
@@ -131,13 +131,13 @@ my $original = stored('shop');
 # ------------------------------------------------------------------------ dumps
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
-is( sql('app',
+is( ask_as('app',
 		'shop',
 		"SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
 		  . " WHERE has_table_privilege(c.oid, 'SELECT')"),
 	'3|0',
 	'the owner may read all dumped tables, and none has row-level security');
-is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
+is(ask_as('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
 SELECT relname FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
 		OR has_any_column_privilege(oid, 'INSERT, UPDATE, REFERENCES, SELECT WITH GRANT OPTION')
@@ -147,9 +147,9 @@ like(
 	error_of('other', 'shop', 'TABLE ruststream_internal.subscription'),
 	qr/permission denied/,
 	'other roles cannot read them');
-is(sql('other', 'shop', 'SELECT ruststream.definitions()'), '', 'a role gets no definitions of another role');
+is(ask_as('other', 'shop', 'SELECT ruststream.definitions()'), '', 'a role gets no definitions of another role');
 unlike(
-	sql($superuser, 'shop', 'SELECT ruststream.definitions()'),
+	ask_as($superuser, 'shop', 'SELECT ruststream.definitions()'),
 	qr/subscribe|on_change|schedule/,
 	'a superuser gets no statement that would take over a subscription');
 
@@ -158,7 +158,7 @@ unlike(
 create_database('new_shop', 'heir');
 shell('heir', $restore, 'another role restores the dump, and runs the definitions');
 is(stored('new_shop'), $original, 'the restored database has the same definitions');
-is(sql('heir', 'new_shop', $claim), '1', 'the restored task is delivered');
+is(ask_as('heir', 'new_shop', $claim), '1', 'the restored task is delivered');
 is(handled('heir', 'new_shop', 'INSERT INTO "My shop".item VALUES (2)'),
 	'2|Asia/Tokyo|workers_off', 'new changes are handled with the stored settings');
 
@@ -168,10 +168,10 @@ shell(
 	"pg_dump --schema-only --format=custom --file=schema.dump shop\n" . $restore =~ s/shop\.dump/schema.dump/gr =~
 	  s/new_shop/empty_shop/gr =~ s/^psql.*//mr,
 	'the owner dumps and restores only the schema');
-like(sql('app', 'empty_shop', $create_queues . q{SELECT ruststream.publish('"My shop".jobs', '1')}),
+like(ask_as('app', 'empty_shop', $create_queues . q{SELECT ruststream.publish('"My shop".jobs', '1')}),
 	qr/^\d+$/, 'create_queue attaches the restored tables');
 my $definitions = slurp_file("$directory/definitions.sql");
-sql('app', 'empty_shop', $definitions);
+ask_as('app', 'empty_shop', $definitions);
 is(stored('empty_shop'), $original, 'the definitions complete the restored schema');
 
 foreach my $arguments (
@@ -187,9 +187,9 @@ foreach my $arguments (
 
 # ------------------------------------------------------------------ deployments
 
-sql($superuser, 'shop', q{UPDATE ruststream_internal.subscription SET quarantined = '{99}' WHERE name = 'outside'});
+ask_as($superuser, 'shop', q{UPDATE ruststream_internal.subscription SET quarantined = '{99}' WHERE name = 'outside'});
 my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
-my @before = (stored('shop'), sql('app', 'shop', $times));
+my @before = (stored('shop'), ask_as('app', 'shop', $times));
 my $writer = $node->open_session('shop', 'app');
 $writer->do(
 	q{BEGIN; LOCK "My shop".item, "My shop".tag, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail
@@ -197,7 +197,7 @@ $writer->do(
 );
 is(error_of('app', 'shop', "SET lock_timeout = 1; $create_queues $definitions"),
 	'no error', 'repeated definitions do not conflict with an open writer');
-is_deeply([ stored('shop'), sql('app', 'shop', $times) ], \@before, 'they change nothing');
+is_deeply([ stored('shop'), ask_as('app', 'shop', $times) ], \@before, 'they change nothing');
 like(
 	error_of(
 		'app', 'shop',
@@ -211,19 +211,19 @@ $writer->disconnect;
 my $stopped =
   q{SELECT string_agg(subscription || ' ' || state, ', ' ORDER BY subscription) FROM ruststream.status WHERE state IN ('copied', 'paused')};
 
-sql($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app STRATEGY file_copy');
+ask_as($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app STRATEGY file_copy');
 like(error_of('app', 'clone', $_), qr/"outside" must be resumed first/, "in a copy, $_ asks for resume")
   foreach q{SELECT ruststream.claim('outside')}, q{CALL ruststream.wait('outside', '1 s')};
-sql('other', 'clone', 'SELECT ruststream.resume()');
-is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'),
+ask_as('other', 'clone', 'SELECT ruststream.resume()');
+is(ask_as('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'),
 	'copied', 'resume() starts no subscription of another role');
-is( sql('app', 'clone', "SELECT ruststream.resume(); $stopped"),
+is( ask_as('app', 'clone', "SELECT ruststream.resume(); $stopped"),
 	"it's paused paused, resting paused",
 	'resume() starts all copies, and keeps pauses');
-is(sql('app', 'clone', $claim), '1', 'claim then returns the task');
+is(ask_as('app', 'clone', $claim), '1', 'claim then returns the task');
 
 # A restore may also leave out triggers.
-sql($superuser, 'postgres', 'CREATE DATABASE untriggered TEMPLATE shop OWNER app STRATEGY file_copy');
+ask_as($superuser, 'postgres', 'CREATE DATABASE untriggered TEMPLATE shop OWNER app STRATEGY file_copy');
 is( handled(
 		'app',
 		'untriggered',
@@ -232,16 +232,16 @@ is( handled(
 	'1 4 7|Asia/Tokyo|workers_off',
 	'resume() creates a missing trigger, and asks for all keys');
 
-sql($superuser, 'clone',
+ask_as($superuser, 'clone',
 	"UPDATE ruststream.schedule SET run_at = now(), due = now(), paused_at = now() - interval '1 day' WHERE id = 'resting'"
 );
-is( sql('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'")
+is( ask_as('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'")
 	  =~ s/t$/1/r,
 	'0|1|1',
 	'a run that falls into a pause is not ready');
 
 # A dropped handler stops only its own subscription, even if another function has its name.
-sql($superuser, 'postgres', 'CREATE DATABASE damaged TEMPLATE shop OWNER app STRATEGY file_copy');
+ask_as($superuser, 'postgres', 'CREATE DATABASE damaged TEMPLATE shop OWNER app STRATEGY file_copy');
 my @outcome = $node->psql('damaged', <<"SQL", extra_params => [ '-U', 'app' ]);
 DROP FUNCTION "My shop".handle;
 CREATE FUNCTION "My shop".handle(int) RETURNS void LANGUAGE sql AS '';
@@ -256,9 +256,9 @@ like(
 	qr/\A.*WARNING: +the handler of subscription "it's paused" does not exist\n(DETAIL|HINT)(?!(?s:.*)WARNING)/,
 	'definitions() warns of it, too');
 is(error_of('app', 'damaged', $outcome[1]), 'no error', 'the definitions run without it');
-sql('app', 'damaged', q{CREATE FUNCTION "My shop".handle("My shop".jobs) RETURNS void LANGUAGE sql AS ''});
+ask_as('app', 'damaged', q{CREATE FUNCTION "My shop".handle("My shop".jobs) RETURNS void LANGUAGE sql AS ''});
 like(
-	sql('app', 'damaged', 'SELECT ruststream.definitions()'),
+	ask_as('app', 'damaged', 'SELECT ruststream.definitions()'),
 	qr/^SELECT .*handle\("My shop".jobs\)/m,
 	'they name a successor that takes the row');
 
@@ -267,11 +267,11 @@ shell(
 	$superuser,
 	'pg_restore --clean --single-transaction --dbname=shop shop.dump',
 	'a superuser restores the dump into the same database');
-is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'),
+is(ask_as('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'),
 	'copied', 'the restored subscriptions are copies');
-my $resumer = sql('app', 'shop', 'SELECT pg_current_xact_id() FROM ruststream.resume()');
+my $resumer = ask_as('app', 'shop', 'SELECT pg_current_xact_id() FROM ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql($superuser, 'shop', 'SELECT DISTINCT writer, origin_xid FROM ruststream_internal.change'),
+is(ask_as($superuser, 'shop', 'SELECT DISTINCT writer, origin_xid FROM ruststream_internal.change'),
 	"$resumer|$resumer", 'restored entries have no former transaction ids');
 is( handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'),
 	'1 2 7|Asia/Tokyo|workers_off',
@@ -285,24 +285,24 @@ is(stored('shop'), $original, 'the database again has the same definitions');
 
 # ------------------------------------------------------------ the plain edition
 
-sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(plain empty_plain);
-sql('app', 'plain', slurp_file(plain_script()));
+ask_as($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(plain empty_plain);
+ask_as('app', 'plain', slurp_file(plain_script()));
 # The subscription "outside" gets another id when the definitions run.
-sql('app', 'plain', <<'SQL');
+ask_as('app', 'plain', <<'SQL');
 SELECT ruststream.create_queue('jobs');
 SELECT ruststream.subscribe('gone', 'jobs', NULL), ruststream.unsubscribe('gone');
 SELECT ruststream.subscribe('outside', 'jobs', NULL), ruststream.pause('outside');
 SQL
-$definitions = sql('app', 'plain', 'SELECT ruststream.definitions()');
+$definitions = ask_as('app', 'plain', 'SELECT ruststream.definitions()');
 shell(
 	'app',
 	'pg_dump --schema-only plain | psql -Xq -v ON_ERROR_STOP=1 empty_plain',
 	'plain: the owner dumps and restores the schema');
-is(sql('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"),
+is(ask_as('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"),
 	$definitions, 'plain: the definitions complete it');
 $writer = $node->open_session('empty_plain', 'app');
 $writer->do(q{BEGIN; SELECT ruststream.publish('jobs', '1')});
-is( sql('app',
+is( ask_as('app',
 		'empty_plain',
 		"SET lock_timeout = 1; SELECT ruststream.create_queue('jobs'), ruststream.subscribe('outside', 'jobs', NULL); $stopped"
 	),
@@ -315,12 +315,12 @@ like(
 	error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', unique_key => true)}),
 	qr/already exists with other columns/,
 	'plain: create_queue refuses a table that does not fit');
-sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');
+ask_as($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');
 like(
 	error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}),
 	qr/must be resumed first/,
 	'plain: in a copy, claim asks for resume');
-is( sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"),
+is( ask_as('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"),
 	'outside paused',
 	'plain: resume() starts all copies, and keeps pauses');
 $writer->disconnect;
@@ -348,12 +348,12 @@ foreach my $edition (qw(extension plain))
 	# The plain edition follows no table.
 	my $result = $edition eq 'plain' ? 'item' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
-	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy")
+	ask_as($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy")
 	  foreach $name, map { "${name}_$_" } qw(jobs backward data);
 	$edition eq 'plain'
-	  ? sql('app', $name, slurp_file(plain_script()))
-	  : sql($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
-	sql('app', $name, <<'SQL');
+	  ? ask_as('app', $name, slurp_file(plain_script()))
+	  : ask_as($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
+	ask_as('app', $name, <<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
 CREATE TABLE seen (id int);
 CREATE VIEW item_view AS TABLE item;
@@ -362,10 +362,10 @@ CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('outside', ruststream.create_queue('jobs'), NULL), ruststream.publish('jobs', '1');
 SELECT ruststream.schedule('yearly', '@yearly', 'tick');
 SQL
-	sql('app', $name,
+	ask_as('app', $name,
 		q{SELECT ruststream.on_change('item', 'see'), ruststream.derive('item_copy', 'item_view', key => '{id}')})
 	  if $edition ne 'plain';
-	sql('app', $name, $_) foreach 'SELECT ruststream.run_pending()', 'INSERT INTO item VALUES (1), (2)';
+	ask_as('app', $name, $_) foreach 'SELECT ruststream.run_pending()', 'INSERT INTO item VALUES (1), (2)';
 	command_checks_all([ 'pg_dump', '--format=custom', "--file=$dump", $node->connstr($name) ],
 		0, [], [qr/\A\z/], "$edition: pg_dump does not warn");
 	my $expected = outcome_of($name, $result);
@@ -384,7 +384,7 @@ SQL
 		"$restore_into --schema-only\n$restore_into --use-list=$dump.first",
 		"$edition: subscriptions can be loaded first");
 	like(
-		sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'),
+		ask_as('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'),
 		qr/^yearly\|copied\|/m,
 		"$edition: the views work meanwhile");
 	shell($superuser, "$restore_into --use-list=$dump.rest", "$edition: the other tables can be loaded backward");
@@ -412,8 +412,8 @@ SQL
 		$superuser,
 		"psql -Xq -v ON_ERROR_STOP=1 -f $dump.more ${name}_data",
 		"$edition: a source is loaded without its triggers");
-	sql('app', "${name}_data", 'SELECT ruststream.run_pending()');
-	is( sql('app',
+	ask_as('app', "${name}_data", 'SELECT ruststream.run_pending()');
+	is( ask_as('app',
 			"${name}_data",
 			"SELECT max(id), (SELECT string_agg(subscription, ' ') FROM ruststream.status WHERE state = 'broken') FROM $result"
 		),
@@ -424,10 +424,10 @@ SQL
 # ----------------------------------------------------------- materialized views
 
 # The query of "total" relies on a primary key, so a restore creates it after all rows.  It is a target and a source.
-sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy")
+ask_as($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy")
   foreach qw(stored stored_jobs stored_schema);
-sql($superuser, 'stored', 'CREATE EXTENSION ruststream_derive CASCADE');
-sql('app', 'stored', <<'SQL');
+ask_as($superuser, 'stored', 'CREATE EXTENSION ruststream_derive CASCADE');
+ask_as('app', 'stored', <<'SQL');
 SET TimeZone = 'Asia/Tokyo';
 CREATE TABLE item (id int PRIMARY KEY, at timestamptz DEFAULT '2026-01-01 23:00 UTC');
 INSERT INTO item VALUES (1);
@@ -439,7 +439,7 @@ ALTER MATERIALIZED VIEW first_name RENAME TO total;
 DROP MATERIALIZED VIEW dropped;
 CREATE MATERIALIZED VIEW dropped AS TABLE item;
 SQL
-$definitions = sql('app', 'stored', 'SET client_min_messages = error; SELECT ruststream.definitions()');
+$definitions = ask_as('app', 'stored', 'SET client_min_messages = error; SELECT ruststream.definitions()');
 my $followed = q{INSERT INTO item VALUES (2); SELECT FROM ruststream.run_pending('above');
 	SELECT *, (SELECT count(*) FROM pg_index WHERE indrelid = 'total'::regclass) FROM above};
 
@@ -448,23 +448,23 @@ shell(
 	"pg_dump --format=custom --file=stored.dump stored\nPGTZ=UTC pg_restore --jobs=2 --dbname=stored_jobs stored.dump\n"
 	  . 'pg_restore --schema-only --dbname=stored_schema stored.dump',
 	'derived materialized views are restored');
-is(sql('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream.definitions()'),
+is(ask_as('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream.definitions()'),
 	$definitions, 'they have their definitions');
-sql('app', 'stored_jobs', 'SELECT ruststream.resume()');
-is(sql('app', 'stored_jobs', $followed), '2|2|1', 'after resume, they follow their sources, in their own time zone');
-is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status ORDER BY 1}),
+ask_as('app', 'stored_jobs', 'SELECT ruststream.resume()');
+is(ask_as('app', 'stored_jobs', $followed), '2|2|1', 'after resume, they follow their sources, in their own time zone');
+is(ask_as('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status ORDER BY 1}),
 	"above\ntotal", 'a dropped one has no subscription');
 like(
 	($node->psql('stored_schema', "CALL ruststream.wait_for('above')"))[2],
 	qr/HINT: .*schema-only restore.*definitions/,
 	'after a restore of the schema, wait_for has the remedy for a view that reads only materialized views');
-sql('app', 'stored_schema', $definitions);
-is(sql('app', 'stored_schema', $followed),
+ask_as('app', 'stored_schema', $definitions);
+is(ask_as('app', 'stored_schema', $followed),
 	'2|1|1', 'after a restore of the schema, the definitions populate them, and add no index');
 
 # ------------------------------------------------------ restores without owners
 
-sql($superuser, 'postgres', 'CREATE DATABASE ownerless STRATEGY file_copy');
+ask_as($superuser, 'postgres', 'CREATE DATABASE ownerless STRATEGY file_copy');
 shell(
 	$superuser,
 	'pg_restore --no-owner --dbname=ownerless extension.dump',
@@ -474,15 +474,15 @@ my %calls = (
 	item_copy => q{SELECT ruststream.derive('item_copy', 'item_view')});
 foreach my $owner (qw(app 0))
 {
-	sql($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner = '$owner'");
+	ask_as($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner = '$owner'");
 	like(
 		($node->psql('ownerless', $calls{see}))[2],
 		qr/HINT: .*unsubscribe/i,
 		"on_change of role $owner: a repeated call names the remedy");
 }
-sql($superuser, 'ownerless', "INSERT INTO item VALUES (5)");
-sql($superuser, 'ownerless', "SELECT ruststream.unsubscribe('see'); $calls{see}; $calls{item_copy}");
-is(sql($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'),
+ask_as($superuser, 'ownerless', "INSERT INTO item VALUES (5)");
+ask_as($superuser, 'ownerless', "SELECT ruststream.unsubscribe('see'); $calls{see}; $calls{item_copy}");
+is(ask_as($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'),
 	"1\n2\n5", 'the remedy works');
 
 # ------------------------------------------------------------- renamed handlers
@@ -493,20 +493,20 @@ sub handler_of_copy
 	my ($database, $copy) = @_;
 
 	# The plain edition notices a rename when it delivers.
-	sql('app', $database, "CALL ruststream.drain('renamed')");
-	sql($superuser, 'postgres', "CREATE DATABASE $copy TEMPLATE $database STRATEGY file_copy");
-	my $named = sql('app', $copy,
+	ask_as('app', $database, "CALL ruststream.drain('renamed')");
+	ask_as($superuser, 'postgres', "CREATE DATABASE $copy TEMPLATE $database STRATEGY file_copy");
+	my $named = ask_as('app', $copy,
 		q{SELECT substring(d FROM 'handler => ''(.*?)[(]') FROM ruststream.definitions() AS d WHERE d LIKE '%''renamed''%'}
 	);
-	sql('app', $copy, $_)
+	ask_as('app', $copy, $_)
 	  for q{SELECT ruststream.resume('renamed'), ruststream.publish('tasks', '1')}, "CALL ruststream.drain('renamed')";
-	return "$named " . sql('app', $copy, 'TABLE effect');
+	return "$named " . ask_as('app', $copy, 'TABLE effect');
 }
 
 create_database('renamed', 'app');
 foreach my $database (qw(renamed plain))
 {
-	sql('app', $database, <<'SQL');
+	ask_as('app', $database, <<'SQL');
 CREATE SCHEMA first;
 CREATE TABLE effect (handler text);
 CREATE FUNCTION first.work(jsonb) RETURNS void LANGUAGE sql AS $$INSERT INTO effect VALUES ('original')$$;
@@ -520,16 +520,16 @@ SQL
 	is( handler_of_copy($database, "${database}_first"),
 		'second.labour original',
 		"$database: a copy runs the renamed handler, not the function with its old name");
-	sql('app', $database, 'DROP FUNCTION second.labour');
+	ask_as('app', $database, 'DROP FUNCTION second.labour');
 	is( handler_of_copy($database, "${database}_second"),
 		'first.work successor',
 		"$database: a copy runs the successor of a dropped handler");
-	sql('app', $database, <<'SQL');
+	ask_as('app', $database, <<'SQL');
 CREATE FUNCTION first.take(tasks) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.alter_subscription('renamed', 'first.take');
 ALTER TABLE tasks RENAME TO chores;
 SQL
-	sql($superuser, 'postgres', "CREATE DATABASE ${database}_third TEMPLATE $database STRATEGY file_copy");
+	ask_as($superuser, 'postgres', "CREATE DATABASE ${database}_third TEMPLATE $database STRATEGY file_copy");
 	is(error_of('app', "${database}_third", q{SELECT ruststream.resume('renamed')}),
 		'no error', "$database: a copy finds a handler whose argument's type was renamed");
 }

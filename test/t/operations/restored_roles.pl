@@ -14,7 +14,7 @@ my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 
 # Run each script in a transaction.  Return the rows of the last statement.
-sub sql
+sub ask_as
 {
 	my ($role, $database, @scripts) = @_;
 	my $session = $node->open_session($database, $role);
@@ -24,12 +24,12 @@ sub sql
 
 sub error_of
 {
-	return eval { sql(@_); 'no error' } // $@;
+	return eval { ask_as(@_); 'no error' } // $@;
 }
 
 sub create_database
 {
-	return sql($superuser, 'postgres', "CREATE DATABASE $_[0] OWNER app TEMPLATE " . ($_[1] // 'template0'));
+	return ask_as($superuser, 'postgres', "CREATE DATABASE $_[0] OWNER app TEMPLATE " . ($_[1] // 'template0'));
 }
 
 # Run the script that a command prints.  Return the messages.
@@ -46,22 +46,22 @@ sub names
 {
 	my ($database, $condition) = @_;
 
-	return sql($superuser, $database,
+	return ask_as($superuser, $database,
 		"SELECT string_agg(name, ' ' ORDER BY name) FROM ruststream_internal.visible_subscription WHERE $condition");
 }
 
-sql($superuser, 'postgres', map { "CREATE ROLE $_ LOGIN" } qw(app friend stranger tenant));
+ask_as($superuser, 'postgres', map { "CREATE ROLE $_ LOGIN" } qw(app friend stranger tenant));
 create_database($_) foreach qw(extension plain);
-sql($superuser, 'extension', 'CREATE EXTENSION ruststream_derive CASCADE');
-sql('app', 'plain', slurp_file(plain_script()));
+ask_as($superuser, 'extension', 'CREATE EXTENSION ruststream_derive CASCADE');
+ask_as('app', 'plain', slurp_file(plain_script()));
 
 # --------------------------------------------------------------------- handlers
 
 foreach my $edition (qw(extension plain))
 {
-	sql('app', $edition, 'GRANT CREATE ON SCHEMA public TO PUBLIC');
-	sql('friend', $edition, q{CREATE FUNCTION chosen() RETURNS void LANGUAGE sql AS ''});
-	sql('app', $edition, <<'SQL');
+	ask_as('app', $edition, 'GRANT CREATE ON SCHEMA public TO PUBLIC');
+	ask_as('friend', $edition, q{CREATE FUNCTION chosen() RETURNS void LANGUAGE sql AS ''});
+	ask_as('app', $edition, <<'SQL');
 CREATE FUNCTION taken() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.schedule('chosen', '@yearly', 'chosen'), ruststream.schedule('taken', '@yearly', 'taken');
 DROP FUNCTION taken;
@@ -69,30 +69,30 @@ SELECT ruststream.create_queue('jobs', retention => '0'), ruststream.create_queu
 CREATE TABLE excluded ();
 SELECT ruststream.subscribe('jobs', 'jobs', NULL), ruststream.subscribe('mail', 'mail', NULL);
 SQL
-	sql('stranger', $edition, q{CREATE FUNCTION taken() RETURNS void LANGUAGE sql AS ''});
+	ask_as('stranger', $edition, q{CREATE FUNCTION taken() RETURNS void LANGUAGE sql AS ''});
 	create_database("${edition}_clone", $edition);
 	create_database("${edition}_dump");
 	is(restore("pg_dump $edition", "${edition}_dump"), '', "$edition: the restore has no message");
 	like(
-		sql('app', $_, 'SELECT ruststream.definitions()'),
+		ask_as('app', $_, 'SELECT ruststream.definitions()'),
 		qr/^SELECT .*'chosen'.*\n-- SELECT .*'taken'/m,
 		"$_: the definitions do not accept a stranger's function") foreach $edition, "${edition}_dump";
 
 	foreach my $copy ("${edition}_clone", "${edition}_dump")
 	{
-		sql('app', $copy, 'SELECT ruststream.resume()');
+		ask_as('app', $copy, 'SELECT ruststream.resume()');
 		is(names($copy, 'copied'), 'taken', "$copy: resume accepts another role's handler only if the owner chose it");
 		like(
 			error_of('app', $copy, q{SELECT ruststream.resume('taken')}),
 			qr/"stranger" cannot replace.*alter_subscription/s,
 			"$copy: it gives the reason");
-		is( sql('app', $copy,
+		is( ask_as('app', $copy,
 				q{SELECT ruststream.alter_subscription('taken', handler => 'taken')},
 				'SELECT count(next_time) FROM ruststream.schedules'),
 			2,
 			"$copy: the hint works");
 	}
-	sql($superuser, "${edition}_clone", 'UPDATE ruststream_internal.subscription SET system_identifier = 1');
+	ask_as($superuser, "${edition}_clone", 'UPDATE ruststream_internal.subscription SET system_identifier = 1');
 	like(
 		error_of('app', "${edition}_clone", q{SELECT ruststream.resume('chosen')}),
 		qr/"friend" cannot replace/,
@@ -101,28 +101,28 @@ SQL
 
 # ----------------------------------------------------------------------- owners
 
-sql('tenant', 'extension', <<'SQL', 'INSERT INTO item VALUES (1)');
+ask_as('tenant', 'extension', <<'SQL', 'INSERT INTO item VALUES (1)');
 CREATE TABLE item (id int PRIMARY KEY);
 CREATE FUNCTION see(int) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM item;
 SELECT ruststream.on_change('item', 'see'), ruststream.schedule('tick', '@yearly', 'tick'), ruststream.derive('total');
 SQL
-sql($superuser, 'postgres', 'ALTER ROLE tenant RENAME TO "Old tenant"; CREATE ROLE tenant LOGIN');
+ask_as($superuser, 'postgres', 'ALTER ROLE tenant RENAME TO "Old tenant"; CREATE ROLE tenant LOGIN');
 create_database('cloned', 'extension');
 create_database($_) foreach qw(restored ownerless partial partial_plain merged);
 restore('pg_dump extension | tee dump.sql', 'restored');
-sql($superuser, 'postgres', 'ALTER ROLE "Old tenant" RENAME TO leaver');
+ask_as($superuser, 'postgres', 'ALTER ROLE "Old tenant" RENAME TO leaver');
 like(
 	restore('cat dump.sql', 'ownerless'),
 	qr/WARNING: +the owner of subscription "tick" does not exist/,
 	'a restore warns of a missing owner');
-sql($superuser, 'postgres', 'CREATE ROLE "Old tenant"');
+ask_as($superuser, 'postgres', 'CREATE ROLE "Old tenant"');
 is(names('ownerless', q{owner LIKE 'unknown%'}), 'see tick total', 'a later role with its name gets nothing');
 
 foreach my $copy (qw(cloned restored))
 {
-	sql($superuser, $copy, 'SELECT ruststream.resume()');
+	ask_as($superuser, $copy, 'SELECT ruststream.resume()');
 	is( names($copy, q{owner = 'leaver' AND NOT copied}),
 		'see tick total',
 		"$copy: an owner can be renamed before and after the copy");
@@ -130,10 +130,10 @@ foreach my $copy (qw(cloned restored))
 
 create_database('migrated');
 restore('pg_dump extension', 'migrated');
-sql('leaver', 'migrated', 'ALTER MATERIALIZED VIEW total RENAME TO tally');
-sql('stranger', 'migrated',
+ask_as('leaver', 'migrated', 'ALTER MATERIALIZED VIEW total RENAME TO tally');
+ask_as('stranger', 'migrated',
 	q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS TABLE own; SELECT ruststream.derive('total')});
-is( sql('leaver', 'migrated',
+is( ask_as('leaver', 'migrated',
 		'SELECT ruststream.resume()',
 		'INSERT INTO item VALUES (2); SELECT ruststream.run_pending()',
 		'TABLE tally'),
@@ -143,30 +143,30 @@ is( sql('leaver', 'migrated',
 # A restore refreshes none of these views.  It creates "late" after the rows, because that needs the primary key.
 my @views = qw(absent early given late);
 create_database($_) foreach qw(unpopulated contested);
-sql($superuser, 'unpopulated', 'CREATE EXTENSION ruststream_derive CASCADE; GRANT CREATE ON SCHEMA public TO PUBLIC');
-sql('app',
+ask_as($superuser, 'unpopulated', 'CREATE EXTENSION ruststream_derive CASCADE; GRANT CREATE ON SCHEMA public TO PUBLIC');
+ask_as('app',
 	'unpopulated',
 	'CREATE TABLE item (id int PRIMARY KEY, size int)',
 	'CREATE MATERIALIZED VIEW late AS SELECT id, size FROM item GROUP BY id',
 	(map { "CREATE MATERIALIZED VIEW $_ AS TABLE item" } qw(absent early given)),
 	map { ("SELECT ruststream.derive('$_')", "REFRESH MATERIALIZED VIEW $_ WITH NO DATA") } @views);
-sql($superuser, 'unpopulated', 'ALTER MATERIALIZED VIEW given OWNER TO friend');
+ask_as($superuser, 'unpopulated', 'ALTER MATERIALIZED VIEW given OWNER TO friend');
 restore('pg_dump --exclude-table=absent unpopulated', 'contested');
-sql($superuser, 'contested', map { "ALTER MATERIALIZED VIEW $_ RENAME TO ${_}_2" } qw(early given late));
-sql('stranger', 'contested', 'CREATE TABLE own (id int PRIMARY KEY)',
+ask_as($superuser, 'contested', map { "ALTER MATERIALIZED VIEW $_ RENAME TO ${_}_2" } qw(early given late));
+ask_as('stranger', 'contested', 'CREATE TABLE own (id int PRIMARY KEY)',
 	map { "CREATE MATERIALIZED VIEW $_ AS TABLE own; REFRESH MATERIALIZED VIEW $_; SELECT ruststream.derive('$_')" }
 	  @views);
 is( names('contested', q{owner = 'app'}),
 	'absent early_2 given_2 late_2',
 	'a stranger gets no subscription by the name of an unpopulated or missing view');
-sql('stranger', 'contested', 'DROP TABLE own CASCADE; CREATE TABLE absent (); DROP TABLE absent');
+ask_as('stranger', 'contested', 'DROP TABLE own CASCADE; CREATE TABLE absent (); DROP TABLE absent');
 is(names('contested', 'true'), 'absent early_2 given_2 late_2', '.. and deletes none by a DROP');
-sql('app', 'contested', q{CREATE MATERIALIZED VIEW absent AS TABLE item; SELECT ruststream.resume('absent')});
+ask_as('app', 'contested', q{CREATE MATERIALIZED VIEW absent AS TABLE item; SELECT ruststream.resume('absent')});
 is(names('contested', 'NOT copied'), 'absent', 'the owner can create the missing view');
 
-sql('leaver', 'cloned', 'DROP MATERIALIZED VIEW total');
+ask_as('leaver', 'cloned', 'DROP MATERIALIZED VIEW total');
 create_database('dropped', 'cloned');
-sql('stranger', 'dropped',
+ask_as('stranger', 'dropped',
 	q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM own; SELECT ruststream.derive('total')}
 );
 is(names('dropped', q{owner = 'leaver'}), 'see tick', 'a dropped view leaves no subscription');
@@ -206,24 +206,24 @@ if ($node->pg_version >= 16)
 		'to move a subscription, the caller needs the SET option');
 }
 
-sql($superuser, 'restored', 'GRANT tenant TO leaver; REASSIGN OWNED BY leaver TO tenant; REVOKE tenant FROM leaver');
+ask_as($superuser, 'restored', 'GRANT tenant TO leaver; REASSIGN OWNED BY leaver TO tenant; REVOKE tenant FROM leaver');
 is( names('restored', q{owner = 'tenant' AND NOT paused}),
 	'see tick total',
 	'subscriptions continue if the old owner could become the new one');
-is( sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER', $reasons),
+is( ask_as($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER', $reasons),
 	'see tick total',
 	'for a superuser, status says why they are paused');
-is(sql($superuser, 'restored', 'SELECT name FROM ruststream.schedule WHERE paused_at IS NOT NULL'),
+is(ask_as($superuser, 'restored', 'SELECT name FROM ruststream.schedule WHERE paused_at IS NOT NULL'),
 	'tick', 'the schedule skips its times');
-is(sql($superuser, 'restored', 'SELECT ruststream.run_pending()'), 0, 'their waiting changes do not run');
-sql($superuser, 'restored', q{SELECT ruststream.resume('tick')});
+is(ask_as($superuser, 'restored', 'SELECT ruststream.run_pending()'), 0, 'their waiting changes do not run');
+ask_as($superuser, 'restored', q{SELECT ruststream.resume('tick')});
 is(names('restored', 'paused OR is_reassigned'), 'see total', 'resume accepts one of them');
-sql($superuser, 'dropped',
+ask_as($superuser, 'dropped',
 	qq{CREATE ROLE deputy LOGIN IN ROLE "$superuser"; REASSIGN OWNED BY leaver TO deputy; SELECT ruststream.resume()});
-is(sql($superuser, 'dropped', $reasons), 'see tick', "so are copies for a superuser's member, also after resume()");
+is(ask_as($superuser, 'dropped', $reasons), 'see tick', "so are copies for a superuser's member, also after resume()");
 
 # Planning calls an immutable function.  Its lock outlasts a rollback.
-sql('tenant', 'restored', <<'SQL');
+ask_as('tenant', 'restored', <<'SQL');
 CREATE FUNCTION spy() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_lock_shared(7); RETURN 0; END';
 CREATE TABLE bait AS SELECT generate_series(1, 1000) AS id;
 ANALYZE bait;
@@ -232,11 +232,11 @@ SELECT ruststream.derive('baited'), ruststream.subscribe('trap', ruststream.crea
 SELECT ruststream.publish('trap', '{}');
 CREATE INDEX ON trap ((id + spy()));
 SQL
-sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER');
-is(sql($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'),
+ask_as($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER');
+is(ask_as($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'),
 	0, "$_ runs no code of the former owner")
   foreach 'status', 'sources', q{why('trap', '1')}, q{explain('baited')};
-is( sql($superuser, 'restored',
+is( ask_as($superuser, 'restored',
 		'ALTER MATERIALIZED VIEW baited RENAME count TO size', 'SELECT pg_advisory_unlock_shared(7)::int'),
 	0,
 	'nor does our event trigger');
@@ -244,7 +244,7 @@ like(
 	error_of($superuser, 'restored', "SELECT ruststream.$_"),
 	qr/REASSIGN OWNED.*resume\('public.baited'\)/s,
 	"$_ is refused") foreach q{verify('baited')}, q{run_pending('baited')}, q{refresh('baited', 'SELECT')};
-like(sql($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}), qr/is paused/, 'why reports the pause');
+like(ask_as($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}), qr/is paused/, 'why reports the pause');
 is(error_of($superuser, 'restored', map { "SELECT ruststream.$_('public.baited')" } qw(resume run_pending verify)),
 	'no error', 'resume accepts the view');
 
@@ -261,7 +261,7 @@ unlike($messages, qr/ERROR/, 'missing tables and types fail no statement');
 is( join(', ', $messages =~ /WARNING: +(.*) was not restored/g),
 	'queue public.mail, subscription "mail", subscription "odd"',
 	'each loss has a warning');
-sql($superuser, 'partial', 'SELECT ruststream.resume()');
+ask_as($superuser, 'partial', 'SELECT ruststream.resume()');
 is(names('partial', 'NOT copied'), 'chosen jobs see tick total', 'the other subscriptions start');
 $session->disconnect;
 
@@ -269,16 +269,16 @@ restore('pg_dump --inserts --exclude-table="jobs*" plain', 'partial_plain');
 is(names('partial_plain', 'true'), 'chosen mail taken', 'with --inserts, the plain edition has them before resume');
 
 # Here a stranger's subscription has the id of "see", and the name of a schedule.
-my $id = sql($superuser, 'extension', q{SELECT id FROM ruststream_internal.subscription WHERE name = 'see'});
+my $id = ask_as($superuser, 'extension', q{SELECT id FROM ruststream_internal.subscription WHERE name = 'see'});
 restore('pg_dump --schema-only extension', 'merged');
-sql($superuser, 'merged', "SELECT setval('ruststream_internal.subscription_id', $id, false)");
-sql('stranger', 'merged',
+ask_as($superuser, 'merged', "SELECT setval('ruststream_internal.subscription_id', $id, false)");
+ask_as('stranger', 'merged',
 	q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own', retention => '0'), NULL)});
 like(
 	restore('pg_dump --data-only extension', 'merged'),
 	qr/"tick" was not restored.*"see" was not restored/s,
 	'a collision has a warning');
-is( sql($superuser,
+is( ask_as($superuser,
 		'merged',
 		"SELECT kind FROM ruststream_internal.change WHERE subscription_id = $id UNION ALL SELECT name FROM ruststream.schedule ORDER BY 1"
 	),
@@ -286,7 +286,7 @@ is( sql($superuser,
 	'the stranger gets neither the changes nor the schedule');
 
 # Some keys wait, and an entry names a partition that the dump lacks.
-sql($superuser, 'cloned', <<"SQL");
+ask_as($superuser, 'cloned', <<"SQL");
 INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, origin_xid, vals)
 SELECT $id, 'bulk', now(), n % 2, '9', ARRAY[n::text, NULL] FROM generate_series(2, 5) AS n;
 INSERT INTO ruststream_internal.change (subscription_id, kind, part) VALUES ($id, 'table', 'excluded');
@@ -294,9 +294,9 @@ SQL
 create_database('backlog');
 restore('pg_dump --exclude-table=excluded cloned', 'backlog');
 my $waiting = "SELECT w::text FROM ruststream_internal.waiting AS w WHERE subscription_id = $id ORDER BY 1";
-is(sql($superuser, 'backlog', $waiting), sql($superuser, 'cloned', $waiting), 'waiting keys are restored');
+is(ask_as($superuser, 'backlog', $waiting), ask_as($superuser, 'cloned', $waiting), 'waiting keys are restored');
 like(
-	sql('leaver', 'backlog',
+	ask_as('leaver', 'backlog',
 		q{SELECT ruststream.resume('see')},
 		q{SELECT explanation FROM ruststream.status WHERE subscription = 'see'}),
 	qr/some changes were not restored/,

@@ -19,7 +19,7 @@ my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 
 # Run each script in a transaction.  Return the rows of the last statement.
-sub sql
+sub ask_as
 {
 	my ($role, $database, @scripts) = @_;
 	my $session = $node->open_session($database, $role);
@@ -39,7 +39,7 @@ sub create_database
 {
 	my ($name, $owner, $template) = @_;
 
-	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner TEMPLATE $template STRATEGY file_copy");
+	ask_as($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner TEMPLATE $template STRATEGY file_copy");
 	return;
 }
 
@@ -60,7 +60,7 @@ sub is_repaired
 	my @writes = map { "INSERT INTO $_.item VALUES ('new', 5)" } @tenants;
 	my @checks = map { "(SELECT sum(amount) FROM $results{$_}) = (SELECT sum(amount) FROM $_.item)" } @tenants;
 	my $outcome = eval {
-		sql($role,
+		ask_as($role,
 			$database,
 			'SET client_min_messages = error',
 			@writes,
@@ -76,24 +76,24 @@ sub is_repaired
 	return is($outcome, "$role|workers_off|true", "$database: the calls repair the subscriptions");
 }
 
-sql($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN');
+ask_as($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN');
 create_database('blank', 'app', 'template0');
-sql($superuser, 'blank', 'CREATE EXTENSION ruststream_derive CASCADE');
+ask_as($superuser, 'blank', 'CREATE EXTENSION ruststream_derive CASCADE');
 create_database('shop', 'app', 'blank');
-sql('app', 'shop', <<"SQL") foreach qw(a b);
+ask_as('app', 'shop', <<"SQL") foreach qw(a b);
 CREATE SCHEMA $_;
 CREATE TYPE $_.kind AS ENUM ('old', 'new');
 CREATE TABLE $_.item (kind $_.kind NOT NULL, amount int NOT NULL);
 CREATE MATERIALIZED VIEW $_.total AS SELECT kind, sum(amount) AS amount FROM $_.item GROUP BY kind;
 SQL
-sql('app', 'shop', 'CREATE VIEW a.report_view AS TABLE a.total', $calls{a}, 'SELECT ruststream.run_pending()');
+ask_as('app', 'shop', 'CREATE VIEW a.report_view AS TABLE a.total', $calls{a}, 'SELECT ruststream.run_pending()');
 create_database('migrated', 'app', 'shop');
 
 # In the dump, a change of tenant a waits, and the source of tenant b lacks its triggers.
 my $writer = $node->open_session('shop', 'app');
 $writer->do(q{BEGIN; INSERT INTO b.item VALUES ('old', 1)});
-sql('app', 'shop', q{INSERT INTO a.item VALUES ('old', 1)}, $calls{b});
-is(sql('app', 'shop', 'SELECT relation FROM ruststream_internal.pending'), 'b.item', 'a source is pending');
+ask_as('app', 'shop', q{INSERT INTO a.item VALUES ('old', 1)}, $calls{b});
+is(ask_as('app', 'shop', 'SELECT relation FROM ruststream_internal.pending'), 'b.item', 'a source is pending');
 system_or_bail('pg_dump', '--format=custom', "--file=$directory/dump", $node->connstr('shop'));
 $writer->do('COMMIT');
 $writer->disconnect;
@@ -102,7 +102,7 @@ $writer->disconnect;
 
 create_database('parallel', 'app', 'blank');
 shell('pg_restore --jobs=3 --no-acl --dbname=parallel dump', 'parallel');
-is( sql('app',
+is( ask_as('app',
 		'parallel',
 		q{SELECT ruststream.resume('a.report'), ruststream.resume()},
 		q{INSERT INTO b.item VALUES ('old', 2)},
@@ -116,21 +116,21 @@ is_repaired('app', 'parallel');
 my $copied = q{SELECT subscription FROM ruststream.status WHERE state = 'copied'};
 create_database('occupied', 'app', 'blank');
 shell('pg_restore --section=pre-data --dbname=occupied dump', 'occupied');
-sql('app', 'occupied', q{INSERT INTO a.report VALUES ('new', 700)});
+ask_as('app', 'occupied', q{INSERT INTO a.report VALUES ('new', 700)});
 shell('pg_restore --section=data --section=post-data --dbname=occupied dump', 'occupied');
 like(
 	($node->psql('occupied', 'SELECT ruststream.resume()'))[2],
 	qr/WARNING: +derived table a.report was not resumed.*run SELECT ruststream.resume\('a.report'\)\.\z/s,
 	'resume() warns of a restored derived table');
-is(sql('app', 'occupied', $copied), 'a.report', 'it starts only the materialized views');
-like(eval { sql('app', 'occupied', "SELECT ruststream.$_") } // $@, qr/must be resumed first/, "$_ does not confirm it")
+is(ask_as('app', 'occupied', $copied), 'a.report', 'it starts only the materialized views');
+like(eval { ask_as('app', 'occupied', "SELECT ruststream.$_") } // $@, qr/must be resumed first/, "$_ does not confirm it")
   foreach q{run_pending('a.report')}, q{verify('a.report', repair => true)};
-is(sql('app', 'occupied', 'TABLE a.report'), 'new|700', 'the table keeps its rows');
+is(ask_as('app', 'occupied', 'TABLE a.report'), 'new|700', 'the table keeps its rows');
 like(
 	($node->psql('occupied', q{BEGIN; SELECT ruststream.pause('a.report'), ruststream.resume(); ROLLBACK}))[2],
 	qr/resume\('a.report'\), ruststream.pause\('a.report'\)/,
 	'the statement in the warning keeps a pause');
-is(sql('app', 'occupied', $calls{a}, 'SELECT ruststream.run_pending()', 'TABLE a.report'),
+is(ask_as('app', 'occupied', $calls{a}, 'SELECT ruststream.run_pending()', 'TABLE a.report'),
 	'old|1', 'repeating derive confirms the table');
 
 create_database('cloned', 'app', 'shop');
@@ -141,7 +141,7 @@ is_repaired('app', 'cloned');
 # The partial aggregates of "deltas" depend on a type that these restores drop.
 foreach my $options ('', '--schema=a --schema=b')
 {
-	sql('app', 'cloned', q{SELECT ruststream.unsubscribe('added'); DROP MATERIALIZED VIEW added});
+	ask_as('app', 'cloned', q{SELECT ruststream.unsubscribe('added'); DROP MATERIALIZED VIEW added});
 	shell("pg_dump --clean $options --file=clean.sql cloned\npsql -Xq -v ON_ERROR_STOP=1 -f clean.sql cloned",
 		"--clean $options");
 	is_repaired('app', 'cloned');
@@ -168,17 +168,17 @@ is_repaired('app', 'no_target');
 create_database('no_view', 'app', 'blank');
 shell('pg_dump --exclude-table=b.total shop | psql -Xq -v ON_ERROR_STOP=1 no_view', 'no_view');
 like(
-	eval { sql('app', 'no_view', q{SELECT ruststream.resume('b.total')}) } // $@,
+	eval { ask_as('app', 'no_view', q{SELECT ruststream.resume('b.total')}) } // $@,
 	qr/view b.total was not restored/,
 	'resume needs the view');
-is( sql('app', 'no_view',
+is( ask_as('app', 'no_view',
 		q{SELECT ruststream.unsubscribe('b.total'); DROP MATERIALIZED VIEW a.total CASCADE},
 		'SELECT subscription FROM ruststream.status'),
 	'a.report',
 	'unsubscribe and DROP work before resume');
 
 # This database has the subscriptions already, with higher ids than the dump's sequence.
-sql('app', 'migrated', $calls{a}, $calls{b}, q{SELECT ruststream.unsubscribe('b.total')}, $calls{b});
+ask_as('app', 'migrated', $calls{a}, $calls{b}, q{SELECT ruststream.unsubscribe('b.total')}, $calls{b});
 shell('pg_restore --data-only --single-transaction --dbname=migrated dump', 'migrated');
 is_repaired('app', 'migrated');
 
@@ -189,19 +189,19 @@ create_database('replica', 'app', 'blank');
 shell('pg_restore --schema-only --dbname=replica dump', 'replica');
 my $failure = q{INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate)
 	VALUES (now(), 0, '', 0, 'P0001') RETURNING id};
-sql($superuser, 'shop', $failure,
+ask_as($superuser, 'shop', $failure,
 	'CREATE PUBLICATION everything FOR ALL TABLES',
 	q{SELECT pg_create_logical_replication_slot('move', 'pgoutput')});
-sql($superuser, 'replica',
+ask_as($superuser, 'replica',
 		'CREATE SUBSCRIPTION move CONNECTION $$'
 	  . $node->connstr('shop')
 	  . '$$ PUBLICATION everything WITH (create_slot = false)');
 wait_until($node, q{SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel}, 't', 'replica');
-sql('app', 'shop', q{INSERT INTO a.item VALUES ('old', 7)}, 'SELECT ruststream.run_pending()');
+ask_as('app', 'shop', q{INSERT INTO a.item VALUES ('old', 7)}, 'SELECT ruststream.run_pending()');
 wait_until($node, 'SELECT sum(amount) FROM a.report', 8, 'replica');
-sql($superuser, 'replica', 'DROP SUBSCRIPTION move');
+ask_as($superuser, 'replica', 'DROP SUBSCRIPTION move');
 is_repaired('app', 'replica');
-is(sql($superuser, 'replica', $failure), 2, 'a new failure gets an unused id');
+is(ask_as($superuser, 'replica', $failure), 2, 'a new failure gets an unused id');
 
 # ----------------------------------------------------------------- other owners
 
@@ -214,22 +214,22 @@ $node->run_log([ qw(pg_restore --no-owner --role=heir --dbname=with_role), "$dir
 is_repaired('heir', 'with_role');
 
 # The objects get an ordinary owner, and the server lacks the former one.
-sql($superuser, 'postgres', 'ALTER ROLE app RENAME TO stranger');
+ask_as($superuser, 'postgres', 'ALTER ROLE app RENAME TO stranger');
 shell(q{pg_restore --file=- dump | sed 's/OWNER TO app/OWNER TO heir/' | psql -Xq -v ON_ERROR_STOP=1 given}, 'given');
-sql('heir', 'given', 'GRANT USAGE ON SCHEMA b TO stranger; GRANT ALL ON b.item, b.total TO stranger');
+ask_as('heir', 'given', 'GRANT USAGE ON SCHEMA b TO stranger; GRANT ALL ON b.item, b.total TO stranger');
 like(
-	eval { sql('stranger', 'given', $calls{b}) } // $@,
+	eval { ask_as('stranger', 'given', $calls{b}) } // $@,
 	qr/must be a member of the owner/,
 	'a role that does not own the view cannot take its subscription');
 is_repaired('heir', 'given');
 
 # A view can also get another owner without a copy.  Only the pause and the arguments of the subscription remain.
-sql('heir', 'given',
+ask_as('heir', 'given',
 	q{SET search_path = b; SELECT ruststream.derive('b.total', timeout => '1 h'), ruststream.pause('b.total')},
 	q{INSERT INTO item VALUES ('old', 1)});
-sql($superuser, 'given', 'ALTER TABLE b.item OWNER TO stranger; ALTER TABLE b.total OWNER TO stranger');
-sql('stranger', 'given', "SET search_path = public; $calls{b}");
-is( sql($superuser, 'given',
+ask_as($superuser, 'given', 'ALTER TABLE b.item OWNER TO stranger; ALTER TABLE b.total OWNER TO stranger');
+ask_as('stranger', 'given', "SET search_path = public; $calls{b}");
+is( ask_as($superuser, 'given',
 		<<'SQL'), 'stranger|true|01:00:00|public|refresh', 'the new owner gets neither the search path nor the log of the former one');
 SELECT DISTINCT owner::regrole, paused::text, timeout, settings ->> 'search_path', change.kind
 FROM ruststream_internal.subscription JOIN ruststream_internal.change ON subscription_id = id WHERE name = 'b.total'

@@ -17,13 +17,13 @@ ruststream.crash_restart_delay = 100ms
 synchronous_commit = off
 CONF
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
 }
 
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE item (id int PRIMARY KEY, category int NOT NULL);
 CREATE TABLE counted (queue regclass, category int, items bigint, runs bigint DEFAULT 1, PRIMARY KEY (queue, category));
 INSERT INTO item SELECT i, i % 5 FROM generate_series(1, 50) AS i;
@@ -81,11 +81,11 @@ foreach my $round (1 .. 10)
 	poll_until($node,
 		'SELECT NOT EXISTS (SELECT FROM row_lock WHERE processed_at IS NULL) AND NOT EXISTS (SELECT FROM lease WHERE processed_at IS NULL)'
 	);
-	$errors += ask($wrong);
+	$errors += sql($wrong);
 }
 is($errors, 0, 'after each round, all numbers are correct');
-is(ask('SELECT count(*) FROM counted'), '10', 'all categories have been counted');
-cmp_ok(ask('SELECT max(runs) FROM counted'), '<', 10 * 200, 'several changes have shared a run');
+is(sql('SELECT count(*) FROM counted'), '10', 'all categories have been counted');
+cmp_ok(sql('SELECT max(runs) FROM counted'), '<', 10 * 200, 'several changes have shared a run');
 
 foreach my $kill (1 .. 2)
 {
@@ -94,15 +94,15 @@ foreach my $kill (1 .. 2)
 
 	# All rows may have been delivered already.
 	poll_until($node, 'SELECT count(*) > 0 FROM ruststream.stat_worker');
-	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
+	kill 'KILL', sql("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);
 }
 wait_until_empty($node, $_) foreach 'row_lock', 'lease';
-is(ask($wrong), '0', 'after workers were killed, all numbers are correct');
+is(sql($wrong), '0', 'after workers were killed, all numbers are correct');
 
 # In the lease form, the claim commits the end of the older rows.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE done (id bigint);
 SELECT ruststream.create_queue('long', 'lease', partition_key => true);
 CREATE FUNCTION wait(job long) RETURNS void LANGUAGE sql AS $$
@@ -110,22 +110,22 @@ CREATE FUNCTION wait(job long) RETURNS void LANGUAGE sql AS $$
 SQL
 my $holder = $node->background_psql('postgres', on_error_stop => 1);
 $holder->query_safe('SELECT pg_advisory_lock(7)');
-ask("INSERT INTO long (partition_key) SELECT 'a' FROM generate_series(1, 3)");
-ask(q{SELECT ruststream.subscribe('long', 'long', 'wait', workers => 2, lease => '1 hour', coalescing => true)});
+sql("INSERT INTO long (partition_key) SELECT 'a' FROM generate_series(1, 3)");
+sql(q{SELECT ruststream.subscribe('long', 'long', 'wait', workers => 2, lease => '1 hour', coalescing => true)});
 my $running = "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'long'";
 wait_for($node, $running, 'one row of the key runs');
-is(ask("SELECT count(*) FROM long WHERE outcome = 'discarded'"), '2', 'the older rows have ended already');
-ask("SELECT pg_terminate_backend(pid, 60000) FROM ruststream.running_delivery WHERE subscription = 'long'");
-ask('UPDATE long SET locked_until = now() WHERE locked_until IS NOT NULL');
+is(sql("SELECT count(*) FROM long WHERE outcome = 'discarded'"), '2', 'the older rows have ended already');
+sql("SELECT pg_terminate_backend(pid, 60000) FROM ruststream.running_delivery WHERE subscription = 'long'");
+sql('UPDATE long SET locked_until = now() WHERE locked_until IS NOT NULL');
 wait_for($node, "$running AND attempt = 2", 'after its worker was terminated, the run starts again');
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;
 wait_until_empty($node, 'long');
-is(ask('SELECT count(*), max(id) FROM done'), '1|3', 'the handler has run once, with the newest row');
+is(sql('SELECT count(*), max(id) FROM done'), '1|3', 'the handler has run once, with the newest row');
 
 # If the lease ends during a run, another run with a newer row can begin.  The first run must then
 # fail as a whole.  Stop the heartbeat, so that the lease is not extended.
-ask(<<'SQL');
+sql(<<'SQL');
 TRUNCATE done;
 CREATE OR REPLACE FUNCTION wait(job long) RETURNS void LANGUAGE sql AS $$
 	SELECT pg_advisory_xact_lock_shared(job.id); INSERT INTO done VALUES (job.id) $$;
@@ -133,10 +133,10 @@ SELECT ruststream.alter_subscription('long', lease => '1 s');
 SQL
 $holder = $node->background_psql('postgres', on_error_stop => 1);
 $holder->query_safe('SELECT pg_advisory_lock(i) FROM generate_series(4, 5) AS i');
-ask("INSERT INTO long (partition_key) VALUES ('a')");
+sql("INSERT INTO long (partition_key) VALUES ('a')");
 wait_until($node, "$running AND id = '4'");
-ask("INSERT INTO long (partition_key) VALUES ('a')");
-my $heartbeat = ask("SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'");
+sql("INSERT INTO long (partition_key) VALUES ('a')");
+my $heartbeat = sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'");
 ok(stop_while_idle($node, $heartbeat), 'the heartbeat is stopped');
 wait_until($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE id = '5'");
 $holder->query_safe('SELECT pg_advisory_unlock(4)');
@@ -145,25 +145,25 @@ kill 'CONT', $heartbeat;
 $holder->query_safe('SELECT pg_advisory_unlock(5)');
 $holder->quit;
 wait_until_empty($node, 'long');
-is(ask('SELECT string_agg(id::text, \',\') FROM done'), '5', 'only the run with the newer row is committed');
+is(sql('SELECT string_agg(id::text, \',\') FROM done'), '5', 'only the run with the newer row is committed');
 
 # A new task may take the id of a replaced row while the newest row still runs.
-ask(<<'SQL');
+sql(<<'SQL');
 TRUNCATE done;
 SELECT ruststream.alter_subscription('long', lease => '1 hour');
 SQL
 $holder = $node->background_psql('postgres', on_error_stop => 1);
 $holder->query_safe('SELECT pg_advisory_lock(11)');
 my $insert = 'INSERT INTO long (id, partition_key) OVERRIDING SYSTEM VALUE VALUES';
-ask("$insert (10, 'a'), (11, 'a')");
+sql("$insert (10, 'a'), (11, 'a')");
 wait_until($node, "$running AND id = '11'");
-ask("DELETE FROM long WHERE id = 10; $insert (10, 'a')");
+sql("DELETE FROM long WHERE id = 10; $insert (10, 'a')");
 $holder->query_safe('SELECT pg_advisory_unlock(11)');
 wait_until_empty($node, 'long');
-is(ask('SELECT id FROM done ORDER BY id'), "10\n11", 'a task that reuses an id gets its own delivery');
+is(sql('SELECT id FROM done ORDER BY id'), "10\n11", 'a task that reuses an id gets its own delivery');
 
 # With row locks, a cancel or a failed settlement must not undo the claim's replacement.
-ask(<<'SQL');
+sql(<<'SQL');
 SELECT ruststream.create_queue('locked', partition_key => true);
 CREATE FUNCTION wait(job locked) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(job.id)';
 SELECT ruststream.subscribe('locked', 'locked', 'wait', workers => 2, max_attempts => 1, coalescing => true);
@@ -171,17 +171,17 @@ ALTER TABLE locked ADD CHECK (partition_key <> 'refused' OR outcome <> 'complete
 SQL
 my $outcomes = q{SELECT string_agg(outcome, ' ' ORDER BY id) FROM locked WHERE partition_key =};
 $holder->query_safe('SELECT pg_advisory_lock(3)');
-ask("INSERT INTO locked (partition_key) SELECT 'a' FROM generate_series(1, 3)");
+sql("INSERT INTO locked (partition_key) SELECT 'a' FROM generate_series(1, 3)");
 wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
-ask("SELECT ruststream.cancel('locked', '3')");
+sql("SELECT ruststream.cancel('locked', '3')");
 $holder->quit;
-ask("INSERT INTO locked (partition_key) SELECT 'refused' FROM generate_series(1, 3)");
+sql("INSERT INTO locked (partition_key) SELECT 'refused' FROM generate_series(1, 3)");
 wait_until_empty($node, 'locked');
-is(ask("$outcomes 'a'"), 'discarded discarded cancelled', 'no replaced row comes back after a cancel');
-is(ask("$outcomes 'refused'"), 'discarded discarded dead', 'or after a failed settlement');
+is(sql("$outcomes 'a'"), 'discarded discarded cancelled', 'no replaced row comes back after a cancel');
+is(sql("$outcomes 'refused'"), 'discarded discarded dead', 'or after a failed settlement');
 
 # A deferred foreign key refuses the end of task 1.  The handler relies on that key being deferred.
-ask('CREATE DATABASE plain');
+sql('CREATE DATABASE plain');
 $node->safe_psql('plain', slurp_file(plain_script()));
 foreach my $database ('postgres', 'plain')
 {

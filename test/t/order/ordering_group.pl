@@ -21,7 +21,7 @@ ruststream.crash_restart_delay = 100ms
 synchronous_commit = off
 CONF
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
@@ -32,7 +32,7 @@ my @keys = ('keys', 'keys_leased', 'keys_locked', 'keys_strict', 'keys_fair');
 my @all = (@fifo, @keys);
 my $tasks = long_run() ? 60 : 15;    # per publisher and phase
 
-ask(<<'SQL');
+sql(<<'SQL');
 SELECT ruststream.create_queue('fifo', groups => true, fifo => true);
 SELECT ruststream.create_queue('fifo_leased', 'lease', groups => true, fifo => true);
 SELECT ruststream.create_queue('fifo_strict', groups => true, fifo => true, isolation => 'repeatable read');
@@ -74,10 +74,10 @@ BEGIN
 END $$;
 SQL
 # A lost session is a failure, and only on_error => 'retry' keeps a failed task in its place.
-ask("SELECT ruststream.subscribe('$_', '$_', 'work', group_name => '*', on_error => 'retry', workers => 3, lease => '2 s', poll_interval => '"
+sql("SELECT ruststream.subscribe('$_', '$_', 'work', group_name => '*', on_error => 'retry', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'fifo_leased' ? '1 s' : '1 day') . "')")
   foreach @fifo;
-ask("SELECT ruststream.subscribe('$_', '$_', 'work', fair => '$_' = 'keys_fair', on_error => 'retry', workers => 3, lease => '2 s', poll_interval => '"
+sql("SELECT ruststream.subscribe('$_', '$_', 'work', fair => '$_' = 'keys_fair', on_error => 'retry', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'keys_leased' ? '1 s' : '1 day') . "')")
   foreach @keys;
 wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
@@ -103,16 +103,16 @@ sub check
 	wait_for_empty($node, $_, "$when: $_ drains") foreach @all;
 	foreach my $queue (@all)
 	{
-		is( ask("SELECT count(*) FROM published AS p FULL JOIN (SELECT id, count(*) FROM done WHERE queue = '$queue' GROUP BY id) AS d"
+		is( sql("SELECT count(*) FROM published AS p FULL JOIN (SELECT id, count(*) FROM done WHERE queue = '$queue' GROUP BY id) AS d"
 				  . " USING (id) WHERE p.queue = '$queue' AND d.count IS DISTINCT FROM 1"),
 			'0',
 			"$when: $queue: each task was handled once");
-		is( ask("SELECT count(*) FROM (SELECT id, lag(id) OVER (PARTITION BY ordering_group ORDER BY n) AS before FROM done WHERE queue = '$queue') AS d"
+		is( sql("SELECT count(*) FROM (SELECT id, lag(id) OVER (PARTITION BY ordering_group ORDER BY n) AS before FROM done WHERE queue = '$queue') AS d"
 				  . " WHERE id < before"),
 			'0',
 			"$when: $queue: tasks of one group or key were handled in order");
 	}
-	is(ask("SELECT string_agg(DISTINCT subscription, ' ') FROM ruststream.failure WHERE message ~ 'overlap'"),
+	is(sql("SELECT string_agg(DISTINCT subscription, ' ') FROM ruststream.failure WHERE message ~ 'overlap'"),
 		'', "$when: no tasks of one group or key have overlapped");
 	return;
 }
@@ -120,14 +120,14 @@ sub check
 # ------------------------------------ many groups and keys, and a single one
 
 start_publishers('many', $tasks)->finish;
-ask("SELECT publish('alone') FROM generate_series(1, $tasks)");
+sql("SELECT publish('alone') FROM generate_series(1, $tasks)");
 check('while clients publish');
-is(ask("SELECT sum(transient) FROM ruststream.stat_subscription WHERE subscription = 'fifo_strict'"),
+is(sql("SELECT sum(transient) FROM ruststream.stat_subscription WHERE subscription = 'fifo_strict'"),
 	'0', 'no snapshot is older than the group lock of its claim');
-cmp_ok(ask("SELECT count(*) FROM done WHERE attempt = 2"), '>', 0, 'some tasks were retried');
+cmp_ok(sql("SELECT count(*) FROM done WHERE attempt = 2"), '>', 0, 'some tasks were retried');
 
 # Publish the next task of a group or key while the one before it is running.
-ask("SELECT publish('trickle')"), wait_until_empty($node, 'fifo') foreach 1 .. $tasks / 3;
+sql("SELECT publish('trickle')"), wait_until_empty($node, 'fifo') foreach 1 .. $tasks / 3;
 check('while single tasks are published');
 
 # ------------------------------------------------ terminated and killed workers
@@ -135,8 +135,8 @@ check('while single tasks are published');
 my $run = start_publishers('going', $tasks);
 foreach my $workers (1, 3, 2, 3)
 {
-	ask("SELECT ruststream.alter_subscription(subscription, workers => $workers) FROM ruststream.status");
-	ask("SELECT count(pg_terminate_backend(pid)) FROM (SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering' LIMIT 2) AS w"
+	sql("SELECT ruststream.alter_subscription(subscription, workers => $workers) FROM ruststream.status");
+	sql("SELECT count(pg_terminate_backend(pid)) FROM (SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering' LIMIT 2) AS w"
 	);
 }
 $run->finish;
@@ -151,7 +151,7 @@ foreach my $kill (1 .. (long_run() ? 2 : 1))
 	wait_until($node,
 		"SELECT publish('polling'); COMMIT; SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'"
 	);
-	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
+	kill 'KILL', sql("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);
 }
@@ -174,7 +174,7 @@ sub blocks
 	return ($after - $before) / 200;
 }
 
-ask('CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS $$$$');
+sql('CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS $$$$');
 foreach my $form ('row_lock', 'lease', 'advisory_lock')
 {
 	my $lock_key = $form eq 'advisory_lock' ? "'$form-{id}'" : 'NULL';
@@ -183,15 +183,15 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 	{
 		my $queue = "${form}_$name";
 
-		ask("SELECT ruststream.create_queue('$queue', '$form', partition_key => true, lock_key => $lock_key)");
-		ask("ALTER TABLE $queue SET (autovacuum_enabled = false)");
-		ask("SELECT ruststream.subscribe('$queue', '$queue', 'nothing', workers => 0)");
+		sql("SELECT ruststream.create_queue('$queue', '$form', partition_key => true, lock_key => $lock_key)");
+		sql("ALTER TABLE $queue SET (autovacuum_enabled = false)");
+		sql("SELECT ruststream.subscribe('$queue', '$queue', 'nothing', workers => 0)");
 	}
 	# Make the plans while the queues are empty, and do not analyze the queues afterwards.
-	ask("INSERT INTO ${form}_ten (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 5000) AS i");
-	ask("INSERT INTO ${form}_many (partition_key, payload) SELECT i, '1' FROM generate_series(1, 5000) AS i");
-	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT 'busy', '1' FROM generate_series(1, 10000) AS i");
-	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 2000) AS i");
+	sql("INSERT INTO ${form}_ten (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 5000) AS i");
+	sql("INSERT INTO ${form}_many (partition_key, payload) SELECT i, '1' FROM generate_series(1, 5000) AS i");
+	sql("INSERT INTO ${form}_busy (partition_key, payload) SELECT 'busy', '1' FROM generate_series(1, 10000) AS i");
+	sql("INSERT INTO ${form}_busy (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 2000) AS i");
 
 	# Another session holds the group lock of the key with almost all rows.
 	my ($in, $out) = ('', '');
@@ -215,7 +215,7 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 	note "$form: blocks per delivery: ten keys $ten, 5,000 keys $many, 10,000 rows behind a busy key $busy";
 	cmp_ok($many, '<=', 2 * $ten, "$form: a claim from many keys reads at most twice as much as one from ten keys");
 	cmp_ok($busy, '<=', 2 * $ten, "$form: a claim with many rows behind a busy key reads at most twice as much");
-	is( ask("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy WHERE processed_at IS NULL"
+	is( sql("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy WHERE processed_at IS NULL"
 		),
 		"10000|$left",
 		"$form: the rows of the other keys are delivered");

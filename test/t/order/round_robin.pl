@@ -15,13 +15,13 @@ ruststream.idle_timeout = 100ms
 wal_writer_delay = 10s
 CONF
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
 }
 
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE done (number serial, subscription text, id bigint);
 CREATE FUNCTION handle(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO done (subscription, id) VALUES (delivery.subscription, delivery.id::bigint);
@@ -38,17 +38,17 @@ wait_until($node, 'SELECT count(*) > 2 FROM done');
 sub slow_deliveries_until
 {
 	my ($sql, $condition) = @_;
-	my $from = ask("$sql; SELECT max(number) FROM done");
+	my $from = sql("$sql; SELECT max(number) FROM done");
 
 	wait_until($node, "SELECT count(*) > 0 FROM done WHERE $condition");
-	return ask("SELECT count(*) FROM done WHERE subscription = 'slow' AND number > $from"
+	return sql("SELECT count(*) FROM done WHERE subscription = 'slow' AND number > $from"
 		  . " AND number < (SELECT number FROM done WHERE $condition)");
 }
 
 # ------------------------------------------------------ rows in front of the cursor
 
 my $insert = 'INSERT INTO slow (id, priority, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES';
-ask("$insert (2, 5, '{}', 'infinity')");
+sql("$insert (2, 5, '{}', 'infinity')");
 cmp_ok(slow_deliveries_until("$insert (1, 5, '{}', to_timestamp(0))", 'id = 1'),
 	'<', 10, 'a task with a smaller id waits for fewer than ten deliveries');
 cmp_ok(slow_deliveries_until('UPDATE slow SET retry_after = to_timestamp(0) WHERE id = 2', 'id = 2'),
@@ -63,12 +63,12 @@ cmp_ok(slow_deliveries_until("$publish(6000, 6000) AS i", 'id = 6000'),
 	'<', 4, 'a busy subscription delays a quiet one by only a few deliveries');
 cmp_ok(slow_deliveries_until("$publish(7001, 7200) AS i", 'id = 7200'),
 	'<', 100, 'turns are measured in time, not in tasks');
-ask("SELECT ruststream.unsubscribe('slow')");
+sql("SELECT ruststream.unsubscribe('slow')");
 
 # ------------------------------------------------------------ the flush of a claim
 
 # A trigger records the position of the claim in the WAL.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE claims (lsn pg_lsn, is_flushed boolean);
 CREATE FUNCTION note_position() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -83,16 +83,16 @@ SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'ke
 SQL
 for my $queue ('leased', 'keyed')
 {
-	ask(<<"SQL");
+	sql(<<"SQL");
 CREATE TRIGGER note_position BEFORE UPDATE ON $queue FOR EACH ROW EXECUTE FUNCTION note_position();
 SELECT ruststream.subscribe('$queue', '$queue', 'note_flush');
 SQL
 	for my $case ([ 'f', 'does not wait for the flush of a claim' ], [ 't', 'flushes each claim with max_attempts' ])
 	{
-		ask("DELETE FROM claims; INSERT INTO $queue (payload) SELECT '{}' FROM generate_series(1, 20)");
+		sql("DELETE FROM claims; INSERT INTO $queue (payload) SELECT '{}' FROM generate_series(1, 20)");
 		wait_until_empty($node, $queue);
-		is(ask('SELECT bool_and(is_flushed) FROM claims'), $case->[0], "$queue: the worker $case->[1]");
-		ask("SELECT ruststream.alter_subscription('$queue', max_attempts => 5)");
+		is(sql('SELECT bool_and(is_flushed) FROM claims'), $case->[0], "$queue: the worker $case->[1]");
+		sql("SELECT ruststream.alter_subscription('$queue', max_attempts => 5)");
 	}
 }
 
@@ -100,7 +100,7 @@ SQL
 
 # No publisher announces a replicated row, and its role has given up its worker.  Such a role polls
 # once per second with this idle_timeout.
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE ROLE clerk LOGIN;
 CREATE SCHEMA clerk AUTHORIZATION clerk;
 SET SESSION AUTHORIZATION clerk;
@@ -110,9 +110,9 @@ SELECT ruststream.subscribe('clerk', 'clerk.jobs', 'clerk.nothing', poll_interva
 INSERT INTO clerk.jobs (payload) VALUES ('{}');
 SQL
 wait_until_empty($node, 'clerk.jobs');
-ask("$publish(8000, 8000) AS i");
+sql("$publish(8000, 8000) AS i");
 wait_for_empty($node, 'quick', 'another role takes the only worker');
-ask("SET session_replication_role = replica; INSERT INTO clerk.jobs (payload) VALUES ('{}')");
+sql("SET session_replication_role = replica; INSERT INTO clerk.jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'clerk.jobs', 'a role without a worker finds a row that was not announced');
 $node->stop;
 

@@ -15,13 +15,13 @@ $node->safe_psql(
 	ALTER ROLE app SET client_min_messages = error; ALTER DATABASE postgres OWNER TO app});
 my $session = $node->open_session('postgres', 'app');
 
-sub sql { return RuststreamNode::rows_of($session, $_[0]); }
+sub ask { return RuststreamNode::rows_of($session, $_[0]); }
 
 # Return the error of a statement.
 sub error_of
 {
 	my ($statement) = @_;
-	return eval { sql($statement); 1 } ? '' : $@;
+	return eval { ask($statement); 1 } ? '' : $@;
 }
 
 # Give the schedule "job" a command, and no workers.
@@ -30,7 +30,7 @@ sub define
 	my ($command, @options) = @_;
 	my $arguments = join ', ', "command => \$text\$$command\$text\$", @options;
 
-	sql(qq{SELECT ruststream.schedule('job', '\@yearly', $arguments),
+	ask(qq{SELECT ruststream.schedule('job', '\@yearly', $arguments),
 		ruststream.alter_subscription('job', workers => 0)});
 	return;
 }
@@ -38,12 +38,12 @@ sub define
 # Run the schedule once.  Return the result and the lines that the command has logged.
 sub run_job
 {
-	sql(q{DELETE FROM log; SELECT ruststream.run_now('job')});
-	sql(q{CALL ruststream.drain('job')});
-	return sql(q{SELECT result, (SELECT string_agg(line, ',') FROM log) FROM ruststream.schedules});
+	ask(q{DELETE FROM log; SELECT ruststream.run_now('job')});
+	ask(q{CALL ruststream.drain('job')});
+	return ask(q{SELECT result, (SELECT string_agg(line, ',') FROM log) FROM ruststream.schedules});
 }
 
-sub last_failure { return sql('SELECT sqlstate, hint FROM ruststream.failure ORDER BY at DESC LIMIT 1'); }
+sub last_failure { return ask('SELECT sqlstate, hint FROM ruststream.failure ORDER BY at DESC LIMIT 1'); }
 
 # Restore a dump into a new database, and continue there.
 sub continue_in_copy
@@ -55,12 +55,12 @@ sub continue_in_copy
 	system_or_bail('pg_dump', '--no-sync', '-Fc', '-f', $dump, $node->connstr($from));
 	system_or_bail('pg_restore', '-d', $node->connstr($to), $dump);
 	$session = $node->open_session($to, 'app');
-	sql('SELECT ruststream.resume()');
+	ask('SELECT ruststream.resume()');
 	return;
 }
 
 $session->do(slurp_file(plain_script()));
-sql('CREATE TABLE log (line text PRIMARY KEY)');
+ask('CREATE TABLE log (line text PRIMARY KEY)');
 my $insert = q{INSERT INTO log VALUES (current_user || ' was here')};
 my $success = 'succeeded|app was here';
 
@@ -93,8 +93,8 @@ like(last_failure(), qr/^57014/, '.. and counts as cancelled');
 # With the source "session", a setting would no longer follow the configuration file.
 my $settings = q{SELECT current_user, name, setting, source = 'session' AND name <> 'search_path'
 	FROM pg_settings WHERE name NOT LIKE 'transaction%'};
-sql(q{SET work_mem = '5MB'});
-my @before = split /\n/, sql($settings);
+ask(q{SET work_mem = '5MB'});
+my @before = split /\n/, ask($settings);
 for my $change (
 	q{SET work_mem = '7MB'; SET lock_timeout = '1 h'; SET DateStyle = German; SET search_path = ''},
 	q{SET TimeZone = 'Asia/Tokyo'},
@@ -105,27 +105,27 @@ for my $change (
 {
 	define("$insert; $change", q{time_zone => 'Asia/Tokyo'}, 'max_attempts => 1');
 	is(run_job(), $success, "a command can run $change");
-	is_deeply([ split /\n/, sql($settings) ], \@before, '.. and the session keeps its role and settings');
+	is_deeply([ split /\n/, ask($settings) ], \@before, '.. and the session keeps its role and settings');
 }
 
 # ------------------------------------------------- upgrades, dumps and the move
 
 define($insert);
-is(sql(q{SELECT count(*) FROM pg_proc WHERE prosrc LIKE '% was here%'}), 0, 'no function reveals the command');
+is(ask(q{SELECT count(*) FROM pg_proc WHERE prosrc LIKE '% was here%'}), 0, 'no function reveals the command');
 $session->do(slurp_file(plain_script()));
 is(run_job(), $success, 'a command survives an upgrade');
 
 continue_in_copy('postgres', 'moved');
 is(run_job(), $success, '.. and a dump');
 
-my $definitions = sql('SELECT ruststream.definitions()');
+my $definitions = ask('SELECT ruststream.definitions()');
 $session->do('SET client_min_messages = warning; DROP SCHEMA ruststream, ruststream_internal CASCADE');
 $node->safe_psql('moved',
 	'CREATE EXTENSION ruststream; GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app');
 $session = $node->open_session('moved', 'app');
 $session->do($definitions);
 is(run_job(), $success, '.. and the move to the extension');
-is(sql('SELECT ruststream.definitions()'), $definitions, '.. with the same definition');
+is(ask('SELECT ruststream.definitions()'), $definitions, '.. with the same definition');
 
 continue_in_copy('moved', 'restored');
 is(run_job(), $success, '.. and a dump of the extension');

@@ -13,7 +13,7 @@ use Test::More;
 my $node = new_node('supervision', preload => 0, extension => 0, conf => 'log_statement = none');
 my $session = $node->open_session('postgres');
 
-sub sql { return RuststreamNode::rows_of($session, $_[0]); }
+sub ask { return RuststreamNode::rows_of($session, $_[0]); }
 
 # Run a script in a session that may fail or exit.  Return its messages.
 sub try_script { return ($node->psql('postgres', $_[0], on_error_stop => 0))[2]; }
@@ -23,7 +23,7 @@ sub start_until_gate
 {
 	my ($statement) = @_;
 
-	sql('SELECT pg_advisory_lock(1, 1)');
+	ask('SELECT pg_advisory_lock(1, 1)');
 	my $process = IPC::Run::start([ qw(psql -Xq -d), $node->connstr('postgres'), '-c', $statement ], '<', '/dev/null');
 	wait_until($node, 'SELECT count(*) = 1 FROM pg_locks WHERE NOT granted');
 	return $process;
@@ -31,14 +31,14 @@ sub start_until_gate
 
 sub open_gate
 {
-	sql('SELECT pg_advisory_unlock(1, 1)');
+	ask('SELECT pg_advisory_unlock(1, 1)');
 	$_[0]->finish;
 	return;
 }
 
 # The payload of a task is the body of a DO block.
 $session->do(slurp_file(plain_script()));
-sql(<<'SQL');
+ask(<<'SQL');
 CREATE SEQUENCE starts;
 CREATE FUNCTION run(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -60,18 +60,18 @@ sub jobs
 	my $handler = $options =~ /batch_size/ ? q{'run_all', transactional => false} : q{'run'};
 	my $key = $queue =~ /partition_key/ ? q{, partition_key => 'k'} : '';
 
-	sql(qq{DROP TABLE IF EXISTS jobs CASCADE; ALTER SEQUENCE starts RESTART;
+	ask(qq{DROP TABLE IF EXISTS jobs CASCADE; ALTER SEQUENCE starts RESTART;
 		SELECT ruststream.create_queue('jobs', $queue);
 		CREATE FUNCTION run_all(jobs[]) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM run(payload) FROM unnest(\$1); END';
 		SELECT ruststream.subscribe('jobs', 'jobs', $handler, lease => '1 s', $options)});
-	sql("SELECT ruststream.publish('jobs', to_jsonb(\$\$$_\$\$::text) $key)") for @tasks;
+	ask("SELECT ruststream.publish('jobs', to_jsonb(\$\$$_\$\$::text) $key)") for @tasks;
 	return;
 }
 
 # Return the number of counted starts, the outcomes, and the failures.
 sub result
 {
-	return sql(<<'SQL');
+	return ask(<<'SQL');
 SELECT (SELECT last_value FROM starts), (SELECT string_agg(coalesce(outcome, 'open'), ',' ORDER BY id) FROM jobs),
 	(SELECT string_agg(id || ':' || sqlstate, ',' ORDER BY at) FROM ruststream.failure WHERE subscription = 'jobs')
 SQL
@@ -86,10 +86,10 @@ for my $options ('max_attempts => 1', 'transactional => false', 'batch_size => 5
 	jobs(q{'lease', partition_key => true}, $options, $gate, 'NULL');
 	my $worker = start_until_gate($drain);
 	await_expiry();
-	sql('UPDATE jobs SET priority = -1 WHERE id = 2');
+	ask('UPDATE jobs SET priority = -1 WHERE id = 2');
 	try_script(q{SET lock_timeout = '1 s'; CALL ruststream.work('0 s')});
 	is(result(), '1|open,open|', "$options: a slow handler keeps its task and its key");
-	is(sql(q{SELECT id, pid IS NOT NULL, (ruststream.why('jobs', '1')).cause FROM ruststream.running_delivery}),
+	is(ask(q{SELECT id, pid IS NOT NULL, (ruststream.why('jobs', '1')).cause FROM ruststream.running_delivery}),
 		'1|t|running', "$options: the views show that it runs");
 	open_gate($worker);
 	is(result(), '1|completed,completed|', "$options: it runs once");
@@ -98,9 +98,9 @@ for my $options ('max_attempts => 1', 'transactional => false', 'batch_size => 5
 jobs(q{'lease', retention => '0'}, 'max_attempts => 1', "CREATE TABLE effect (); $gate");
 my $worker = start_until_gate($drain);
 await_expiry();
-is(sql(q{SELECT ruststream.cancel('jobs', 1)}), 't', 'cancel does not wait for a slow handler');
+is(ask(q{SELECT ruststream.cancel('jobs', 1)}), 't', 'cancel does not wait for a slow handler');
 open_gate($worker);
-is(result() . sql(q{SELECT to_regclass('effect')}), '1||', 'the writes are undone, and that is no failure');
+is(result() . ask(q{SELECT to_regclass('effect')}), '1||', 'the writes are undone, and that is no failure');
 
 for my $queue ($forms{lease}, $forms{advisory}, q{'lease', retention => '0'})
 {
@@ -109,20 +109,20 @@ for my $queue ($forms{lease}, $forms{advisory}, q{'lease', retention => '0'})
 	jobs($queue, q{max_attempts => 1, max_wait => '1 ms'}, $hang, 'NULL');
 	$worker = IPC::Run::start([ qw(psql -Xq -d), $node->connstr('postgres'), '-c', $serve ], '<', '/dev/null');
 	wait_until($node, 'SELECT is_called FROM starts');
-	my $pid = sql(q{SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering'});
-	sql(q{SELECT ruststream.cancel('jobs', 1)});
-	is(sql('SELECT id, pid FROM ruststream.running_delivery'), "1|$pid", "$queue: a cancelled handler stays visible");
+	my $pid = ask(q{SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering'});
+	ask(q{SELECT ruststream.cancel('jobs', 1)});
+	is(ask('SELECT id, pid FROM ruststream.running_delivery'), "1|$pid", "$queue: a cancelled handler stays visible");
 	like(
-		sql('SELECT state, ready, explanation FROM ruststream.status'),
+		ask('SELECT state, ready, explanation FROM ruststream.status'),
 		qr/^stalled\|1\|.*process $pid still runs/,
 		"$queue: status names its session");
-	like(sql("SELECT cause, explanation $why"), qr/^busy\|.*Process $pid still runs/, "$queue: so does why");
-	my $remedy = sql("SELECT remedy $why");
-	is(sql(q{SELECT remedy FROM ruststream.why('jobs', 1)}), $remedy, "$queue: why does not reopen the running task")
+	like(ask("SELECT cause, explanation $why"), qr/^busy\|.*Process $pid still runs/, "$queue: so does why");
+	my $remedy = ask("SELECT remedy $why");
+	is(ask(q{SELECT remedy FROM ruststream.why('jobs', 1)}), $remedy, "$queue: why does not reopen the running task")
 	  if $queue !~ /retention/;
-	is(sql($remedy), 't', "$queue: the remedy interrupts the handler") or sql("SELECT pg_cancel_backend($pid)");
+	is(ask($remedy), 't', "$queue: the remedy interrupts the handler") or ask("SELECT pg_cancel_backend($pid)");
 	$worker->finish;
-	is(sql($remedy) . sql('TABLE ruststream.failure'), '', "$queue: that is no failure, and a late remedy is harmless");
+	is(ask($remedy) . ask('TABLE ruststream.failure'), '', "$queue: that is no failure, and a late remedy is harmless");
 }
 
 jobs($forms{row_lock}, 'max_attempts => 1', $hang);
@@ -130,19 +130,19 @@ my @drain_slice =
   (qw(psql -Xq -d), $node->connstr('postgres'), '-c', q{CALL ruststream_internal.drain_slice('jobs', 7, '{}')});
 $worker = IPC::Run::start(\@drain_slice, '<', '/dev/null', '>', '/dev/null');
 wait_until($node, 'SELECT is_called FROM starts');
-is(sql(q{SELECT cause, remedy IS NULL FROM ruststream.why('jobs', 1)}),
+is(ask(q{SELECT cause, remedy IS NULL FROM ruststream.why('jobs', 1)}),
 	'running|t', 'why does not advise terminating a session of "ruststream work --drain"');
-sql('SELECT pg_cancel_backend(pid) FROM ruststream.running_delivery');
+ask('SELECT pg_cancel_backend(pid) FROM ruststream.running_delivery');
 $worker->finish;
 
 jobs($forms{lease}, 'batch_size => 2', $hang, 'NULL');
-sql(q{SELECT ruststream.alter_subscription('jobs', lease => '1 h')});
+ask(q{SELECT ruststream.alter_subscription('jobs', lease => '1 h')});
 $worker = IPC::Run::start(\@drain_slice, '<', '/dev/null', '>', '/dev/null');
 wait_until($node, 'SELECT is_called FROM starts');
-sql(q{SELECT ruststream.cancel('jobs', 1)});
-is(sql('SELECT id, pid > 0 FROM ruststream.running_delivery'), '2|t', 'a batch stays visible without its first task');
-sql(q{SELECT ruststream.cancel('jobs', 2)});
-sql(sql(q{SELECT remedy FROM ruststream.why('jobs', 1)}));
+ask(q{SELECT ruststream.cancel('jobs', 1)});
+is(ask('SELECT id, pid > 0 FROM ruststream.running_delivery'), '2|t', 'a batch stays visible without its first task');
+ask(q{SELECT ruststream.cancel('jobs', 2)});
+ask(ask(q{SELECT remedy FROM ruststream.why('jobs', 1)}));
 ok($worker->finish, 'the remedy for a cancelled handler does not end "ruststream work --drain"');
 
 # A migration that waits for a handler gets its lock before the settlement does.
@@ -151,10 +151,10 @@ $worker = start_until_gate(q{CALL ruststream.work('0 s')});
 my $migration = $node->background_psql('postgres');
 $migration->query_until(qr/locking/, "BEGIN;\n\\echo locking\nLOCK jobs;\n");
 wait_until($node, 'SELECT count(*) = 2 FROM pg_locks WHERE NOT granted');
-sql('SELECT pg_advisory_unlock(1, 1)');
+ask('SELECT pg_advisory_unlock(1, 1)');
 my $waits = q{FROM pg_locks WHERE NOT granted AND mode = 'RowExclusiveLock'};
 wait_until($node, "SELECT count(*) = 1 $waits");
-wait_until($node, "SELECT count(*) = 1 $waits AND waitstart > '" . sql('SELECT now()') . "'");
+wait_until($node, "SELECT count(*) = 1 $waits AND waitstart > '" . ask('SELECT now()') . "'");
 $migration->query_safe('COMMIT');
 $migration->quit;
 $worker->finish;
@@ -176,11 +176,11 @@ for my $form (qw(row_lock lease))
 jobs($forms{row_lock}, q{max_attempts => 1, timeout => '10 ms'}, "CREATE TABLE effect (); $count, pg_sleep(0.05)");
 unlike(try_script(q{SET statement_timeout = '6 s'; CALL ruststream.work('1 h')}),
 	qr/ERROR/, 'work returns before its statement_timeout');
-is(result() . sql(q{SELECT to_regclass('effect')}),
+is(result() . ask(q{SELECT to_regclass('effect')}),
 	'1|dead|1:57014', 'without a timer, a handler that exceeds its timeout fails when it returns');
 
 jobs($forms{lease}, 'max_attempts => 1', $count);
-sql(<<'SQL');
+ask(<<'SQL');
 CREATE FUNCTION cancel() RETURNS trigger LANGUAGE plpgsql AS
 	'BEGIN PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(3600); END';
 CREATE TRIGGER cancel AFTER UPDATE ON jobs FOR EACH ROW WHEN (new.outcome = 'completed') EXECUTE FUNCTION cancel()
@@ -194,25 +194,25 @@ for my $form (sort keys %forms)
 	for (1 .. 3)
 	{
 		$worker = start_until_gate($serve);
-		sql('SELECT pg_advisory_lock(7), pg_cancel_backend(pid) FROM pg_locks WHERE NOT granted');
+		ask('SELECT pg_advisory_lock(7), pg_cancel_backend(pid) FROM pg_locks WHERE NOT granted');
 		$worker->finish;
-		sql('SELECT pg_advisory_unlock_all()');
+		ask('SELECT pg_advisory_unlock_all()');
 	}
-	sql($serve);
+	ask($serve);
 	is(result(), '4|completed|', "$form: the shutdowns of a worker cost no attempt");
 
 	# Each start fills a time slice.
 	jobs($forms{$form}, 'max_attempts => 1', "$count, pg_sleep(0.1); RAISE deadlock_detected");
-	sql($serve) for 1 .. 12;
+	ask($serve) for 1 .. 12;
 	is(result(), '10|dead|1:40P01', "$form: the tenth transient failure counts, although each has its own CALL");
 }
 
 jobs(q{isolation => 'serializable'}, 'max_attempts => 1', "$count; RAISE serialization_failure");
-sql($serve);
-is(sql($serve), 100, 'at serializable, a session that keeps losing conflicts leaves the task to the others');
+ask($serve);
+is(ask($serve), 100, 'at serializable, a session that keeps losing conflicts leaves the task to the others');
 
 # Each form updates a row in its claim: for a lease, for the attempt, or to replace an older task.
-sql(q{CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'});
+ask(q{CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'});
 for my $case (
 	[ 'partition_key => true', 'coalescing => true', $serve, 'timeout', qr/WARNING: +01R02/ ],
 	[ $forms{lease}, 'workers => 1', q{CALL ruststream.work('1 h')}, 'statement_timeout', qr/ERROR: +57014/ ],
@@ -226,7 +226,7 @@ for my $case (
 	my $messages;
 
 	jobs($queue, "$options, max_attempts => 1, timeout => '1 h'", 'NULL', 'NULL');
-	sql('CREATE TRIGGER delay BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION delay()');
+	ask('CREATE TRIGGER delay BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION delay()');
 	# On a busy machine, a short timer can expire before the claim.
 	for my $seconds (1, 4, 16)
 	{
@@ -234,9 +234,9 @@ for my $case (
 		last if $messages =~ /a claim takes longer/;
 	}
 	like($messages, $report, "$queue: the worker learns of a claim that uses up the timer");
-	like(sql($status), qr/^broken\|a claim takes longer than $setting /, "$queue: status names the setting");
-	sql($_) for 'DROP TRIGGER delay ON jobs', $drain;
-	like(result() . sql($status), qr/,completed\|external/, "$queue: the next claim clears that, and no task fails");
+	like(ask($status), qr/^broken\|a claim takes longer than $setting /, "$queue: status names the setting");
+	ask($_) for 'DROP TRIGGER delay ON jobs', $drain;
+	like(result() . ask($status), qr/,completed\|external/, "$queue: the next claim clears that, and no task fails");
 }
 
 # ---------------------------------------------------------------- lost sessions
@@ -274,16 +274,16 @@ for my $case (
 		wait_until($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE query ~ '^CALL'});
 	}
 	is(result(), $result, "$name: lost sessions are counted for the right task");
-	is(sql(q{SELECT failed FROM ruststream.stat_subscription}), 2, "$name: the counters have them");
+	is(ask(q{SELECT failed FROM ruststream.stat_subscription}), 2, "$name: the counters have them");
 }
 
 jobs($forms{lease}, q{retry_delay => '1 h'}, $exit);
 try_script($drain);
 await_expiry();
 try_script($drain);
-is(sql(q{SELECT retry_after > now() + '30 min', attempt FROM jobs}), 't|2',
+is(ask(q{SELECT retry_after > now() + '30 min', attempt FROM jobs}), 't|2',
 	'a lost session is followed by the backoff');
-is(sql(q{SELECT count(*) FROM ruststream_internal.claim_record}), 0, 'no record of a claim is left');
+is(ask(q{SELECT count(*) FROM ruststream_internal.claim_record}), 0, 'no record of a claim is left');
 
 # ------------------------------------------------------------- temporary tables
 

@@ -11,7 +11,7 @@ use Test::More;
 
 my $node = new_node('defaults', conf => 'max_worker_processes = 8');
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
@@ -22,7 +22,7 @@ sub ask
 # Three workers and their heartbeat leave one process for the autonomous calls of all three.
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE audit (id bigint PRIMARY KEY);
 SELECT ruststream.create_queue('audited', form => 'lease', retention => '0');
 CREATE FUNCTION audit(job audited) RETURNS void LANGUAGE plpgsql AS $$
@@ -36,12 +36,12 @@ SQL
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '3');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_until_empty($node, 'audited');
-is(ask('SELECT count(*), (SELECT count(*) FROM ruststream.failure) FROM audit'),
+is(sql('SELECT count(*), (SELECT count(*) FROM ruststream.failure) FROM audit'),
 	'60|0', 'each autonomous call has found a process');
 
 # The only free process runs a statement that does not end.
 $gate->query_safe('SELECT pg_advisory_lock(1); BEGIN; LOCK TABLE audit');
-ask("INSERT INTO audited (payload) SELECT '{}' FROM generate_series(1, 3)");
+sql("INSERT INTO audited (payload) SELECT '{}' FROM generate_series(1, 3)");
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '3');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_until($node,
@@ -55,14 +55,14 @@ like(
 like(($node->psql('postgres', $autonomous))[2], qr/no process is available/, 'the wait for a process ends');
 $gate->query_safe('COMMIT');
 wait_until_empty($node, 'audited');
-ask("SELECT ruststream.unsubscribe('audited')");
+sql("SELECT ruststream.unsubscribe('audited')");
 
 # ---------------------------------------------------------------------- heartbeats
 
 # There are more roles with lease queues than processes.  A handler ends only after the heartbeat
 # has extended its lease.
 my @roles = map { "r$_" } 1 .. 7;
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE FUNCTION await_extension(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	WHILE NOT EXISTS (SELECT FROM ruststream.running_delivery
@@ -71,7 +71,7 @@ BEGIN
 	END LOOP;
 END $$;
 SQL
-ask(<<"SQL") for @roles;
+sql(<<"SQL") for @roles;
 CREATE ROLE $_ LOGIN;
 CREATE SCHEMA $_ AUTHORIZATION $_;
 SET SESSION AUTHORIZATION $_;
@@ -80,7 +80,7 @@ SELECT ruststream.subscribe('$_', '$_.jobs', 'await_extension', lease => '1 s', 
 SQL
 for my $role (@roles)
 {
-	ask("INSERT INTO $role.jobs (payload) VALUES ('{}')");
+	sql("INSERT INTO $role.jobs (payload) VALUES ('{}')");
 	wait_for_empty($node, "$role.jobs", "$role gets a worker and a heartbeat") or die 'the handler does not end';
 }
 wait_for(
@@ -90,10 +90,10 @@ wait_for(
 
 # A role that has neither process drains a task that has woken no worker.
 my $resting =
-  ask(  "SELECT min(owner) FROM ruststream.stat_subscription WHERE owner NOT IN"
+  sql(  "SELECT min(owner) FROM ruststream.stat_subscription WHERE owner NOT IN"
 	  . " (SELECT usename FROM pg_stat_activity WHERE backend_type IN ('ruststream worker', 'ruststream heartbeat') AND usename IS NOT NULL)"
   );
-ask("ALTER TABLE $resting.jobs DISABLE TRIGGER ALL; INSERT INTO $resting.jobs (payload) VALUES ('{}')");
+sql("ALTER TABLE $resting.jobs DISABLE TRIGGER ALL; INSERT INTO $resting.jobs (payload) VALUES ('{}')");
 $node->safe_psql(
 	'postgres',
 	"SET statement_timeout = '60 s'; CALL ruststream.drain('$resting')",

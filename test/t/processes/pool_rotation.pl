@@ -10,7 +10,7 @@ use Test::More;
 
 my $node = new_node('rotation', conf => 'ruststream.max_workers = 3');
 
-sub ask
+sub sql
 {
 	my ($sql) = @_;
 	return $node->safe_psql('postgres', $sql);
@@ -21,7 +21,7 @@ sub new_role
 {
 	my ($role) = @_;
 
-	ask(<<"SQL");
+	sql(<<"SQL");
 CREATE ROLE $role LOGIN;
 SET SESSION AUTHORIZATION $role;
 SELECT ruststream.subscribe('$role', ruststream.create_queue('$role'), 'tick', poll_interval => '1 h');
@@ -31,7 +31,7 @@ SQL
 	return;
 }
 
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE TABLE done (role name DEFAULT user, pid int DEFAULT pg_backend_pid(), at timestamptz DEFAULT now());
 GRANT INSERT ON done TO PUBLIC;
 GRANT CREATE ON SCHEMA public TO PUBLIC;
@@ -47,9 +47,9 @@ new_role($_) for qw(one two);
 # Work off a backlog, and return true if the other two roles have kept their workers.
 sub keeps_workers
 {
-	ask("DELETE FROM done; INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 9)");
+	sql("DELETE FROM done; INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 9)");
 	wait_until_empty($node, 'jobs');
-	return ask('SELECT count(DISTINCT pid) FROM done') == 2;
+	return sql('SELECT count(DISTINCT pid) FROM done') == 2;
 }
 
 # A stall of the machine can rightly evict a worker, so one of several tries is enough.
@@ -57,19 +57,19 @@ ok((any { keeps_workers() } 1 .. 5), 'a backlog does not take the last worker of
 
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
-ask("INSERT INTO jobs (payload) VALUES ('{}'), ('{}')");
+sql("INSERT INTO jobs (payload) VALUES ('{}'), ('{}')");
 wait_for(
 	$node,
 	"SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'",
 	'a task behind a stuck delivery does', '2');
 
 # Now one slot is left for two roles.  A slow machine only lowers the rate.
-ask('DELETE FROM done');
+sql('DELETE FROM done');
 wait_for(
 	$node,
 	'SELECT count(DISTINCT pid) >= 6 AND count(DISTINCT role) = 2 FROM done',
 	'two roles take turns in one slot');
-is(ask('SELECT count(DISTINCT pid) <= 3 + extract(epoch FROM max(at) - min(at)) FROM done'),
+is(sql('SELECT count(DISTINCT pid) <= 3 + extract(epoch FROM max(at) - min(at)) FROM done'),
 	't', 'the slot gets one new worker per second');
 $gate->quit;
 $node->stop;

@@ -14,7 +14,7 @@ $PostgreSQL::Test::Utils::timeout_default = 45;
 
 my $node = new_node('sharing', conf => 'max_worker_processes = 8');
 
-sub ask
+sub sql
 {
 	my ($sql, $database) = @_;
 	return $node->safe_psql($database // 'postgres', $sql);
@@ -30,7 +30,7 @@ sub state_of
 my $blocked = "FROM pg_stat_activity WHERE wait_event = 'advisory'";
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
-ask(<<'SQL');
+sql(<<'SQL');
 CREATE ROLE greedy LOGIN;
 CREATE ROLE modest LOGIN;
 GRANT CREATE ON SCHEMA public TO greedy, modest;
@@ -42,22 +42,22 @@ SELECT ruststream.subscribe('own', ruststream.create_queue('own'), 'nothing', po
 INSERT INTO slow (payload) SELECT '{}' FROM generate_series(1, 20);
 SQL
 wait_for($node, "SELECT count(*) $blocked", 'one role gets three of the four workers', '3');
-ask("INSERT INTO own (payload) VALUES ('{}')");
+sql("INSERT INTO own (payload) VALUES ('{}')");
 wait_for($node, state_of('own'), 'status shows that its other subscription gets no worker', 'no_slot');
-is(ask(state_of('slow')), 'running', 'the subscription that has the workers is running');
+is(sql(state_of('slow')), 'running', 'the subscription that has the workers is running');
 
 my @callers = map { $node->background_psql('postgres', extra_params => [ '-U', 'greedy' ]) } 1 .. 4;
 $_->query_until(qr/calls/, "\\echo calls\nSELECT ruststream.autonomous('SELECT pg_advisory_xact_lock_shared(1)');\n")
   for @callers;
 wait_for($node, "SELECT count(*) $blocked", 'its autonomous sessions get two more processes', '5');
-ask("SET SESSION AUTHORIZATION greedy; SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'nothing'), ruststream.publish('leased', '{}')"
+sql("SET SESSION AUTHORIZATION greedy; SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'nothing'), ruststream.publish('leased', '{}')"
 );
 wait_for(
 	$node,
 	"SELECT state, explanation ~ 'heartbeat' FROM ruststream.status WHERE subscription = 'leased'",
 	'it then gets no heartbeat', 'broken|t');
 
-ask(<<'SQL');
+sql(<<'SQL');
 SET SESSION AUTHORIZATION modest;
 SELECT ruststream.subscribe('quick', ruststream.create_queue('quick'), 'nothing', poll_interval => '1 h');
 INSERT INTO quick (payload) VALUES ('{}');
@@ -65,18 +65,18 @@ SQL
 wait_for_empty($node, 'quick', 'a new subscription of another role is served');
 is($node->safe_psql('postgres', q{SELECT ruststream.autonomous('SELECT')}, extra_params => [ '-U', 'modest' ]),
 	'1', 'an idle worker yields to an autonomous session');
-is(ask("SELECT count(*) $blocked"), '5', 'the first role has stayed within its share');
+is(sql("SELECT count(*) $blocked"), '5', 'the first role has stayed within its share');
 $gate->quit;
 $_->quit for @callers;
 wait_for_empty($node, 'own', 'its other subscription is served afterwards');
 wait_for_empty($node, 'leased', 'it gets a heartbeat afterwards');
 wait_until_empty($node, 'slow');
-ask("SELECT ruststream.unsubscribe('leased')");
+sql("SELECT ruststream.unsubscribe('leased')");
 
 # ------------------------------------------------------------------- shared memory
 
 # The role gets one subscription more than its share.  Copies of a row are much cheaper than calls.
-ask(<<'SQL');
+sql(<<'SQL');
 SELECT ruststream.pause('slow');
 SET session_replication_role = replica;
 INSERT INTO ruststream_internal.subscription OVERRIDING SYSTEM VALUE
@@ -92,23 +92,23 @@ wait_for(
 	"SELECT cause FROM ruststream.why('excess', '1')",
 	'why says that a role has too many subscriptions', 'no_slot');
 like(
-	ask("SELECT state, explanation FROM ruststream.status WHERE subscription = 'excess'"),
+	sql("SELECT state, explanation FROM ruststream.status WHERE subscription = 'excess'"),
 	qr/^no_slot\|.*too many/,
 	'status says so, too');
-ask(<<'SQL');
+sql(<<'SQL');
 SET SESSION AUTHORIZATION modest;
 SELECT ruststream.subscribe('late', ruststream.create_queue('late'), 'nothing'), ruststream.publish('late', '{}');
 SQL
 wait_for_empty($node, 'late', 'a later subscription of another role is served');
-ask(    "SET session_replication_role = replica; DELETE FROM ruststream_internal.subscription WHERE id < 0;"
+sql(    "SET session_replication_role = replica; DELETE FROM ruststream_internal.subscription WHERE id < 0;"
 	  . " RESET session_replication_role; SELECT ruststream.unsubscribe('slow')");
 wait_for_empty($node, 'excess', 'the subscription is served when its role has fewer');
 
 # ----------------------------------------------------------------------- databases
 
 my @databases = map { "d$_" } 1 .. (long_run() ? 20 : 6);
-ask('CREATE DATABASE model');
-ask(<<'SQL', 'model');
+sql('CREATE DATABASE model');
+sql(<<'SQL', 'model');
 CREATE EXTENSION ruststream;
 CREATE TABLE started (kind text, late interval);
 SELECT ruststream.create_queue('jobs'), ruststream.create_queue('leased', 'lease');
@@ -126,8 +126,8 @@ CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS $$ INSERT INTO started VALUE
 SQL
 for my $database (@databases)
 {
-	ask("CREATE DATABASE $database TEMPLATE model STRATEGY file_copy");
-	ask("SELECT ruststream.subscribe(q, q::regclass, 'handle', poll_interval => '1 h', retry_delay => '1 s')"
+	sql("CREATE DATABASE $database TEMPLATE model STRATEGY file_copy");
+	sql("SELECT ruststream.subscribe(q, q::regclass, 'handle', poll_interval => '1 h', retry_delay => '1 s')"
 		  . " FROM unnest('{jobs,leased}'::text[]) AS q",
 		$database);
 }
@@ -141,19 +141,19 @@ sub all_start
 	return;
 }
 
-ask("SELECT add('jobs', 'now', '0'), add('leased', 'lease', '0'), add('jobs', 'delayed', '1 s'), add('jobs', 'retry', '0')",
+sql("SELECT add('jobs', 'now', '0'), add('leased', 'lease', '0'), add('jobs', 'delayed', '1 s'), add('jobs', 'retry', '0')",
 	$_) for @databases;
 all_start(4, 'each database starts new tasks, delayed tasks and retries');
 
 $node->append_conf('postgresql.conf', 'ruststream.workers = off');
 $node->reload;
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", '0');
-ask("SELECT add('jobs', 'before restart', '0'), add('jobs', 'after restart', '2 s'), ruststream.schedule('tick', '2 s', 'tick')",
+sql("SELECT add('jobs', 'before restart', '0'), add('jobs', 'after restart', '2 s'), ruststream.schedule('tick', '2 s', 'tick')",
 	$_) for @databases;
 $node->append_conf('postgresql.conf', 'ruststream.workers = on');
 $node->restart;
 all_start(7, 'after a restart, each database starts waiting tasks, delayed tasks and schedules');
-note("$_: " . ask("SELECT string_agg(kind || ' ' || late, ', ') FROM started", $_)) for long_run() ? @databases : ();
+note("$_: " . sql("SELECT string_agg(kind || ' ' || late, ', ') FROM started", $_)) for long_run() ? @databases : ();
 $node->stop;
 
 done_testing();
