@@ -13,7 +13,9 @@ use Exporter 'import';
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
 
-our @EXPORT = qw(new_cluster new_server add_node sql error_of crash install_plain);
+our @EXPORT = qw(new_cluster new_server add_node sql ask error_of crash install_plain);
+
+my $last_coordinator;
 
 # Start a server that has Citus and belongs to no cluster yet.  Options: with preload => 0, the
 # server does not preload ruststream.  conf contains lines for postgresql.conf.
@@ -61,6 +63,7 @@ sub new_cluster
 	$coordinator->safe_psql('postgres', $_)
 	  for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON DATABASE postgres TO app', 'GRANT CREATE ON SCHEMA public TO app',
 	  ($option{extension} // 1) ? 'CREATE EXTENSION ruststream' : ();
+	$last_coordinator = $coordinator;
 	return ($coordinator, @nodes);
 }
 
@@ -75,6 +78,9 @@ sub sql
 	$rows = eval { RuststreamNode::rows_of($session, $_) } // croak $@ for @statements;
 	return $rows;
 }
+
+# Like sql, on the coordinator that new_cluster has started.
+sub ask { return sql($last_coordinator, @_); }
 
 # Like sql, but return the first error with its SQLSTATE, detail and hint, or '' if there is none.
 sub error_of

@@ -8,8 +8,6 @@ use Test::More;
 
 my ($coordinator, @nodes) = new_cluster();
 
-sub ask { return sql($coordinator, @_); }
-
 my $outcomes = q{SELECT string_agg(concat(n, ' ', outcome), ', ' ORDER BY outcome)
 	FROM (SELECT coalesce(outcome, 'open') AS outcome, count(*) AS n FROM jobs GROUP BY 1) AS o};
 

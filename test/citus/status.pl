@@ -9,7 +9,6 @@ use Test::More;
 my ($coordinator, @nodes) = new_cluster();
 my @names = map { $_->host . ':' . $_->port } @nodes;
 
-sub ask { return sql($coordinator, @_); }
 sub as_superuser { return $coordinator->safe_psql('postgres', $_[0]); }
 sub status { return "SELECT $_[0] FROM ruststream_internal.full_status WHERE subscription = 'work'"; }
 sub id_of { return ask("SELECT min(id) FROM $_[0]"); }

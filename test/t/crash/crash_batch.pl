@@ -8,6 +8,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use RuststreamCrash;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -35,11 +36,7 @@ my @forms = (
 my $crash = RuststreamCrash->new('batch_crash');
 my $node = $crash->node;
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 # A third of the tasks asks for a retry at its first attempt.  A batch also fails at the first
 # attempt of its first row, if the number of that row is divisible by seven.

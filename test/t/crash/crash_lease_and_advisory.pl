@@ -9,6 +9,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use RuststreamCrash;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -32,11 +33,7 @@ my @forms = (
 my $crash = RuststreamCrash->new('form_crash');
 my $node = $crash->node;
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 # A trigger records all changes of a row: its claims, the extensions of its lease, and its return to
 # the queue.

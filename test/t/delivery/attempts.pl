@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -17,11 +18,7 @@ my %forms = (
 	advisory => q{form => 'advisory_lock', lock_key => 'NAME-{id}'});
 my @sessions;
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 # Create a queue with two tasks for a batch, or else one.  Its handler counts its starts, and runs $body.
 sub create

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use List::Util qw(max);
@@ -15,11 +16,7 @@ restart_after_crash = on
 ruststream.crash_restart_delay = 100ms
 CONF
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 my %queues = (
 	locked => '',

@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,11 +14,7 @@ my $apart = 'transactional => false';
 my $user = 'app';
 my $count = 0;
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql, extra_params => [ '-U', $user ]);
-}
+sql_connects_to($node, role => \$user);
 
 # Run statements, and return their errors and warnings.
 sub messages

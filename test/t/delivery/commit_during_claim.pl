@@ -12,13 +12,15 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
 my $node = new_node('gates', conf => "max_prepared_transactions = 2\n");
 my @app = (extra_params => [ '-U', 'app' ]);
 
-sub sql { return $node->safe_psql('postgres', $_[0]) }
+sql_connects_to($node);
+
 sub app { return $node->safe_psql('postgres', $_[0], @app) }
 
 sub close_gate { return sql(q{BEGIN; SELECT pg_advisory_xact_lock(1); PREPARE TRANSACTION 'gate'}) }

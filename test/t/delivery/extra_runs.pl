@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -18,7 +19,7 @@ my $database;
 my $drain = "CALL ruststream.drain('pay', 1);";
 my $hang = 'PERFORM pg_sleep(600)';
 
-sub sql { return $node->safe_psql($database, "SET client_min_messages = error; $_[0]", @as_app); }
+sql_connects_to($node, database => \$database, role => 'app', setup => 'SET client_min_messages = error');
 
 # Return the statement that defines the handler with this body.
 sub handler

@@ -7,6 +7,7 @@ use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
 use List::Util qw(all sum);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -26,7 +27,7 @@ my @databases = (qw(extension_workers extension_work plain_work), long_run() ? '
 my $node = new_node('interruptions', extension => 0, conf => "log_statement = none\nmax_connections = 50");
 my %processes;
 
-sub sql { return $node->safe_psql($_[0], $_[1], extra_params => [ '-U', 'app' ]); }
+sql_connects_to($node, role => 'app');
 
 sub create_database
 {
@@ -36,7 +37,7 @@ sub create_database
 	if ($database =~ /^plain/) { $node->open_session($database, 'app')->do(slurp_file(plain_script())); }
 	else { $node->safe_psql($database, 'CREATE EXTENSION ruststream'); }
 	# The log counts the starts, because it survives a crash.
-	sql($database, <<'SQL');
+	sql(<<'SQL', database => $database);
 CREATE TABLE may_return (name text);
 CREATE FUNCTION hang() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -68,7 +69,7 @@ sub create_tasks
 
 	# A background worker runs no statement that statement_timeout could limit.
 	$options .= ", timeout => '1 s'" if $case eq 'timeout' && $database eq 'extension_workers';
-	sql($database, <<"SQL");
+	sql(<<"SQL", database => $database);
 SELECT ruststream.subscribe('${case}_' || f, ruststream.create_queue('${case}_' || f, f::ruststream.form), 'hang_task',
 	$options, lease => '1 s', workers => $workers) FROM unnest('{row_lock,lease}'::text[]) AS f;
 SELECT ruststream.schedule('${case}_schedule', '0 0 29 2 *', 'hang', $options);
@@ -83,7 +84,7 @@ SQL
 	$node->safe_psql($database,
 		"UPDATE ruststream.schedule SET run_at = now(), due = now() WHERE id = '${case}_schedule'");
 	# An UPDATE wakes no background worker, but resume does.
-	sql($database, "SELECT ruststream.resume('${case}_schedule')");
+	sql("SELECT ruststream.resume('${case}_schedule')", database => $database);
 	return;
 }
 
@@ -129,7 +130,7 @@ my $is_idle = 'SELECT NOT EXISTS (SELECT FROM other WHERE outcome IS NULL)';
 
 sub unfinished
 {
-	return sum map { sql($_, 'SELECT count(*) FROM task WHERE outcome IS NULL') } @_;
+	return sum map { sql('SELECT count(*) FROM task WHERE outcome IS NULL', database => $_) } @_;
 }
 
 sub interrupt
@@ -163,14 +164,16 @@ sub check
 		my $failures = "FROM ruststream.failure WHERE subscription = '${case}_$form'";
 
 		ok($starts >= $want{starts} && $starts <= $most, "$what: the number of starts") or diag "it is $starts";
-		is(sql($database, "SELECT string_agg(sqlstate, ',') $failures"), $want{failures}, "$what: the failures");
-		is(sql($database, "SELECT outcome FROM task WHERE form = '$form'"), $want{outcome}, "$what: the outcome");
+		is(sql("SELECT string_agg(sqlstate, ',') $failures", database => $database),
+			$want{failures}, "$what: the failures");
+		is(sql("SELECT outcome FROM task WHERE form = '$form'", database => $database),
+			$want{outcome}, "$what: the outcome");
 	}
-	is( sql($database,
-			"SELECT string_agg(DISTINCT coalesce(outcome, 'waiting'), ',') FROM other WHERE payload ? '$case'"),
+	is( sql("SELECT string_agg(DISTINCT coalesce(outcome, 'waiting'), ',') FROM other WHERE payload ? '$case'",
+			database => $database),
 		'completed',
 		"$database, $case: another queue went on");
-	sql($database, "SELECT ruststream.unsubscribe('${case}_$_')") for @forms;
+	sql("SELECT ruststream.unsubscribe('${case}_$_')", database => $database) for @forms;
 	return;
 }
 
@@ -191,16 +194,17 @@ for my $case (qw(timeout cancel termination shutdown crash))
 				$left = unfinished(@databases);
 				return $left == ($case eq 'timeout' ? 0 : $node->safe_psql('postgres', "SELECT count(*) $hanging"));
 			});
-		sql($_, qq{SELECT ruststream.publish('other', '"$case"')}) for @databases;
+		sql(qq{SELECT ruststream.publish('other', '"$case"')}, database => $_) for @databases;
 		repeat_until(
 			sub {
 				keep_working($case);
-				all { sql($_, $is_idle) eq 't' } @databases;
+				all { sql($is_idle, database => $_) eq 't' } @databases;
 			});
 		last if !$left;
 		if ($case eq 'shutdown' && $round == 3)
 		{
-			sql($_, "INSERT INTO may_return SELECT name FROM ruststream.subscriptions WHERE name ~ '^shutdown'")
+			sql("INSERT INTO may_return SELECT name FROM ruststream.subscriptions WHERE name ~ '^shutdown'",
+				database => $_)
 			  for @databases;
 		}
 		interrupt($case);
@@ -215,7 +219,7 @@ for my $case (qw(timeout cancel termination shutdown crash))
 # must get all of its attempts.
 for my $database (qw(extension_work plain_work))
 {
-	sql($database, <<'SQL');
+	sql(<<'SQL', database => $database);
 CREATE FUNCTION exit_once(at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(3600) WHERE at = '2020-01-01 UTC';
@@ -227,7 +231,7 @@ SQL
 		my ($attempts, $failures) = @$case;
 		my $drain = q{CALL ruststream.drain('next_run');};
 
-		sql($database, <<"SQL");
+		sql(<<"SQL", database => $database);
 SELECT ruststream.schedule('next_run', '\@yearly', 'exit_once',
 	catch_up => true, max_attempts => $attempts, retry_delay => '0');
 SELECT ruststream.alter_subscription('next_run', workers => 0)
@@ -236,11 +240,12 @@ SQL
 		$node->psql($database, $drain, extra_params => [ '-U', 'app' ]);
 		wait_until($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE query ~ '^CALL.*next_run'});
 		$node->safe_psql($database, 'UPDATE ruststream.schedule SET catch_up = false');
-		is(sql($database, <<"SQL"), $failures, "$database, $attempts attempts: a lost run costs the next run nothing");
+		is( sql(
+				<<"SQL", database => $database), $failures, "$database, $attempts attempts: a lost run costs the next run nothing");
 $drain
 SELECT string_agg(attempt || ':' || sqlstate, ' ' ORDER BY at) FROM ruststream.failure WHERE subscription = 'next_run'
 SQL
-		sql($database, q{SELECT ruststream.unschedule('next_run')});
+		sql(q{SELECT ruststream.unschedule('next_run')}, database => $database);
 	}
 }
 
@@ -270,16 +275,16 @@ SQL
 	for my $case (qw(timeout termination))
 	{
 		create_tasks('plain_cron', $case);
-		sql('plain_cron', qq{SELECT ruststream.publish('other', '"$case"')});
-		sql('plain_cron', q{ALTER ROLE app SET statement_timeout = '4 s'}) if $case eq 'timeout';
+		sql(qq{SELECT ruststream.publish('other', '"$case"')}, database => 'plain_cron');
+		sql(q{ALTER ROLE app SET statement_timeout = '4 s'}, database => 'plain_cron') if $case eq 'timeout';
 		restart_with('pg_cron');
 		repeat_until(
 			sub {
 				interrupt($case) if $case ne 'timeout';
-				return !unfinished('plain_cron') && sql('plain_cron', $is_idle) eq 't';
+				return !unfinished('plain_cron') && sql($is_idle, database => 'plain_cron') eq 't';
 			});
 		restart_with('');
-		sql('plain_cron', 'ALTER ROLE app RESET statement_timeout');
+		sql('ALTER ROLE app RESET statement_timeout', database => 'plain_cron');
 		# If the other queue has used a part of the timer, the next task gets a free start.
 		check('plain_cron', $case, $case eq 'timeout' ? 1 : 0);
 	}

@@ -7,6 +7,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBD::Pg qw(:async);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -17,11 +18,7 @@ ruststream.crash_restart_delay = 100ms
 max_prepared_transactions = 1
 CONF
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 sql(<<'SQL');
 SELECT ruststream.create_queue('leased', form => 'lease', retention => '0');

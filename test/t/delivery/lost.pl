@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -15,7 +16,7 @@ $node->safe_psql('postgres', 'CREATE DATABASE plain');
 $node->safe_psql('plain', slurp_file(plain_script()));
 
 my $database;
-sub sql { return $node->safe_psql($database, "SET client_min_messages = error; $_[0]"); }
+sql_connects_to($node, database => \$database, setup => 'SET client_min_messages = error');
 
 # Return a query for the counter "failed", and the ids and attempts of the expired leases.
 sub lost

@@ -6,12 +6,13 @@ use warnings;
 use DBD::Pg qw(:async);
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('partitions', conf => "log_min_messages = log\nautovacuum = off");
-sub sql { return $node->safe_psql('postgres', shift) }
+sql_connects_to($node);
 
 sql(<<'SQL');
 CREATE TABLE done (id bigint PRIMARY KEY, tenant int, payload text, number serial, tables bigint);

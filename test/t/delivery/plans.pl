@@ -6,17 +6,14 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('plans', conf => 'autovacuum = off');
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 # Return how many pages of the queue and its indexes were read.
 sub pages

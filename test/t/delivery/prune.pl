@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,7 +17,7 @@ local $ENV{PGUSER} = 'app';
 $node->safe_psql('plain', slurp_file(plain_script()));
 
 my $database;
-sub sql { return $node->safe_psql($database, $_[0]); }
+sql_connects_to($node, database => \$database);
 
 # Return the warnings of a statement that succeeds.
 sub warnings_of

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,11 +14,7 @@ use Test::More;
 # not use this default.
 my $node = new_node('schedules', conf => "log_statement = none\ndefault_transaction_isolation = 'repeatable read'");
 
-sub sql
-{
-	my ($sql, $database) = @_;
-	return $node->safe_psql($database // 'postgres', $sql);
-}
+sql_connects_to($node);
 
 # Delete a schedule whose row a run may update meanwhile.  At REPEATABLE READ, that would be a serialization failure.
 sub unschedule_busy
@@ -187,9 +184,9 @@ my $dump = $PostgreSQL::Test::Utils::tmp_check . '/schedules.dump';
 command_ok([ 'pg_dump', '-Fc', '-f', $dump, $node->connstr('postgres') ], 'the database is dumped');
 sql('CREATE DATABASE restored');
 command_ok([ 'pg_restore', '--exit-on-error', '-d', $node->connstr('restored'), $dump ], 'the dump is restored');
-is(sql("SELECT count(*), count(next_time) FROM ruststream.schedules", 'restored'),
+is(sql("SELECT count(*), count(next_time) FROM ruststream.schedules", database => 'restored'),
 	'3|0', 'the copy has the schedules, but they have no next times');
-my $resumed = sql("SELECT ruststream.resume('copied'); SELECT clock_timestamp()", 'restored');
+my $resumed = sql("SELECT ruststream.resume('copied'); SELECT clock_timestamp()", database => 'restored');
 $resumed =~ s/^\n//;
 wait_for(
 	$node,
@@ -198,7 +195,7 @@ wait_for(
 	't', 'restored');
 is( sql("SELECT count(*) FROM run AS r WHERE schedule = 'copied' AND begun > (SELECT begun FROM run WHERE at > '$resumed' ORDER BY begun LIMIT 1)"
 		  . " AND at < '$resumed'::timestamptz - interval '1 s'",
-		'restored'),
+		database => 'restored'),
 	'0',
 	'the copy does not run times from before the resume');
 

@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -18,7 +19,7 @@ $node->safe_psql('postgres', 'CREATE ROLE stranger; CREATE DATABASE plain; CREAT
 $node->safe_psql('plain', slurp_file(plain_script()) . 'CREATE EXTENSION pg_stat_statements');
 
 my $database;
-sub sql { return $node->safe_psql($database, $_[0]); }
+sql_connects_to($node, database => \$database);
 
 # Return the SQLSTATEs of the statements that fail.
 sub errors_of

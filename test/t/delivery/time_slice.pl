@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
@@ -11,11 +12,7 @@ my $node = new_node('time_slice');
 my @low = (extra_params => [ '-U', 'low' ]);
 my $serve = "CALL ruststream_internal.serve('jobs', 1, NULL);\n";
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql, @low);
-}
+sql_connects_to($node, role => 'low');
 
 # Replace the queue's rows by one task that executes a statement.
 sub publish

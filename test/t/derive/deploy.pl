@@ -5,6 +5,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBD::Pg qw(PG_ASYNC);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -17,7 +18,7 @@ my ($session, $application) = map { $node->open_session('postgres') } 1, 2;
 my $triggers = q{SELECT count(*) FROM pg_trigger WHERE tgrelid = 'item'::regclass};
 my $status = q{SELECT concat_ws(': ', state, explanation) FROM ruststream.status WHERE subscription = 'stored'};
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
 
 sub is_fresh
 {

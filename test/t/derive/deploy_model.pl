@@ -9,6 +9,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use List::Util qw(any shuffle);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -32,7 +33,9 @@ sub connect_all
 {
 	return ($session, @writers) = map { $node->open_session('postgres') } 0 .. 2;
 }
-sub ask { return RuststreamNode::rows_of($session, @_); }
+
+ask_uses(\$session);
+
 sub pick { return $_[ rand @_ ]; }
 
 connect_all();

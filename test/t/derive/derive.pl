@@ -5,6 +5,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBD::Pg qw(:async);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -20,7 +21,6 @@ $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE shop OWNER 
 
 my ($app, $root) = map { $node->open_session('shop', $_) } 'app', $superuser;
 
-sub ask { return RuststreamNode::rows_of(@_); }
 sub rows_of { return ask($_[0], "SELECT string_agg(t::text, ' ' ORDER BY t::text) FROM $_[1] AS t"); }
 
 sub fresh_rows

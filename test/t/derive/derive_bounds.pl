@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -11,7 +12,8 @@ use Test::More;
 my $node = new_node('derive_bounds', views => 1, conf => 'client_min_messages = error');
 need_failpoints($node);
 
-sub sql { return $node->safe_psql('postgres', $_[0]); }
+sql_connects_to($node);
+
 sub stat_of { return sql("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
 sub stale_rows { return sql("SELECT count(*) FROM (TABLE $_[0]_query EXCEPT TABLE $_[0]) AS stale"); }
 

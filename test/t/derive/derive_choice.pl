@@ -9,6 +9,7 @@ use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../derive";
 use DeriveTest 'differences';
 use List::Util qw(any);
 use PostgreSQL::Test::Utils;
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
@@ -31,10 +32,8 @@ my $admin = $node->open_session('postgres');
 $admin->do('CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
 my ($app, @writers) = map { $node->open_session('postgres', 'app') } 0 .. 2;
 
-sub ask
-{
-	return (map { RuststreamNode::rows_of($app, $_) } @_)[-1];
-}
+ask_uses(\$app);
+
 sub ask_admin { return RuststreamNode::rows_of($admin, @_); }
 sub pick { return $_[ rand @_ ]; }
 sub partials { return ask(q{SELECT count(*) FROM pg_matviews WHERE schemaname = 'ruststream_internal'}); }

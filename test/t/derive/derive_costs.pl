@@ -7,6 +7,7 @@ use FindBin;
 use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../derive";
 use DeriveTest 'differences';
 use PostgreSQL::Test::Utils;
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
@@ -20,10 +21,7 @@ shared_buffers = 64MB
 CONF
 my $session = $node->open_session('postgres');
 
-sub ask
-{
-	return (map { RuststreamNode::rows_of($session, $_) } @_)[-1];
-}
+ask_uses(\$session);
 
 sub catch_up
 {

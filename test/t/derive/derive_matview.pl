@@ -7,6 +7,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -24,7 +25,7 @@ CONF
 need_failpoints($node);
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
 
 # A change of "plain" allows a HOT update, and one of "summarized" needs only the BRIN index.  "body" is toasted.
 ask(<<'SQL');

@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -11,7 +12,8 @@ use Test::More;
 my $node = new_node('derive_pacing', views => 1, conf => 'client_min_messages = error');
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
+
 sub derive { return ask("SELECT ruststream.derive('offer', 'gross', target_lag => $_[0])"); }
 sub progress { return ask("SELECT $_[0] FROM ruststream_internal.progress"); }
 sub catch_up { return ask(q{CALL ruststream.wait_for('offer', '3 min')}); }

@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -12,7 +13,7 @@ my $node = new_node('derive_periodic', views => 1, conf => "client_min_messages 
 need_failpoints($node);
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
 
 # Let now() return this time in all sessions.  The postmaster signals the newest process first, and this session last.
 sub set_clock

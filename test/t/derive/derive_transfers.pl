@@ -9,6 +9,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use List::Util qw(any shuffle);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -30,7 +31,8 @@ CONF
 need_failpoints($node);
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
+
 sub pick { return $_[ rand @_ ]; }
 
 sub configure

@@ -8,6 +8,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use List::Util qw(shuffle uniq);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -27,7 +28,8 @@ need_failpoints($node);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE SCHEMA app AUTHORIZATION app');
 my $session = $node->open_session('postgres', 'app');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
+
 sub pick { return $_[ rand @_ ]; }
 
 # -------------------------------------------------------------------- the writers

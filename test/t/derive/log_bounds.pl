@@ -5,6 +5,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use List::Util qw(any min);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,7 +17,7 @@ my $wait = "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeo
 my $query = 'SELECT id % 3 AS class, sum(reading) AS total FROM gauge WHERE id NOT IN (TABLE muted) GROUP BY 1';
 my $plain_query = $query =~ s/WHERE .* GROUP/GROUP/r;
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
 
 sub entries_of
 {

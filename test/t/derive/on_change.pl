@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBD::Pg qw(:async);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -19,7 +20,8 @@ my $node = new_node(
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
+
 sub catch_up { return ask("CALL ruststream.wait_for('$_[0]', $patience)"); }
 
 sub error_of

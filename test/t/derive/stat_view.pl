@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
@@ -11,7 +12,8 @@ use Test::More;
 my $node = new_node('stat_view', views => 1, conf => "client_min_messages = error\nruststream.workers = off");
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
+
 sub metrics { return ask("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
 
 # Return the number of full refreshes that a statement causes, and their reason.

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,7 +14,7 @@ my $page = slurp_file(source_dir() . '/docs/evaluation/beside-ruststream-sqlx.md
 my ($recipe) = $page =~ /^```sql\n(.*?)^```$/msg;
 my $node = new_node('beside');
 
-sub sql { return $node->safe_psql('postgres', $_[0]); }
+sql_connects_to($node);
 
 # The crate's statements: the claim from a group, and the group lock and the first row of a FIFO group.
 my $claim = <<'SQL';

@@ -8,6 +8,7 @@ use lib "$FindBin::RealBin/../lib";
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use PythonTest;
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
@@ -31,7 +32,7 @@ for line in sys.stdin:
     print("exit status", os.waitstatus_to_exitcode(os.wait()[1]))
 PYTHON
 
-sub sql { return $node->safe_psql('postgres', "SET search_path = mart, public; $_[0]"); }
+sql_connects_to($node, setup => 'SET search_path = mart, public');
 
 sub write_file
 {

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,11 +17,7 @@ my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 my $claim = q{SELECT payload FROM ruststream.claim('outside') AS c, ruststream.settle('outside', c.id)};
 
-sub ask_as
-{
-	my ($role, $database, $sql) = @_;
-	return RuststreamNode::rows_of($node->open_session($database, $role), $sql);
-}
+sql_connects_to($node);
 
 sub error_of
 {
@@ -131,7 +128,8 @@ my $original = stored('shop');
 # ------------------------------------------------------------------------ dumps
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
-is( ask_as('app',
+is( ask_as(
+		'app',
 		'shop',
 		"SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
 		  . " WHERE has_table_privilege(c.oid, 'SELECT')"),
@@ -235,8 +233,8 @@ is( handled(
 ask_as($superuser, 'clone',
 	"UPDATE ruststream.schedule SET run_at = now(), due = now(), paused_at = now() - interval '1 day' WHERE id = 'resting'"
 );
-is( ask_as('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'")
-	  =~ s/t$/1/r,
+is( ask_as('app', 'clone',
+		"SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'") =~ s/t$/1/r,
 	'0|1|1',
 	'a run that falls into a pause is not ready');
 
@@ -302,7 +300,8 @@ is(ask_as('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"),
 	$definitions, 'plain: the definitions complete it');
 $writer = $node->open_session('empty_plain', 'app');
 $writer->do(q{BEGIN; SELECT ruststream.publish('jobs', '1')});
-is( ask_as('app',
+is( ask_as(
+		'app',
 		'empty_plain',
 		"SET lock_timeout = 1; SELECT ruststream.create_queue('jobs'), ruststream.subscribe('outside', 'jobs', NULL); $stopped"
 	),
@@ -384,7 +383,8 @@ SQL
 		"$restore_into --schema-only\n$restore_into --use-list=$dump.first",
 		"$edition: subscriptions can be loaded first");
 	like(
-		ask_as('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'),
+		ask_as(
+			'app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'),
 		qr/^yearly\|copied\|/m,
 		"$edition: the views work meanwhile");
 	shell($superuser, "$restore_into --use-list=$dump.rest", "$edition: the other tables can be loaded backward");
@@ -413,7 +413,8 @@ SQL
 		"psql -Xq -v ON_ERROR_STOP=1 -f $dump.more ${name}_data",
 		"$edition: a source is loaded without its triggers");
 	ask_as('app', "${name}_data", 'SELECT ruststream.run_pending()');
-	is( ask_as('app',
+	is( ask_as(
+			'app',
 			"${name}_data",
 			"SELECT max(id), (SELECT string_agg(subscription, ' ') FROM ruststream.status WHERE state = 'broken') FROM $result"
 		),
@@ -482,8 +483,9 @@ foreach my $owner (qw(app 0))
 }
 ask_as($superuser, 'ownerless', "INSERT INTO item VALUES (5)");
 ask_as($superuser, 'ownerless', "SELECT ruststream.unsubscribe('see'); $calls{see}; $calls{item_copy}");
-is(ask_as($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'),
-	"1\n2\n5", 'the remedy works');
+is( ask_as($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'),
+	"1\n2\n5",
+	'the remedy works');
 
 # ------------------------------------------------------------- renamed handlers
 

@@ -5,12 +5,13 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
 my $node = new_node('operating', conf => "ruststream.max_workers = 8\nruststream.idle_timeout = 1h\n");
 
-sub sql { return $node->safe_psql('postgres', $_[0]) }
+sql_connects_to($node);
 
 sql(<<'SQL');
 CREATE ROLE app LOGIN;

@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,7 +14,8 @@ my $node =
 my @forms = qw(row_lock lease advisory_lock);
 my $edition;
 
-sub sql { return $node->safe_psql($edition, $_[0], extra_params => [ '-U', 'app' ]) }
+sql_connects_to($node, database => \$edition, role => 'app');
+
 sub status { return sql("SELECT $_[1] FROM ruststream.status WHERE subscription = '$_[0]'") }
 sub why { return sql("SELECT cause, explanation, remedy FROM ruststream.why('$_[0]', $_[1])") }
 sub add { return sql("INSERT INTO $_[0] (payload) SELECT '\"$_[1]\"' FROM generate_series(1, $_[2])") }

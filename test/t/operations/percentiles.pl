@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -26,7 +27,8 @@ my $node = new_node('percentiles', start => 0);
 	local $ENV{TORTURE_CLOCK} = "$place/clock";
 	$node->start;
 }
-sub sql { return $node->safe_psql('postgres', $_[0]) }
+
+sql_connects_to($node);
 
 sql(<<"SQL");
 CREATE EXTENSION ruststream;

@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -24,7 +25,7 @@ my $recipe = slurp_file(source_dir() . '/examples/move-from-pg-cron.sql');
 # No job becomes due during the test.
 my $times = '0 3 1 ' . (((gmtime)[4] + 6) % 12 + 1) . ' *';
 
-sub sql { return $node->safe_psql($_[0], $_[1], extra_params => [ '-U', 'app' ]); }
+sql_connects_to($node, role => 'app');
 
 sub add_job
 {
@@ -73,7 +74,7 @@ for my $database (qw(plain shop))
 	my $is_plain = $database eq 'plain';
 	my @moved = grep { !$is_plain || !/call|reindex|vacuum/ } sort keys %jobs;
 
-	sql($database, <<'SQL');
+	sql(<<'SQL', database => $database);
 CREATE TABLE effect (word text, role name DEFAULT current_user);
 CREATE TABLE session AS SELECT 1 AS id;
 CREATE TABLE analyzed (id int);
@@ -96,15 +97,17 @@ SQL
 	my $staying = $is_plain ? 'block boot call never reindex vacuum work' : 'block boot never work';
 	is(staying($section), $staying, "$database: the recipe names the jobs that stay");
 	is(paste($database, 'app', $section), '', "$database: the user moves the others");
-	is(sql($database, q{SELECT DISTINCT owner, max_attempts FROM ruststream.subscriptions WHERE kind = 'schedule'}),
-		'app|1', "$database: they keep their role and their single attempt");
+	is( sql(q{SELECT DISTINCT owner, max_attempts FROM ruststream.subscriptions WHERE kind = 'schedule'},
+			database => $database),
+		'app|1',
+		"$database: they keep their role and their single attempt");
 
-	sql($database, 'SELECT ruststream.run_now(name) FROM ruststream.schedules');
-	sql($database, $is_plain ? "CALL ruststream.drain('$_')" : "CALL ruststream.wait_for('$_')") for @moved;
-	is( sql($database, 'SELECT name, result, error FROM ruststream.schedule_runs ORDER BY name'),
+	sql('SELECT ruststream.run_now(name) FROM ruststream.schedules', database => $database);
+	sql($is_plain ? "CALL ruststream.drain('$_')" : "CALL ruststream.wait_for('$_')", database => $database) for @moved;
+	is( sql('SELECT name, result, error FROM ruststream.schedule_runs ORDER BY name', database => $database),
 		join("\n", map { "$_|succeeded|" } @moved),
 		"$database: each moved job runs");
-	is( sql($database, <<'SQL'),
+	is( sql(<<'SQL', database => $database),
 SELECT (SELECT string_agg(word, ' ' ORDER BY word) FROM effect WHERE role = 'app'),
 	(SELECT count(*) FROM session), (TABLE total),
 	(SELECT count(*) FROM pg_class WHERE relname IN ('analyzed', 'vacuumed') AND reltuples = 1),
@@ -162,7 +165,7 @@ $cron->do('ALTER ROLE app IN DATABASE shop RESET ALL; DELETE FROM cron.job');
 $cron->do('ALTER DATABASE shop SET statement_timeout = 0');
 my @warned = paste('shop', 'app', $limited) =~ /WARNING:  job "(\w+)" gets no time limit/g;
 is("@warned", 'several own', 'the section also warns when it runs');
-sql('shop', q{SELECT ruststream.run_now('single')});
+sql(q{SELECT ruststream.run_now('single')}, database => 'shop');
 ok($node->poll_query_until('shop', q{SELECT error ~ 'timeout' FROM ruststream.schedule_runs WHERE name = 'single'}),
 	'the limit stops the moved job');
 

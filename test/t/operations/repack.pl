@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBD::Pg qw(:async);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,8 +17,6 @@ my $node = new_node(
 	conf =>
 	  "wal_level = replica\nmax_wal_senders = 4\nautovacuum = off\nlog_statement = none\nclient_min_messages = error");
 my ($admin, $old, $delivery, $writer) = map { $node->open_session('postgres') } 1 .. 4;
-
-sub ask { return RuststreamNode::rows_of(@_); }
 
 my @commands = ('VACUUM FULL %s', 'CLUSTER %1$s USING %1$s_pkey');
 push @commands, 'REPACK %s', 'REPACK (CONCURRENTLY) %s' if $node->pg_version->major >= 19;

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,14 +14,7 @@ my $node = new_node('restored_roles', extension => 0, conf => "log_statement = n
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 
-# Run each script in a transaction.  Return the rows of the last statement.
-sub ask_as
-{
-	my ($role, $database, @scripts) = @_;
-	my $session = $node->open_session($database, $role);
-
-	return (map { RuststreamNode::rows_of($session, $_) } 'SET client_min_messages = error', @scripts)[-1];
-}
+sql_connects_to($node, setup => 'SET client_min_messages = error');
 
 sub error_of
 {
@@ -86,7 +80,8 @@ SQL
 			error_of('app', $copy, q{SELECT ruststream.resume('taken')}),
 			qr/"stranger" cannot replace.*alter_subscription/s,
 			"$copy: it gives the reason");
-		is( ask_as('app', $copy,
+		is( ask_as(
+				'app', $copy,
 				q{SELECT ruststream.alter_subscription('taken', handler => 'taken')},
 				'SELECT count(next_time) FROM ruststream.schedules'),
 			2,
@@ -133,7 +128,8 @@ restore('pg_dump extension', 'migrated');
 ask_as('leaver', 'migrated', 'ALTER MATERIALIZED VIEW total RENAME TO tally');
 ask_as('stranger', 'migrated',
 	q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS TABLE own; SELECT ruststream.derive('total')});
-is( ask_as('leaver', 'migrated',
+is( ask_as(
+		'leaver', 'migrated',
 		'SELECT ruststream.resume()',
 		'INSERT INTO item VALUES (2); SELECT ruststream.run_pending()',
 		'TABLE tally'),
@@ -143,8 +139,10 @@ is( ask_as('leaver', 'migrated',
 # A restore refreshes none of these views.  It creates "late" after the rows, because that needs the primary key.
 my @views = qw(absent early given late);
 create_database($_) foreach qw(unpopulated contested);
-ask_as($superuser, 'unpopulated', 'CREATE EXTENSION ruststream_derive CASCADE; GRANT CREATE ON SCHEMA public TO PUBLIC');
-ask_as('app',
+ask_as($superuser, 'unpopulated',
+	'CREATE EXTENSION ruststream_derive CASCADE; GRANT CREATE ON SCHEMA public TO PUBLIC');
+ask_as(
+	'app',
 	'unpopulated',
 	'CREATE TABLE item (id int PRIMARY KEY, size int)',
 	'CREATE MATERIALIZED VIEW late AS SELECT id, size FROM item GROUP BY id',
@@ -236,7 +234,8 @@ ask_as($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER');
 is(ask_as($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'),
 	0, "$_ runs no code of the former owner")
   foreach 'status', 'sources', q{why('trap', '1')}, q{explain('baited')};
-is( ask_as($superuser, 'restored',
+is( ask_as(
+		$superuser, 'restored',
 		'ALTER MATERIALIZED VIEW baited RENAME count TO size', 'SELECT pg_advisory_unlock_shared(7)::int'),
 	0,
 	'nor does our event trigger');
@@ -244,7 +243,8 @@ like(
 	error_of($superuser, 'restored', "SELECT ruststream.$_"),
 	qr/REASSIGN OWNED.*resume\('public.baited'\)/s,
 	"$_ is refused") foreach q{verify('baited')}, q{run_pending('baited')}, q{refresh('baited', 'SELECT')};
-like(ask_as($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}), qr/is paused/, 'why reports the pause');
+like(ask_as($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}),
+	qr/is paused/, 'why reports the pause');
 is(error_of($superuser, 'restored', map { "SELECT ruststream.$_('public.baited')" } qw(resume run_pending verify)),
 	'no error', 'resume accepts the view');
 
@@ -278,7 +278,8 @@ like(
 	restore('pg_dump --data-only extension', 'merged'),
 	qr/"tick" was not restored.*"see" was not restored/s,
 	'a collision has a warning');
-is( ask_as($superuser,
+is( ask_as(
+		$superuser,
 		'merged',
 		"SELECT kind FROM ruststream_internal.change WHERE subscription_id = $id UNION ALL SELECT name FROM ruststream.schedule ORDER BY 1"
 	),
@@ -296,7 +297,8 @@ restore('pg_dump --exclude-table=excluded cloned', 'backlog');
 my $waiting = "SELECT w::text FROM ruststream_internal.waiting AS w WHERE subscription_id = $id ORDER BY 1";
 is(ask_as($superuser, 'backlog', $waiting), ask_as($superuser, 'cloned', $waiting), 'waiting keys are restored');
 like(
-	ask_as('leaver', 'backlog',
+	ask_as(
+		'leaver', 'backlog',
 		q{SELECT ruststream.resume('see')},
 		q{SELECT explanation FROM ruststream.status WHERE subscription = 'see'}),
 	qr/some changes were not restored/,

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -18,14 +19,7 @@ my $node = new_node(
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 
-# Run each script in a transaction.  Return the rows of the last statement.
-sub ask_as
-{
-	my ($role, $database, @scripts) = @_;
-	my $session = $node->open_session($database, $role);
-
-	return (map { RuststreamNode::rows_of($session, $_) } @scripts)[-1];
-}
+sql_connects_to($node);
 
 sub shell
 {
@@ -60,7 +54,8 @@ sub is_repaired
 	my @writes = map { "INSERT INTO $_.item VALUES ('new', 5)" } @tenants;
 	my @checks = map { "(SELECT sum(amount) FROM $results{$_}) = (SELECT sum(amount) FROM $_.item)" } @tenants;
 	my $outcome = eval {
-		ask_as($role,
+		ask_as(
+			$role,
 			$database,
 			'SET client_min_messages = error',
 			@writes,
@@ -102,7 +97,8 @@ $writer->disconnect;
 
 create_database('parallel', 'app', 'blank');
 shell('pg_restore --jobs=3 --no-acl --dbname=parallel dump', 'parallel');
-is( ask_as('app',
+is( ask_as(
+		'app',
 		'parallel',
 		q{SELECT ruststream.resume('a.report'), ruststream.resume()},
 		q{INSERT INTO b.item VALUES ('old', 2)},
@@ -123,8 +119,10 @@ like(
 	qr/WARNING: +derived table a.report was not resumed.*run SELECT ruststream.resume\('a.report'\)\.\z/s,
 	'resume() warns of a restored derived table');
 is(ask_as('app', 'occupied', $copied), 'a.report', 'it starts only the materialized views');
-like(eval { ask_as('app', 'occupied', "SELECT ruststream.$_") } // $@, qr/must be resumed first/, "$_ does not confirm it")
-  foreach q{run_pending('a.report')}, q{verify('a.report', repair => true)};
+like(
+	eval { ask_as('app', 'occupied', "SELECT ruststream.$_") } // $@,
+	qr/must be resumed first/,
+	"$_ does not confirm it") foreach q{run_pending('a.report')}, q{verify('a.report', repair => true)};
 is(ask_as('app', 'occupied', 'TABLE a.report'), 'new|700', 'the table keeps its rows');
 like(
 	($node->psql('occupied', q{BEGIN; SELECT ruststream.pause('a.report'), ruststream.resume(); ROLLBACK}))[2],
@@ -171,7 +169,8 @@ like(
 	eval { ask_as('app', 'no_view', q{SELECT ruststream.resume('b.total')}) } // $@,
 	qr/view b.total was not restored/,
 	'resume needs the view');
-is( ask_as('app', 'no_view',
+is( ask_as(
+		'app', 'no_view',
 		q{SELECT ruststream.unsubscribe('b.total'); DROP MATERIALIZED VIEW a.total CASCADE},
 		'SELECT subscription FROM ruststream.status'),
 	'a.report',
@@ -189,7 +188,8 @@ create_database('replica', 'app', 'blank');
 shell('pg_restore --schema-only --dbname=replica dump', 'replica');
 my $failure = q{INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate)
 	VALUES (now(), 0, '', 0, 'P0001') RETURNING id};
-ask_as($superuser, 'shop', $failure,
+ask_as(
+	$superuser, 'shop', $failure,
 	'CREATE PUBLICATION everything FOR ALL TABLES',
 	q{SELECT pg_create_logical_replication_slot('move', 'pgoutput')});
 ask_as($superuser, 'replica',
@@ -224,7 +224,8 @@ like(
 is_repaired('heir', 'given');
 
 # A view can also get another owner without a copy.  Only the pause and the arguments of the subscription remain.
-ask_as('heir', 'given',
+ask_as(
+	'heir', 'given',
 	q{SET search_path = b; SELECT ruststream.derive('b.total', timeout => '1 h'), ruststream.pause('b.total')},
 	q{INSERT INTO item VALUES ('old', 1)});
 ask_as($superuser, 'given', 'ALTER TABLE b.item OWNER TO stranger; ALTER TABLE b.total OWNER TO stranger');

@@ -4,12 +4,14 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
 my $node = new_node('score');
 
-sub sql { return $node->safe_psql('postgres', "SET client_min_messages = error; $_[0]") }
+sql_connects_to($node, setup => 'SET client_min_messages = error');
+
 sub files { my @files = glob($node->data_dir . '/pg_stat/ruststream.failing.*'); return @files }
 sub add { return "INSERT INTO $_[0] (payload) SELECT '$_[1]' FROM generate_series(1, $_[2]);" }
 sub subscribe { return "SELECT ruststream.subscribe('$_[0]', '$_[0]', $_[1], retry_delay => '1 h');" }

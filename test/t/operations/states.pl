@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -32,12 +33,12 @@ sub pass_minutes
 	return;
 }
 
-sub sql
+sql_connects_to($node, database => \$edition, role => 'app', setup => 'SET client_min_messages = error');
+
+sub status
 {
-	return $node->safe_psql($edition, "SET client_min_messages = error; $_[0]",
-		extra_params => [ '-U', $_[1] // 'app' ]);
+	return sql("SELECT state, explanation FROM ruststream.status WHERE subscription = '$_[0]'", role => $_[1]);
 }
-sub status { return sql("SELECT state, explanation FROM ruststream.status WHERE subscription = '$_[0]'", $_[1]) }
 sub shows { return like(status($_[0]), $_[1], "$edition: $_[2]") }
 sub add { return sql("INSERT INTO $_[0] (payload) SELECT '{}' FROM generate_series(1, $_[1])") }
 
@@ -251,7 +252,7 @@ INSERT INTO job (group_name, priority, retry_after)
 VALUES ('later', 0, 'infinity'), ('post', 0, 'infinity'), ('post', 5, now()), ('cancelled', 0, now());
 SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'cancelled';
 SQL
-	is(sql($groups, $_), '{e-mail,post}', "$edition: $_ sees groups with due tasks, except dead letters")
+	is(sql($groups, role => $_), '{e-mail,post}', "$edition: $_ sees groups with due tasks, except dead letters")
 	  for qw(app monitor);
 	like(sql("BEGIN; $groups $read; COMMIT"), qr/\n\d\d?$/, "$edition: that scans no backlog");
 	unlike(sql("EXPLAIN $groups"), qr/depth/, "$edition: .. and counts no rows");

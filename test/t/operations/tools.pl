@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -17,7 +18,8 @@ CONF
 my $session = $node->open_session('postgres');
 my $labeled = q{pg_stat_statements WHERE starts_with(query, '/* ruststream ')};
 
-sub ask { return RuststreamNode::rows_of($session, @_); }
+ask_uses(\$session);
+
 sub change { ask($_) for "INSERT INTO click VALUES ($_[0], 1)", 'CALL ruststream.wait_for()'; return; }
 
 sub has_steps

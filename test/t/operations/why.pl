@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use JSON::PP;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -25,7 +26,8 @@ sub as
 	my ($role, $sql, $database) = @_;
 	return $node->safe_psql($database // 'postgres', $sql, extra_params => [ '-U', $role ]);
 }
-sub sql { return as('app', $_[0]) }
+
+sql_connects_to($node, role => 'app');
 
 # The handler waits at a gate.  It fails if the table "broken" lists its queue, and ends its process if the table
 # "fatal" does.

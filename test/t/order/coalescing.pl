@@ -7,6 +7,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run ();
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -17,11 +18,7 @@ ruststream.crash_restart_delay = 100ms
 synchronous_commit = off
 CONF
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 sql(<<'SQL');
 CREATE TABLE item (id int PRIMARY KEY, category int NOT NULL);

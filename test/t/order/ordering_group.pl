@@ -8,6 +8,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run ();
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -21,11 +22,7 @@ ruststream.crash_restart_delay = 100ms
 synchronous_commit = off
 CONF
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 my @fifo = ('fifo', 'fifo_leased', 'fifo_strict');
 my @keys = ('keys', 'keys_leased', 'keys_locked', 'keys_strict', 'keys_fair');

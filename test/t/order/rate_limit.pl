@@ -5,6 +5,7 @@ use warnings;
 use DBD::Pg qw(PG_ASYNC);
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,7 +17,8 @@ $node->safe_psql('postgres', 'CREATE DATABASE plain');
 $node->safe_psql('plain', slurp_file($script));
 
 my $database;
-sub sql { return $node->safe_psql($database, $_[0]) }
+sql_connects_to($node, database => \$database);
+
 sub error_of { return ($node->psql($database, $_[0]))[2] }
 
 # A delivery was counted at some time between "earliest" and "latest".  A stall only widens that range.

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -15,11 +16,7 @@ ruststream.idle_timeout = 100ms
 wal_writer_delay = 10s
 CONF
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 sql(<<'SQL');
 CREATE TABLE done (number serial, subscription text, id bigint);

@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBD::Pg qw(:async);
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,16 +14,16 @@ use Test::More;
 my $node = new_node('workers_per_key');
 my ($database, $main);
 
-sub ask { return RuststreamNode::rows_of(@_) }
-sub sql { return ask($main, $_[0]) }
+ask_uses(\$main);
+
 sub session { return $node->open_session($database, 'app') }
 sub claim { return ask($_[0], "SELECT id FROM ruststream.claim('$_[1]')") }
-sub cause { return sql("SELECT cause FROM ruststream.why('$_[0]', '$_[1]')") }
+sub cause { return ask("SELECT cause FROM ruststream.why('$_[0]', '$_[1]')") }
 
 # Return the SQLSTATE of a statement, or "ok".
 sub state_of
 {
-	return eval { sql($_[0]); 'ok' } // $main->state;
+	return eval { ask($_[0]); 'ok' } // $main->state;
 }
 
 sub terminate
@@ -39,7 +40,7 @@ sub make
 {
 	my ($name, $form, $settings, @keys) = @_;
 
-	sql("SELECT ruststream.create_queue('$name', '$form', partition_key => true, retention => '0');
+	ask("SELECT ruststream.create_queue('$name', '$form', partition_key => true, retention => '0');
 		SELECT ruststream.subscribe('$name', '$name', $settings, workers_per_key => 3, lease => '1 h', poll_interval => '1 day');
 		SELECT ruststream.publish('$name', '{}', priority => 1, partition_key => k) FROM unnest('{@{[ join ',', @keys ]}}'::text[]) AS k"
 	);
@@ -49,7 +50,7 @@ sub make
 # Let the leases of some rows expire, and return their new token.
 sub expire
 {
-	sql("UPDATE $_[0] SET locked_until = to_timestamp(1000) WHERE id IN ($_[1])");
+	ask("UPDATE $_[0] SET locked_until = to_timestamp(1000) WHERE id IN ($_[1])");
 	return '1000000000';
 }
 
@@ -66,7 +67,7 @@ for (qw(extension plain))
 	$main = session();
 
 	# A handler shows that it runs by a lock, which an error releases before its row is settled.
-	sql(<<'SQL');
+	ask(<<'SQL');
 CREATE TABLE seen (running bigint);
 CREATE FUNCTION handler(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -89,7 +90,7 @@ SQL
 	ask($_, 'BEGIN') for @sessions;
 	is(join(',', map { claim($_, 'locks') } @sessions),
 		'1,2,3,6,,', "$database, row locks: three rows of a key are claimed, in order");
-	is( sql("SELECT count(*) FROM generate_series(0, 3) AS n WHERE pg_try_advisory_xact_lock(hashtextextended('public.locks:key:a', n))"
+	is( ask("SELECT count(*) FROM generate_series(0, 3) AS n WHERE pg_try_advisory_xact_lock(hashtextextended('public.locks:key:a', n))"
 		),
 		1,
 		"$database, row locks: the group locks have the seeds 0 to 2");
@@ -101,7 +102,7 @@ SQL
 		'2,', "$database, row locks: one session gets its row and its permit");
 	ask($sessions[2], "SELECT ruststream.settle('locks', '3'); COMMIT; BEGIN");
 	is(claim($sessions[2], 'locks'), 4, "$database, row locks: rows end in any order");
-	sql(sql("SELECT remedy FROM ruststream.why('locks', '5')"));
+	ask(ask("SELECT remedy FROM ruststream.why('locks', '5')"));
 	is(claim($sessions[5], 'locks'), 5, "$database, row locks: the remedy of why lets the task start");
 	ask($_, 'ROLLBACK') for @sessions[ 0, 2 .. 5 ];
 
@@ -110,10 +111,10 @@ SQL
 	make('leases', 'lease', 'NULL', qw(a a a a a b));
 	my $live =
 	  'SELECT string_agg(id::text, $$,$$ ORDER BY id) FROM leases WHERE locked_until > now() AND partition_key = $$a$$';
-	sql('BEGIN');
+	ask('BEGIN');
 	claim($main, 'leases') for 1 .. 5;
-	sql('COMMIT');
-	is(sql($live), '1,2,3', "$database, leases: three rows of a key are claimed, in order");
+	ask('COMMIT');
+	is(ask($live), '1,2,3', "$database, leases: three rows of a key are claimed, in order");
 	is(cause('leases', 4), 'partition_key', "$database, leases: why names the key");
 
 	my $token = expire('leases', '1, 2');
@@ -129,7 +130,7 @@ SQL
 	is(claim($main, 'leases'), 4, "$database, leases: which frees its permit");
 
 	expire('leases', 3);
-	sql('UPDATE leases SET priority = 0 WHERE id = 5');
+	ask('UPDATE leases SET priority = 0 WHERE id = 5');
 	ask($sessions[0], "BEGIN; SELECT ruststream.extend('leases', '3', '$token')");
 	is(claim($main, 'leases'), '', "$database, leases: an expired lease keeps its permit while it is being extended");
 	ask($sessions[0], 'ROLLBACK');
@@ -137,12 +138,12 @@ SQL
 	is(state_of("SELECT ruststream.extend('leases', '3', '$token')"),
 		'55R01', "$database, leases: and that lease is lost");
 
-	sql("SELECT ruststream.alter_subscription('leases', workers_per_key => 1)");
-	is( sql("SELECT count(ruststream.extend('leases', id::text, (extract(epoch FROM locked_until) * 1000000)::bigint::text))
+	ask("SELECT ruststream.alter_subscription('leases', workers_per_key => 1)");
+	is( ask("SELECT count(ruststream.extend('leases', id::text, (extract(epoch FROM locked_until) * 1000000)::bigint::text))
 		FROM leases WHERE id IN (1, 4, 5)"),
 		3,
 		"$database, leases: a lower limit ends no live lease");
-	sql("SELECT ruststream.alter_subscription('leases', workers_per_key => 2); DELETE FROM leases WHERE id = 1");
+	ask("SELECT ruststream.alter_subscription('leases', workers_per_key => 2); DELETE FROM leases WHERE id = 1");
 	is(claim($main, 'leases'), '', "$database, leases: but holds for the next claim");
 
 	# ---------------------------------------------------------------- handlers
@@ -160,7 +161,7 @@ SQL
 			wait_until($node, "SELECT count(*) $at_gate", $_[0]);
 		};
 
-		sql('TRUNCATE seen; SELECT pg_advisory_lock(1, 0)');
+		ask('TRUNCATE seen; SELECT pg_advisory_lock(1, 0)');
 		make(
 			$name,
 			$form,
@@ -173,30 +174,30 @@ SQL
 		shift(@drains)->{InactiveDestroy} = 1;
 		expire($name, 1) if $form eq 'lease';
 		$start->(3);
-		sql('SELECT pg_advisory_unlock(1, 0)');
+		ask('SELECT pg_advisory_unlock(1, 0)');
 		$_->pg_result for @drains;
-		sql("CALL ruststream.drain('$name')");
-		is(sql('SELECT count(*), max(running) FROM seen'),
+		ask("CALL ruststream.drain('$name')");
+		is(ask('SELECT count(*), max(running) FROM seen'),
 			'30|3', "$database, $case: at most three drains overlap, with a kill");
 		next if $database eq 'plain';
 
 		$name = "served_$case";
-		sql('TRUNCATE seen; SELECT pg_advisory_lock(1, 0)');
+		ask('TRUNCATE seen; SELECT pg_advisory_lock(1, 0)');
 		make($name, $form, "$settings, workers => 5", ('a') x 100);
 		wait_for($node, "SELECT count(*) $at_gate", "$case: three workers begin without a poll", 3);
 		my ($pid, $task) = split /\|/,
-		  sql("SELECT pid, id FROM ruststream.running_delivery WHERE subscription = '$name' LIMIT 1");
+		  ask("SELECT pid, id FROM ruststream.running_delivery WHERE subscription = '$name' LIMIT 1");
 		terminate($pid);
 		if ($form eq 'lease')
 		{
 			# The killed worker keeps its lease, and the others expect it to last an hour.
 			expire($name, $task);
-			sql("INSERT INTO $name SELECT * FROM $name WHERE false");
+			ask("INSERT INTO $name SELECT * FROM $name WHERE false");
 		}
 		wait_for($node, "SELECT count(*) $at_gate", "$case: a worker replaces a killed one", 3);
-		sql('SELECT pg_advisory_unlock(1, 0)');
+		ask('SELECT pg_advisory_unlock(1, 0)');
 		wait_until($node, "SELECT count(*) FROM $name", 0, $database);
-		is(sql('SELECT count(*), max(running) FROM seen'), '100|3', "$case: at most three of five workers overlap");
+		is(ask('SELECT count(*), max(running) FROM seen'), '100|3', "$case: at most three of five workers overlap");
 	}
 
 	# ---------------------------------------------------------------- settings
@@ -204,7 +205,7 @@ SQL
 	my $subscribe = sub { state_of("SELECT ruststream.subscribe('$_[0]', '$_[1]', NULL, $_[2])") };
 	my $limits =
 	  "SELECT string_agg(workers_per_key::text, ',') FROM ruststream.subscriptions WHERE name IN ('one', 'two')";
-	sql("SELECT ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0'), ruststream.create_queue('keyless', retention => '0'),
+	ask("SELECT ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0'), ruststream.create_queue('keyless', retention => '0'),
 		ruststream.create_queue('advisory', 'advisory_lock', partition_key => true, lock_key => '{id}', retention => '0'),
 		ruststream.create_queue('shared', groups => true, partition_key => true, retention => '0')");
 	is($subscribe->('one', $_, 'workers_per_key => 2'), '22023', "$database: queue $_ is refused")
@@ -215,13 +216,13 @@ SQL
 	is($subscribe->('two', 'shared', 'workers_per_key => 1'), '22023', "$database: subscriptions must agree");
 	$subscribe->('two', 'shared', 'workers_per_key => 2');
 	is($subscribe->('two', 'shared', 'workers_per_key => 4'), '22023', "$database: also if one is replaced");
-	sql($main->errstr =~ /with (ruststream\.alter_subscription\(.*?\))/ ? "SELECT $1" : 'no hint');
-	is(sql($limits), '4,4', "$database: the call in the hint changes all of them");
-	sql("SELECT ruststream.alter_subscription('two', coalescing => true, reset => '{workers_per_key}')");
-	is(state_of("SELECT ruststream.alter_subscription('one', workers_per_key => 2)") . sql($limits),
+	ask($main->errstr =~ /with (ruststream\.alter_subscription\(.*?\))/ ? "SELECT $1" : 'no hint');
+	is(ask($limits), '4,4', "$database: the call in the hint changes all of them");
+	ask("SELECT ruststream.alter_subscription('two', coalescing => true, reset => '{workers_per_key}')");
+	is(state_of("SELECT ruststream.alter_subscription('one', workers_per_key => 2)") . ask($limits),
 		'220231,1', "$database: unless one of them has coalescing");
 
-	sql("SELECT ruststream.unsubscribe('one'), ruststream.unsubscribe('two')");
+	ask("SELECT ruststream.unsubscribe('one'), ruststream.unsubscribe('two')");
 	ask($sessions[0], "BEGIN; SELECT ruststream.subscribe('one', 'shared', NULL)");
 	$sessions[2]
 	  ->do("SELECT ruststream.subscribe('two', 'shared', NULL, workers_per_key => 2)", { pg_async => PG_ASYNC });

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -15,7 +16,7 @@ $node->safe_psql(
 	ALTER ROLE app SET client_min_messages = error; ALTER DATABASE postgres OWNER TO app});
 my $session = $node->open_session('postgres', 'app');
 
-sub ask { return RuststreamNode::rows_of($session, $_[0]); }
+ask_uses(\$session);
 
 # Return the error of a statement.
 sub error_of

@@ -6,6 +6,7 @@ use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run ();
 use PythonTest;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -19,7 +20,7 @@ local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
 my $directory = PostgreSQL::Test::Utils::tempdir();
 symlink(source_dir() . '/examples', "$directory/examples") or die $!;
 
-sub sql { return $node->safe_psql($_[0], $_[1], extra_params => [ '-U', 'app' ]) }
+sql_connects_to($node, role => 'app');
 
 # Run shell commands.  Return "ok", or their messages if they fail.
 sub shell
@@ -38,7 +39,9 @@ sub contents
 	# Skip comments, and the lines that the extension adds.
 	return [
 		(grep { !/^(?:--|\\|$)|EXTENSION|run_command|TRIGGER ruststream_wake/ } split /\n/, $dump),
-		split(/\n/, sql($database, 'SELECT ruststream.definitions(); TABLE held; TABLE ruststream_tasks.task'))
+		split(
+			/\n/, sql('SELECT ruststream.definitions(); TABLE held; TABLE ruststream_tasks.task', database => $database)
+		)
 	];
 }
 
@@ -69,7 +72,7 @@ def define():
 PYTHON
 system_or_bail('env', '-C', $directory, $python, '-c', 'import tasks; tasks.define()');
 
-sql('shop', <<'SQL');
+sql(<<'SQL', database => 'shop');
 SELECT ruststream.create_queue('jobs'), ruststream.create_queue('held', 'lease');
 CREATE TABLE done (what text);
 CREATE FUNCTION handle(payload jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE sql
@@ -111,13 +114,13 @@ sub check_move
 	my ($database) = @_;
 
 	is_deeply(contents($database), $original, '.. keeps the objects, grants, definitions, pauses and tasks');
-	sql($database, q{SELECT ruststream.run_now('command'), ruststream.run_now('greeting')});
+	sql(q{SELECT ruststream.run_now('command'), ruststream.run_now('greeting')}, database => $database);
 	wait_for(
 		$node,
 		q{SELECT string_agg(what, ',' ORDER BY what), (SELECT count(*) FROM ruststream_tasks.task) FROM done},
 		".. and workers run the task, the command and Python's schedule",
 		'1,app|2', $database);
-	is(sql($database, 'SHOW is_superuser'), 'off', '.. and the owner gains nothing');
+	is(sql('SHOW is_superuser', database => $database), 'off', '.. and the owner gains nothing');
 	return;
 }
 
@@ -126,7 +129,7 @@ check_move('new_shop');
 
 # --------------------------------------------------------------------- in place
 
-sql('shop', 'GRANT CREATE ON SCHEMA public TO team; ALTER PROCEDURE hold OWNER TO team');
+sql('GRANT CREATE ON SCHEMA public TO team; ALTER PROCEDURE hold OWNER TO team', database => 'shop');
 $original = contents('shop');
 
 like(shell($create_extension), qr/HINT: .*Move to the extension/, 'the extension does not replace the edition');
@@ -180,9 +183,9 @@ SET ROLE guest;
 REVOKE SELECT ON a_total FROM team;
 SQL
 
-sql('shop', 'REVOKE CREATE ON SCHEMA public FROM team');
+sql('REVOKE CREATE ON SCHEMA public FROM team', database => 'shop');
 like(shell($remove_edition), qr/permission denied for schema public/, 'the move stops if the saved file would fail');
-sql('shop', 'GRANT CREATE ON SCHEMA public TO team');
+sql('GRANT CREATE ON SCHEMA public TO team', database => 'shop');
 is_deeply(contents('shop'), $original, 'the refused moves have dropped nothing');
 
 is(shell($remove_edition), 'ok', 'the owner removes the edition');

@@ -4,13 +4,14 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('plain_own_tables', extension => 0, conf => 'autovacuum = off');
 
-sub sql { return $node->safe_psql('postgres', "SET search_path = public, ruststream_internal; $_[0]") }
+sql_connects_to($node, setup => 'SET search_path = public, ruststream_internal');
 
 # Check the average number of blocks that an expression reads in a table and its indexes.  It can use the subscription
 # "s" and the number "i" of the call.  The seed decides which calls clean up.

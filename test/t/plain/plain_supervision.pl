@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -13,7 +14,7 @@ use Test::More;
 my $node = new_node('supervision', preload => 0, extension => 0, conf => 'log_statement = none');
 my $session = $node->open_session('postgres');
 
-sub ask { return RuststreamNode::rows_of($session, $_[0]); }
+ask_uses(\$session);
 
 # Run a script in a session that may fail or exit.  Return its messages.
 sub try_script { return ($node->psql('postgres', $_[0], on_error_stop => 0))[2]; }

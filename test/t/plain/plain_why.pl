@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use JSON::PP;
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,7 +17,7 @@ $node->safe_psql(
 	GRANT CREATE ON SCHEMA public TO app; GRANT CREATE ON DATABASE postgres TO app');
 
 my $database = 'postgres';
-sub sql { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) }
+sql_connects_to($node, database => \$database, role => 'app');
 
 sql(slurp_file(plain_script()));
 sql(<<'SQL');

@@ -5,16 +5,13 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use List::Util qw(any);
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
 my $node = new_node('rotation', conf => 'ruststream.max_workers = 3');
 
-sub sql
-{
-	my ($sql) = @_;
-	return $node->safe_psql('postgres', $sql);
-}
+sql_connects_to($node);
 
 # Give a new role a task that is due again and again.  Its worker is idle in between.
 sub new_role

@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -14,11 +15,7 @@ $PostgreSQL::Test::Utils::timeout_default = 45;
 
 my $node = new_node('sharing', conf => 'max_worker_processes = 8');
 
-sub sql
-{
-	my ($sql, $database) = @_;
-	return $node->safe_psql($database // 'postgres', $sql);
-}
+sql_connects_to($node);
 
 sub state_of
 {
@@ -108,7 +105,7 @@ wait_for_empty($node, 'excess', 'the subscription is served when its role has fe
 
 my @databases = map { "d$_" } 1 .. (long_run() ? 20 : 6);
 sql('CREATE DATABASE model');
-sql(<<'SQL', 'model');
+sql(<<'SQL', database => 'model');
 CREATE EXTENSION ruststream;
 CREATE TABLE started (kind text, late interval);
 SELECT ruststream.create_queue('jobs'), ruststream.create_queue('leased', 'lease');
@@ -129,7 +126,7 @@ for my $database (@databases)
 	sql("CREATE DATABASE $database TEMPLATE model STRATEGY file_copy");
 	sql("SELECT ruststream.subscribe(q, q::regclass, 'handle', poll_interval => '1 h', retry_delay => '1 s')"
 		  . " FROM unnest('{jobs,leased}'::text[]) AS q",
-		$database);
+		database => $database);
 }
 
 # Wait until each database has started tasks of this many kinds.  This is one test.
@@ -142,18 +139,19 @@ sub all_start
 }
 
 sql("SELECT add('jobs', 'now', '0'), add('leased', 'lease', '0'), add('jobs', 'delayed', '1 s'), add('jobs', 'retry', '0')",
-	$_) for @databases;
+	database => $_) for @databases;
 all_start(4, 'each database starts new tasks, delayed tasks and retries');
 
 $node->append_conf('postgresql.conf', 'ruststream.workers = off');
 $node->reload;
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", '0');
 sql("SELECT add('jobs', 'before restart', '0'), add('jobs', 'after restart', '2 s'), ruststream.schedule('tick', '2 s', 'tick')",
-	$_) for @databases;
+	database => $_) for @databases;
 $node->append_conf('postgresql.conf', 'ruststream.workers = on');
 $node->restart;
 all_start(7, 'after a restart, each database starts waiting tasks, delayed tasks and schedules');
-note("$_: " . sql("SELECT string_agg(kind || ' ' || late, ', ') FROM started", $_)) for long_run() ? @databases : ();
+note("$_: " . sql("SELECT string_agg(kind || ' ' || late, ', ') FROM started", database => $_))
+  for long_run() ? @databases : ();
 $node->stop;
 
 done_testing();

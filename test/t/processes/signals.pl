@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run ();
+use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
@@ -15,7 +16,7 @@ my @signals = (1, 2, 10, 14, 15);
 my $library = build_handlers();
 my $node = new_node('signals');
 
-sub sql { return $node->safe_psql('postgres', $_[0]) }
+sql_connects_to($node);
 
 sub worker { return sql(q{SELECT pid FROM ruststream.stat_worker WHERE subscription = 'deaf'}) }
 

@@ -7,6 +7,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -16,11 +17,7 @@ log_statement = none
 log_min_messages = log
 CONF
 
-sub sql
-{
-	my ($sql, $role) = @_;
-	return $node->safe_psql('postgres', $sql, extra_params => defined $role ? [ '-U', $role ] : []);
-}
+sql_connects_to($node);
 
 sql(<<"SQL");
 CREATE ROLE somebody LOGIN;
@@ -33,7 +30,7 @@ CREATE SERVER itself FOREIGN DATA WRAPPER postgres_fdw
 GRANT USAGE ON FOREIGN SERVER itself TO somebody;
 CREATE USER MAPPING FOR somebody SERVER itself OPTIONS (user 'somebody', password_required 'false');
 SQL
-sql(<<'SQL', 'somebody');
+sql(<<'SQL', role => 'somebody');
 SELECT ruststream.create_queue('odd.jobs');
 CREATE TABLE odd.copy (LIKE odd.jobs);
 CREATE FUNCTION odd.handle(job odd.jobs) RETURNS void LANGUAGE sql AS '';

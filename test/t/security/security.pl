@@ -9,6 +9,7 @@ use DBD::Pg qw(:async);
 use FindBin;
 use IPC::Run;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -18,11 +19,7 @@ log_statement = none
 ruststream.crash_restart_delay = 50ms
 CONF
 
-sub sql
-{
-	my ($sql, $role) = @_;
-	return $node->safe_psql('postgres', $sql, extra_params => defined $role ? [ '-U', $role ] : []);
-}
+sql_connects_to($node);
 
 # Run a query as this role, and return its result or its error.
 sub asked
@@ -36,7 +33,7 @@ sub asked
 sub put
 {
 	my ($table, $values, $role) = @_;
-	return sql("BEGIN; LOCK TABLE $table IN SHARE MODE; INSERT INTO $table $values; COMMIT", $role);
+	return sql("BEGIN; LOCK TABLE $table IN SHARE MODE; INSERT INTO $table $values; COMMIT", role => $role);
 }
 
 sub worker_of
@@ -63,7 +60,7 @@ GRANT ALL ON SCHEMA work TO bob;
 CREATE TABLE work.done (id bigint, who text DEFAULT current_user || ' ' || session_user || ' ' || current_setting('role'));
 GRANT ALL ON work.done TO PUBLIC;
 SQL
-sql(<<'SQL', 'dora');
+sql(<<'SQL', role => 'dora');
 SELECT ruststream.create_queue('work.jobs', retention => '0');
 GRANT ALL ON work.jobs TO bob;
 CREATE FUNCTION work.handle(job work.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
@@ -86,7 +83,7 @@ for my $setting ("ALTER ROLE dora SET role = 'bob'", "ALTER ROLE dora IN DATABAS
 {
 	sql($setting);
 	sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
-	sql(q{INSERT INTO work.jobs (payload) VALUES ('{}')}, 'bob');
+	sql(q{INSERT INTO work.jobs (payload) VALUES ('{}')}, role => 'bob');
 	wait_for_empty($node, 'work.jobs', "$setting: its worker delivers");
 	is(sql('SELECT DISTINCT who FROM work.done'), 'dora dora none', 'the handler runs as the owner');
 	sql('TRUNCATE work.done');
@@ -115,7 +112,7 @@ wait_until($node, worker_of('jobs'), '1');
 my ($supervisor) = backends_of($node, 'ruststream supervisor');
 ok(stop_while_idle($node, $supervisor), 'the supervisor is stopped');
 sql('REVOKE bob FROM dora; GRANT dora TO bob');
-sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle')}, 'bob');
+sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle')}, role => 'bob');
 put('work.jobs', q{(payload) VALUES ('{}')}, 'bob');
 wait_for($node, worker_of('jobs'), 'after the owner has changed, the worker exits', '0');
 is(sql('SELECT count(*) FROM work.done'), '0', 'the worker of the old owner has not delivered any more');
@@ -143,13 +140,13 @@ sql('TRUNCATE work.done; REVOKE dora FROM bob; GRANT bob TO dora');
 my ($in, $out) = ("SELECT pg_advisory_lock(4711);\n\\echo held\n", '');
 my $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres') ], '<', \$in, '>', \$out);
 IPC::Run::pump($holder) until $out =~ /held/;
-sql(q{INSERT INTO work.jobs (payload) VALUES ('{"lock": true}'), ('{}')}, 'bob');
+sql(q{INSERT INTO work.jobs (payload) VALUES ('{"lock": true}'), ('{}')}, role => 'bob');
 my ($drain_out, $drain_err) = ('', '');
 my $drain = IPC::Run::start(
 	[ 'psql', '-XAtq', '-d', $node->connstr('postgres'), '-U', 'bob', '-c', q{CALL ruststream.drain('jobs')} ],
 	'>', \$drain_out, '2>', \$drain_err);
 wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
-sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle', workers => 0)}, 'dora');
+sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle', workers => 0)}, role => 'dora');
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";
 IPC::Run::finish($holder);
 IPC::Run::finish($drain);
@@ -158,7 +155,7 @@ is( sql('SELECT count(*), min(who) FROM work.done'),
 	'1|bob bob none',
 	'the drain has finished its running delivery as the old owner');
 is(sql('SELECT count(*) FROM work.jobs'), '1', 'the other task remains');
-sql(q{CALL ruststream.drain('jobs')}, 'dora');
+sql(q{CALL ruststream.drain('jobs')}, role => 'dora');
 
 # -------------------------------------------------------------- superusers
 
@@ -244,7 +241,7 @@ END \$\$;
 $objects
 SELECT ruststream.derive('size', 'sized', '{id}');
 SQL
-sql(<<"SQL", 'mallory');
+sql(<<"SQL", role => 'mallory');
 CREATE SCHEMA other;
 SET search_path = other;
 CREATE FUNCTION mark() RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS \$\$
@@ -295,20 +292,20 @@ sql('DROP SCHEMA shop, other CASCADE; REVOKE CREATE ON DATABASE postgres FROM ma
 # --------------------------------------------------------------- visibility
 
 # Create a running delivery, a failed one, and a broken subscription.
-sql(q{SELECT ruststream.alter_subscription('jobs', workers => 1, on_error => 'discard')}, 'dora');
-sql(q{INSERT INTO work.jobs (payload) VALUES ('{"fail": true}')}, 'dora');
+sql(q{SELECT ruststream.alter_subscription('jobs', workers => 1, on_error => 'discard')}, role => 'dora');
+sql(q{INSERT INTO work.jobs (payload) VALUES ('{"fail": true}')}, role => 'dora');
 wait_until($node, q{SELECT count(*) > 0 FROM ruststream.failure WHERE message = 'a secret'});
 ($in, $out) = ("SELECT pg_advisory_lock(4711);\n\\echo held\n", '');
 $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres') ], '<', \$in, '>', \$out);
 IPC::Run::pump($holder) until $out =~ /held/;
-sql(q{INSERT INTO work.jobs (id, payload) VALUES (900, '{"lock": true}'), (901, '{}')}, 'dora');
+sql(q{INSERT INTO work.jobs (id, payload) VALUES (900, '{"lock": true}'), (901, '{}')}, role => 'dora');
 wait_until($node, q{SELECT count(*) = 1 FROM ruststream.stat_worker WHERE delivery = '900'});
-sql(<<'SQL', 'dora');
+sql(<<'SQL', role => 'dora');
 SELECT ruststream.create_queue('work.broken', retention => '0');
 CREATE FUNCTION work.broken_handler(job work.broken) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('broken', 'work.broken', 'work.broken_handler');
 SQL
-sql('DROP FUNCTION work.broken_handler', 'dora');
+sql('DROP FUNCTION work.broken_handler', role => 'dora');
 put('work.broken', q{(payload) VALUES ('{}')}, 'dora');
 wait_until($node,
 	q{SELECT count(*) > 0 FROM ruststream_internal.counters() AS c WHERE c.broken LIKE '%broken_handler%'});

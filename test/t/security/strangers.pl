@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -23,13 +24,6 @@ CREATE SCHEMA AUTHORIZATION guest;
 SQL
 my $root = $node->open_session('postgres');
 my ($shop, $guest, $reader) = map { $node->open_session('postgres', $_) } qw(shop guest reader);
-
-# Run each statement separately, and return the rows of the last one.
-sub ask
-{
-	my ($session, @statements) = @_;
-	return (map { RuststreamNode::rows_of($session, $_) } @statements)[-1];
-}
 
 sub outcome
 {
