@@ -179,15 +179,15 @@ format-check:
 test/precompiled/postgres.h.gch: test/precompiled/postgres.h
 	$(CC) -I$(<D) $(CFLAGS) $(CPPFLAGS) -include postgres.h -x c-header -o $@ /dev/null
 
-# cppcheck does not read the server's headers.  test/cppcheck.h replaces them.
+# cppcheck does not read the server's headers.  test/lint/cppcheck.h replaces them.
 cppcheck:
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
-		--inline-suppr --suppressions-list=test/cppcheck.suppressions \
+		--inline-suppr --suppressions-list=test/lint/cppcheck.suppressions \
 		--error-exitcode=1 --quiet --library=posix -Isrc \
-		--include=test/cppcheck.h -DRUSTSTREAM_FAILPOINTS \
+		--include=test/lint/cppcheck.h -DRUSTSTREAM_FAILPOINTS \
 		$(CORE_SOURCES) $(BACKEND_SOURCES)
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
-		--inline-suppr --suppressions-list=test/cppcheck.suppressions \
+		--inline-suppr --suppressions-list=test/lint/cppcheck.suppressions \
 		--error-exitcode=1 --quiet --library=posix -Isrc -D_GNU_SOURCE \
 		-DRS_WITH_SQLITE -DRS_WITH_MYSQL -DRS_WITH_POSTGRES -DRS_WITH_HTTP -DRUSTSTREAM_FAILPOINTS \
 		-DRUSTSTREAM_VERSION='"$(EXTVERSION)"' -DRS_ENGINES='""' -DRS_DRIVERS='""' $(CLIENT_SOURCES)
@@ -205,4 +205,4 @@ clang-check:
 
 # Check the dependencies between the directories of src (see src/README.md).
 walls: $(OBJS) client
-	test/walls
+	test/lint/walls

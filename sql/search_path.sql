@@ -80,7 +80,7 @@ SELECT name, search_path FROM ruststream_internal.subscription WHERE queue = 'pa
 SET client_min_messages = warning;
 DROP SCHEMA path_first, path_second, path_own CASCADE;
 
--- A SET clause does not cover the types of variables: see test/sql-style.  So each type has a schema, or is a keyword.
+-- A SET clause does not cover the types of variables: see test/lint/sql-style.  So each has a schema, or is a keyword.
 SELECT p.proname, v[1] AS type
 FROM pg_proc AS p, regexp_matches(p.prosrc, '(?:\mDECLARE\M.*?\mBEGIN\M){1,1}?', 'g') AS d,
 	regexp_replace(d[1], '--[^\n]*|''[^'']*''', '', 'g') AS code, -- comments and initial values may contain semicolons

@@ -197,7 +197,7 @@ is((run('work', $url, '--drain'))[0], 1, '.. but a drain fails');
 # In the plain edition, a conflict at COMMIT ends the CALL.  Task 1 has ten of them, and task 2 has two.
 if (!has_extension())
 {
-	app(ClientTest::contents("$FindBin::Bin/../commit-conflict.sql"));
+	app(ClientTest::contents("$FindBin::Bin/commit-conflict.sql"));
 	for my $case ([q{'row_lock'}], [ q{'lease'}, '--drain' ], [q{'advisory_lock', lock_key => 'key'}])
 	{
 		my ($form, @options) = @$case;

@@ -73,7 +73,7 @@ like(
 
 # ----------------------------------------------------------- the kept internals
 
-my $kept = slurp_file("$source/test/kept-internals.sql");
+my $kept = slurp_file("$source/test/t/documentation/kept-internals.sql");
 is(($node->psql($_, $kept))[2], '', "$_: the internal objects that old clients use still exist") for sort keys %install;
 
 my @users = slurp_file("$source/docs/editions/plain-sql.md");

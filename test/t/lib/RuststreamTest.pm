@@ -56,7 +56,7 @@ sub build_locale
 	return;
 }
 
-# Compile test/modules/handlers.c, and return the path of the library.
+# Compile test/t/lib/handlers.c, and return the path of the library.
 sub build_handlers
 {
 	my $library = PostgreSQL::Test::Utils::tempdir() . '/handlers.so';
@@ -64,7 +64,7 @@ sub build_handlers
 
 	chomp(my $include = `$pg_config --includedir-server`);
 	system_or_bail($ENV{CC} // 'gcc',
-		'-shared', '-fPIC', "-I$include", '-o', $library, source_dir() . '/test/modules/handlers.c');
+		'-shared', '-fPIC', "-I$include", '-o', $library, source_dir() . '/test/t/lib/handlers.c');
 	return $library;
 }
 

@@ -1,5 +1,5 @@
 # Run the regression files and isolation specs on both editions, and expect the same rows and
-# SQLSTATEs.  test/plain-differences.txt lists the exceptions, and docs/editions/editions.md shows its table.
+# SQLSTATEs.  plain-differences.txt lists the exceptions, and docs/editions/editions.md shows its table.
 #
 # The environment variable FILES selects tests, as in FILES='queue.sql keys.spec'.
 use strict;
@@ -30,7 +30,7 @@ my @files =
 # ------------------------------------------------------- the list of differences
 
 my ($table, %is_left_out, %owners, %cuts, %hunks);
-for (split /^== /m, slurp_file("$source/test/plain-differences.txt") =~ s/\A.*?^== //msr)
+for (split /^== /m, slurp_file("$source/test/t/plain/plain-differences.txt") =~ s/\A.*?^== //msr)
 {
 	my ($head, @items) = split /^-- /m;
 	my ($topic, $reason) = split /\n/, $head, 2;

@@ -1,5 +1,5 @@
 # For "promtool test rules": after half an hour, each situation fires the right alert, and no other.
-rule_files: [../examples/monitoring/alerts.yml]
+rule_files: [../../examples/monitoring/alerts.yml]
 tests:
   - name: a stalled queue only pages
     interval: 1m
