@@ -107,4 +107,5 @@ nav:
       - Changes: CHANGELOG.md
       - The source: src/README.md
       - The source of the views: src/backend/view/README.md
+      - The tests: test/README.md
       - Contributing: CONTRIBUTING.md

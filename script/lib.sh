@@ -160,7 +160,8 @@ choose_postgres() {
 # Fail unless the chosen PostgreSQL has Citus, which Debian does not package.
 need_citus() {
 	[ -e "$("$PG_CONFIG" --sharedir)/extension/citus.control" ] ||
-		die "Citus is not installed for PostgreSQL $PG_MAJOR.  Install it, or set PG_CONFIG to an installation that has it."
+		die "Citus is not installed for PostgreSQL $PG_MAJOR. " \
+			"Install it, or set PG_CONFIG to an installation that has it."
 }
 
 # The packages for tests that start a MariaDB server.  They contain the programs, but no service.
@@ -410,8 +411,8 @@ start_mariadb() {
 	as_server mariadb-install-db --no-defaults --auth-root-authentication-method=normal --skip-test-db --force \
 		--datadir="$data/data" >"$log" 2>&1 || { cat "$log" >&2; return 1; }
 	# Set tmpdir, because a starting server deletes the temporary tables of other servers there.
-	as_server /usr/sbin/mariadbd --no-defaults --datadir="$data/data" --tmpdir="$data" --socket="$SOCKET" --skip-networking \
-		--pid-file="$data/mariadb.pid" --log-error="$data/log" "$@" >/dev/null 2>&1 &
+	as_server /usr/sbin/mariadbd --no-defaults --datadir="$data/data" --tmpdir="$data" --socket="$SOCKET" \
+		--skip-networking --pid-file="$data/mariadb.pid" --log-error="$data/log" "$@" >/dev/null 2>&1 &
 	until maria -e 'CREATE DATABASE IF NOT EXISTS app' 2>/dev/null; do
 		[ "$SECONDS" -lt "$deadline" ] || { cat "$data/log" >&2; return 1; }
 		sleep 0.2

@@ -1,5 +1,5 @@
-# Run the short tests of test/runs.txt on each supported version of PostgreSQL, and the static checks and the long
-# tests on Debian's version.  All jobs run in parallel.
+# Run all three runs of script/test on Debian's version of PostgreSQL, and a selection of their tests on each
+# supported version.  All jobs run in parallel.
 name: test
 
 on:
@@ -37,20 +37,20 @@ jobs:
           apt-get install -y --no-install-recommends "postgresql-$VERSION"
       - uses: actions/checkout@v4
       # The script takes the installed version, and installs the other packages.
-      - run: script/test short
+      - run: script/test versions github
 
   debian:
-    name: ${{ matrix.tests }}
+    name: ${{ matrix.run }}
     runs-on: ubuntu-24.04
     container:
       image: debian:bookworm
-      # The long tests also mount file systems and create network namespaces.
+      # Some tests mount file systems and create network namespaces.
       options: --init --privileged --shm-size=4g
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        tests: [static, long queue, long views, long client]
+        run: [main, long, release]
     env:
       DEBIAN_FRONTEND: noninteractive
     steps:
@@ -60,4 +60,4 @@ jobs:
           apt-get install -y --no-install-recommends ca-certificates git
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
-      - run: script/test ${{ matrix.tests }}
+      - run: script/test ${{ matrix.run }}

@@ -31,7 +31,7 @@ END
 
 # Return the path of the command line, or of one of the C programs beside it.
 sub program { return @_ ? dirname($program) . "/$_[0]" : $program; }
-# Return true in "script/test long".
+# Return true in "script/test long" and "script/test release".
 sub long_run { return $ENV{RUSTSTREAM_LONG}; }
 sub url { return "sqlite:$database"; }
 

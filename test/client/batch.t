@@ -502,7 +502,7 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 			crashes($log);
 			cancelled($log);
 			leases() if $form eq 'lease';
-			# The short run has the others in one form.  The conformance suite has batches in each form.
+			# The small size has the others in one form.  The conformance suite has batches in each form.
 			return unless long_run() || $form eq ($name eq 'sqlite' ? 'lease' : 'row_lock');
 			answers();
 			failures();

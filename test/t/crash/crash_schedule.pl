@@ -4,7 +4,7 @@
 # SCHEDULE_KILLS is the number of kills, and SCHEDULE_RUNS the number of runs of each schedule
 # between two kills.  For five minutes with a kill every ten seconds:
 #
-#   SCHEDULE_KILLS=30 SCHEDULE_RUNS=10 script/test tap crash_schedule.pl
+#   SCHEDULE_KILLS=30 SCHEDULE_RUNS=10 script/test crash_schedule.pl
 use strict;
 use warnings;
 

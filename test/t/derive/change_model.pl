@@ -464,7 +464,7 @@ sub round_with_migration
 	return differences();
 }
 
-# Return the rounds of a cycle, each with its name.  The short run has only some of the migrations.
+# Return the rounds of a cycle, each with its name.  Only the long run has all migrations.
 sub cycle
 {
 	my @migrations = shuffle sort keys %migrations;

@@ -123,7 +123,7 @@ my %key = map { split /\|/ } split /\n/,
   ask("SELECT relname, obj_description(oid) FROM pg_class WHERE relkind = 'v' AND relnamespace = 'app'::regnamespace");
 my @views = shuffle sort keys %key;
 
-# The short run has other views each time.
+# Outside the long run, take a few other views each time.
 @views = uniq 'fork_day', @views[ 0 .. 8 ] unless long_run();
 ask('BEGIN');
 for my $view (@views)

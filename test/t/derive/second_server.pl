@@ -1,5 +1,5 @@
 # Connect two servers with the SQL of examples/second-server, and wait for a derived row on the primary.
-# The long run has the whole example, with writers and a kill.
+# The release run has the whole example, with writers and a kill.
 use strict;
 use warnings;
 

@@ -42,7 +42,7 @@ sub age_plain_score
 		UPDATE ruststream_internal.memo SET value = value::numeric - 60 WHERE kind = 'resumed';";
 }
 
-# Return true in "script/test long".  test/runs.txt lists the files of that run.
+# Return true in "script/test long" and "script/test release".
 sub long_run
 {
 	return !!$ENV{RUSTSTREAM_LONG};

@@ -18,7 +18,7 @@ my $source = source_dir();
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $tester = dirname($ENV{PG_REGRESS}) . '/../isolation/isolationtester';
 
-# The short run has these files, and the long run has all others.
+# The main run has these files, and the long run has all others.
 my %is_short =
   map { $_ => 1 } qw(migrations.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
 my @files =

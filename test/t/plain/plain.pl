@@ -606,7 +606,7 @@ like(
 	'a row is not delivered if a trigger has skipped its lease');
 $database = 'plain';
 
-# The short run has checked the remaining promises on the extension, or with the conformance suite.
+# Other tests check the remaining promises on the extension, or in the conformance suite.
 if (!long_run())
 {
 	done_testing();
