@@ -1,4 +1,4 @@
--- The tables of test/bench/leaves.  It sets one of the variables ordinary, partitioned, on_shards and on_coordinator.
+-- The tables of test/bench/citus.  It sets one of the variables ordinary, partitioned, on_shards and on_coordinator.
 SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
 DROP TABLE IF EXISTS task, result, account CASCADE;
 
