@@ -518,27 +518,3 @@ set_synchronous_commit() {
 		-o /dev/null
 	wait_until 10 "SELECT current_setting('synchronous_commit') = '$1'"
 }
-
-# fill QUEUE TASKS: add tasks with test/bench/fill.sql.  The caller sets BENCH.
-fill() {
-	sql -v queue="$1" -v rows="$2" -f "$BENCH/fill.sql"
-	sql -c CHECKPOINT
-}
-
-# rate TASKS: print the rate of the table result, after checking that each task ran once.
-rate() {
-	ask "SELECT CASE WHEN count(*) = $1 AND count(DISTINCT task) = $1
-			THEN round((count(*) - 1) / extract(epoch FROM max(at) - min(at))) END FROM result"
-}
-
-# measure_subscription SUBSCRIPTION QUEUE TASKS SETTINGS: deliver TASKS tasks with these settings.
-measure_subscription() {
-	local subscription=$1 queue=$2 tasks=$3 settings=$4
-	fill "$queue" "$tasks"
-	sql -o /dev/null -c "SELECT ruststream.alter_subscription('$subscription', $settings)" \
-		-c "SELECT ruststream.resume('$subscription')"
-	until [ "$(ask "SELECT NOT EXISTS (SELECT FROM $queue)")" = t ]; do
-		sleep 0.5
-	done
-	sql -o /dev/null -c "SELECT ruststream.pause('$subscription')"
-}

@@ -1,15 +1,10 @@
--- The tables of test/bench/citus.  It sets one of the variables ordinary, partitioned, on_shards and on_coordinator.
+-- The tables of test/bench/citus.  It sets one of the variables ordinary, on_shards and on_coordinator.
 SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
 DROP TABLE IF EXISTS task, result, account CASCADE;
 
 CREATE TABLE account (tenant int PRIMARY KEY, tasks int NOT NULL DEFAULT 0) WITH (fillfactor = 50);
 CREATE TABLE result (tenant int, task bigint);
-\if :{?partitioned}
-	CREATE TABLE task (tenant int, id bigint GENERATED ALWAYS AS IDENTITY, retry_after timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (id, tenant))
-	PARTITION BY LIST (tenant);
-	SELECT format('CREATE TABLE task_%s PARTITION OF task FOR VALUES IN (%s)', tenant % :leaves, string_agg(tenant::text, ', '))
-	FROM generate_series(0, 399) AS tenant GROUP BY tenant % :leaves \gexec
-\elif :{?on_shards}
+\if :{?on_shards}
 	CREATE TABLE task (tenant int, id bigint GENERATED ALWAYS AS IDENTITY, retry_after timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (id, tenant));
 	SELECT create_distributed_table(name, 'tenant') FROM unnest('{task,account,result}'::regclass[]) AS name;
 \else

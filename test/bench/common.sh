@@ -1,4 +1,4 @@
-# Functions that several benchmarks share.  Source script/lib.sh first.  measure_join needs the array JOIN_SIZES.
+# Functions that several benchmarks share.  Source script/lib.sh first.
 # shellcheck shell=bash
 
 # Build the extension, and start a server with the role bench.
@@ -46,14 +46,6 @@ CONF
 	sql -c 'CREATE ROLE bench LOGIN IN ROLE pg_checkpoint, pg_read_all_data, pg_read_server_files'
 }
 
-# Build the commit EARLIER, and start its server on port 5433.
-start_earlier_server() {
-	as_server mkdir "$WORK/earlier"
-	git -C "$TOP" archive "$EARLIER" | as_server tar -C "$WORK/earlier" -xf -
-	build "$WORK/earlier" "$WORK/earlier_stage"
-	PGPORT=5433 start_bench_instance earlier_data "$WORK/earlier_stage"
-}
-
 # create_database NAME
 create_database() {
 	sql -c "CREATE DATABASE $1 OWNER bench"
@@ -69,35 +61,8 @@ run_file() {
 		-f "$WORK/source/test/bench/$2" "${@:3}"
 }
 
-# measure_join FILE: run a file that includes join.sql, and keep its figures.
-measure_join() {
-	# These measurements fill the log faster than autovacuum would clean it by default.
-	sql -o /dev/null -c "ALTER SYSTEM SET autovacuum_naptime = '5s'" -c 'SELECT pg_reload_conf()'
-	create_database joined
-	say 'measuring a join'
-	run_file joined "$1" -v rows="${JOIN_SIZES[0]}" -v rounds="${JOIN_SIZES[1]}" -v writes="${JOIN_SIZES[2]}" \
-		-v changes="${JOIN_SIZES[3]}" >join.figures
-	sql -c 'DROP DATABASE joined (FORCE)'
-	sql -o /dev/null -c 'ALTER SYSTEM RESET autovacuum_naptime' -c 'SELECT pg_reload_conf()'
-}
-
 # Turn lines of cells with | between them into the rows of a table.
 print_rows() { sed 's/|/ | /g; s/.*/| & |/'; }
 
-# Print the figures of measure_join.  Omit a row without figures.
-print_join() {
-	say
-	say "PostgreSQL $(ask 'SHOW server_version'), $(nproc) cores; ${JOIN_SIZES[0]} rows"
-	say
-	say "| | extension |"
-	say "| --- | ---: |"
-	paste -d '|' - join.figures <<'TITLES' | grep -v '^[^|]*|*$' | print_rows
-fill / one set-based statement
-the writer of a fifth of the rows / without a trigger
-the same with catching up / the writer and one set-based statement
-CPU of a single-row writer / without a trigger
-CPU per key for an empty function of one key
-a live change behind the mapped keys of all rows, median
-commit to result, idle server, not flushed, median
-TITLES
-}
+# median_ratio FILE FILE: print the median of the rounds' ratios.  Each file has a line per round.
+median_ratio() { paste "$1" "$2" | awk '{ printf "%.2f\n", $1 / $2 }' | median; }

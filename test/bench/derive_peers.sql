@@ -32,8 +32,8 @@ CREATE FUNCTION milliseconds(seconds float) RETURNS text LANGUAGE sql RETURN rou
 -- One second is the shortest schedule of pg_trickle.
 CREATE PROCEDURE start_tool(tool text, view regclass, refresh_mode text) LANGUAGE plpgsql AS $$
 BEGIN
-	IF tool IN ('derive', 'unpaced') THEN
-		PERFORM ruststream.derive('answer', view::text, target_lag => CASE tool WHEN 'unpaced' THEN interval '0' END);
+	IF tool = 'derive' THEN
+		PERFORM ruststream.derive('answer', view::text);
 	ELSIF tool = 'pg_ivm' THEN
 		PERFORM pgivm.create_immv('answer', pg_get_viewdef(view));
 	ELSIF tool = 'pg_trickle' THEN

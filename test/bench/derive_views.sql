@@ -1,4 +1,4 @@
--- Four equal tables, which 0, 1, 5 and 20 views read.  Each has :workers.  This must also work with earlier commits.
+-- Four equal tables, which 0, 1, 5 and 20 views read.
 \ir measure.sql
 
 CREATE VIEW counts (views) AS VALUES (0), (1), (5), (20);
@@ -9,10 +9,10 @@ SELECT format('CREATE TABLE item_%s (id serial PRIMARY KEY, price int)', views),
 	format('VACUUM ANALYZE item_%s', views)
 FROM counts \gexec
 SELECT format('CREATE VIEW wanted_%s AS SELECT id, price * %s AS price FROM item_%s', suffix, n, views),
-	format($$SELECT ruststream.derive('result_%s', 'wanted_%1$s', workers => %s)$$, suffix, :workers)
+	format($$SELECT ruststream.derive('result_%s', 'wanted_%1$s')$$, suffix)
 FROM targets \gexec
 
--- Insert rows into these tables, one per transaction.  If per_second is NULL, never pause.
+-- Insert rows into these tables, one per transaction.
 CREATE PROCEDURE write(tables int[], times int, per_second float) LANGUAGE plpgsql AS $$
 DECLARE
 	began CONSTANT timestamptz := clock_timestamp();
@@ -28,7 +28,6 @@ BEGIN
 			END CASE;
 			COMMIT;
 		END LOOP;
-		CONTINUE WHEN per_second IS NULL;
 		PERFORM pg_sleep_until(began + make_interval(secs => i / per_second));
 	END LOOP;
 END $$;

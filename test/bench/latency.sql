@@ -4,4 +4,4 @@ CREATE TABLE latency (ms double precision NOT NULL);
 CREATE FUNCTION note_latency(task jsonb) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO latency SELECT extract(epoch FROM clock_timestamp() - (task ->> 'at')::timestamptz) * 1000
 $$;
-SELECT ruststream.subscribe('quiet', 'quiet', 'note_latency', poll_interval => '1 h');
+SELECT ruststream.subscribe('quiet', 'quiet', 'note_latency');

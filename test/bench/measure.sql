@@ -1,4 +1,4 @@
--- The measuring instruments of on_change.sql and derive*.sql.  The role bench is not a superuser, but it may read files and all tables.
+-- The measuring instruments of derive*.sql.  The role bench is not a superuser, but it may read files and all tables.
 \set QUIET on
 \o /dev/null
 SET client_min_messages = warning;
@@ -10,11 +10,10 @@ CREATE FUNCTION cpu_of(pid text) RETURNS float LANGUAGE sql
 RETURN (SELECT sum(ticks::float) / :hertz
 	FROM unnest((string_to_array(split_part(pg_read_file('/proc/' || pid || '/stat', 0, 4096, true), ') ', -1), ' '))[12:15]) AS ticks);
 
--- Read a clock: 'wall', or the CPU time of the 'session', of the 'others' or of the whole 'server'.
+-- Read a clock: 'wall', or the CPU time of the 'others' or of the whole 'server'.
 CREATE FUNCTION reading(clock text) RETURNS float LANGUAGE sql
 RETURN CASE clock
 	WHEN 'wall' THEN date_part('epoch', clock_timestamp())
-	WHEN 'session' THEN cpu_of('self')
 	ELSE (SELECT sum(cpu_of(pid))
 		FROM string_to_table(pg_read_file(format('/proc/%1$s/task/%1$s/children', :postmaster)) || :postmaster, ' ') AS pid
 		WHERE clock = 'server' OR pid <> pg_backend_pid()::text) END;
@@ -24,11 +23,10 @@ CREATE FUNCTION measure(what text, round int, clock text, VARIADIC statements te
 	SELECT unnest(ARRAY['CHECKPOINT', format('INSERT INTO measured VALUES (%L, %s, -reading(%L))', what, round, clock)]
 		|| statements || format('INSERT INTO measured VALUES (%L, %s, reading(%L))', what, round, clock)) $$;
 
--- Return the median of the rounds' sums of some measurements, each divided by the sum of others in the same round.
-CREATE FUNCTION figure(these text[], others text[] DEFAULT NULL) RETURNS numeric LANGUAGE sql
+-- Return the median of the rounds' sums of some measurements.
+CREATE FUNCTION figure(these text[]) RETURNS numeric LANGUAGE sql
 RETURN (SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY value) FROM (
-	SELECT sum(seconds) FILTER (WHERE what = ANY (these))
-		/ CASE WHEN others IS NULL THEN 1 ELSE nullif(sum(seconds) FILTER (WHERE what = ANY (others)), 0) END AS value
+	SELECT sum(seconds) FILTER (WHERE what = ANY (these)) AS value
 	FROM measured GROUP BY round) AS r);
 
 CREATE PROCEDURE check_equal(result regclass, view regclass) LANGUAGE plpgsql AS $$

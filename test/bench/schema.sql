@@ -1,6 +1,9 @@
--- The tables for the benchmark of the extension's workers against clients outside the server.
--- Run this as role bench, which is not a superuser.
-SELECT ruststream.create_queue('task', retention => '0');
+-- One measurement of script/bench: a new queue with :tasks tasks, and a paused subscription.
+-- :queue and :subscription are further arguments, each after a comma.
+SET client_min_messages = error;
+SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
+DROP TABLE IF EXISTS task, result CASCADE;
+SELECT ruststream.create_queue('task' :queue);
 
 -- Dead entries at the front of the index slow down every claim, most of all those of the
 -- clients.  So vacuum as early as possible, as for any busy queue.
@@ -14,35 +17,25 @@ CREATE TABLE result (
 	at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
-CREATE FUNCTION work(t task) RETURNS void
-LANGUAGE plpgsql AS $$
-BEGIN
-	INSERT INTO result (task, amount) VALUES (t.id, (t.payload ->> 'amount')::int);
-END $$;
+SELECT :'subscription' ~ 'batch_size' AS has_batches, :'queue' ~ 'partition_key' AS has_keys \gset
+\if :has_batches
+	CREATE FUNCTION work(tasks task[]) RETURNS void LANGUAGE plpgsql AS $$
+	BEGIN
+		INSERT INTO result (task, amount) SELECT t.id, (t.payload ->> 'amount')::int FROM unnest(tasks) AS t;
+	END $$;
+\else
+	CREATE FUNCTION work(t task) RETURNS void LANGUAGE plpgsql AS $$
+	BEGIN
+		INSERT INTO result (task, amount) VALUES (t.id, (t.payload ->> 'amount')::int);
+	END $$;
+\endif
+SELECT ruststream.subscribe('task', 'task', 'work' :subscription), ruststream.pause('task');
 
-SELECT ruststream.subscribe('task', 'task', 'work(task)');
-SELECT ruststream.pause('task');
-
--- The same queue in the two other claim forms.
-SELECT ruststream.create_queue('leased', form => 'lease', retention => '0');
-SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'tasks-{id}', retention => '0');
-ALTER TABLE leased SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000,
-	autovacuum_vacuum_cost_delay = 0);
-ALTER TABLE keyed SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000,
-	autovacuum_vacuum_cost_delay = 0);
-
-CREATE FUNCTION work(t leased) RETURNS void
-LANGUAGE plpgsql AS $$
-BEGIN
-	INSERT INTO result (task, amount) VALUES (t.id, (t.payload ->> 'amount')::int);
-END $$;
-CREATE FUNCTION work(t keyed) RETURNS void
-LANGUAGE plpgsql AS $$
-BEGIN
-	INSERT INTO result (task, amount) VALUES (t.id, (t.payload ->> 'amount')::int);
-END $$;
-
-SELECT ruststream.subscribe('leased', 'leased', 'work(leased)');
-SELECT ruststream.pause('leased');
-SELECT ruststream.subscribe('keyed', 'keyed', 'work(keyed)');
-SELECT ruststream.pause('keyed');
+\if :has_keys
+	INSERT INTO task (payload, partition_key)
+	SELECT jsonb_build_object('amount', i), i % 10 FROM generate_series(1, :tasks) AS i;
+\else
+	INSERT INTO task (payload) SELECT jsonb_build_object('amount', i) FROM generate_series(1, :tasks) AS i;
+\endif
+VACUUM (ANALYZE) task, result;
+CHECKPOINT;

@@ -1,4 +1,4 @@
-"""Measure one row of test/bench/snapshot in an empty database, and print its cells."""
+"""Measure one case of test/bench/snapshot in an empty database, and print its cells."""
 
 import multiprocessing
 import sys
@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import psycopg
 from psycopg.sql import quote
+from server import server_cpu
 
 import pg_ruststream
 
@@ -61,18 +62,11 @@ class Case:
     has_leases: bool = True
     keys: int = 0
     fifo_groups: int = 0
-    workers: int = 1
-    url: str = ""
-    idle_queues: int = 0
 
 
 CASES = {
     "none": Case(has_snapshot=False),
     "old": Case(),
-    "pooled": Case(workers=3, url="port=6432"),
-    "keys": Case(keys=100),
-    "idle": Case(idle_queues=1),
-    "idle-20": Case(idle_queues=20),
     "hot-keys": Case(keys=3),
     "row-locks": Case(ROW_LOCKS, has_leases=False),
     "fifo": Case(FIFO, fifo_groups=100),
@@ -81,7 +75,7 @@ CASES = {
 }
 
 processes = multiprocessing.get_context("fork")
-# Workers count in shared memory, so that watching them reads no blocks.
+# The worker counts in shared memory, so that watching costs the server nothing.
 done = processes.Value("q")
 
 
@@ -159,55 +153,23 @@ def add_ended_tasks(connection, case, tasks):
         END $$"""
     )
     connection.execute("VACUUM (ANALYZE)")
-    connection.execute("SELECT pg_stat_force_next_flush()")
 
 
 @contextmanager
-def workers(case):
-    """Run the case's workers in other processes."""
-
-    def run():
-        pg_ruststream.Worker(case.url).run()
-
-    started = [processes.Process(target=run) for _ in range(case.workers)]
-    for process in started:
-        process.start()
+def worker():
+    """Run the worker in another process."""
+    process = processes.Process(target=lambda: pg_ruststream.Worker("").run())
+    process.start()
     try:
         yield
-        assert all(process.is_alive() for process in started), "a worker has stopped"
+        assert process.is_alive(), "the worker has stopped"
     finally:
-        for process in started:
-            process.kill()
-            process.join()
+        process.kill()
+        process.join()
 
 
-def read_totals(connection):
-    blocks, transactions = connection.execute(
-        """SELECT (SELECT sum(blocks)::bigint FROM pg_statio_user_tables, unnest(ARRAY[
-                heap_blks_hit, heap_blks_read, idx_blks_hit, idx_blks_read,
-                toast_blks_hit, toast_blks_read, tidx_blks_hit, tidx_blks_read]) AS blocks),
-            xact_commit + xact_rollback
-        FROM pg_stat_database WHERE datname = current_database()"""
-    ).fetchone()
-    return blocks, transactions, done.value
-
-
-def measure_rates(connection, case, spend, warm_up, seconds):
-    """Return the blocks, transactions and tasks per second during spend(seconds)."""
-    with workers(case):
-        spend(warm_up)
-        before, began = read_totals(connection), time.monotonic()
-        spend(seconds)
-        after, elapsed = read_totals(connection), time.monotonic() - began
-    return [(last - first) / elapsed for first, last in zip(before, after)]
-
-
-def measure_idle(connection, case, warm_up, seconds):
-    for number in range(case.idle_queues):
-        pg_ruststream.task(name=f"task{number}", queue=f"queue{number}")(handle)
-    pg_ruststream.apply(connection)
-    _, transactions, _ = measure_rates(connection, case, time.sleep, warm_up, seconds)
-    return "", "", "", f"{transactions:.1f}"
+def read_totals():
+    return server_cpu(), done.value, time.monotonic()
 
 
 def measure_load(connection, case, ended, warm_up, seconds):
@@ -223,26 +185,21 @@ def measure_load(connection, case, ended, warm_up, seconds):
         if case.has_snapshot:
             reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
         add_ended_tasks(connection, case, ended)
-        rates = measure_rates(connection, case, load, warm_up, seconds)
-    blocks, transactions, tasks = rates
-    # Take no lock, because a killed worker may hold it.
-    waiting = (warm_up + seconds) * RATE - done.get_obj().value
-    return (
-        f"{blocks / tasks:.1f}" if tasks else "no task ran",
-        f"{tasks:.0f}",
-        "yes" if waiting <= 2 * RATE else f"no, {waiting} waiting",
-        f"{transactions:.0f}",
-    )
+        with worker():
+            load(warm_up)
+            before = read_totals()
+            load(seconds)
+            after = read_totals()
+    cpu, tasks, elapsed = (last - first for first, last in zip(before, after))
+    cost = f"{1000 * cpu / tasks:.1f} ms" if tasks else "no task ran"
+    return cost, f"{tasks / elapsed:.0f}"
 
 
 def main():
     case = CASES[sys.argv[1]]
     ended, warm_up, seconds = map(int, sys.argv[2:])
     with psycopg.connect(autocommit=True) as connection:
-        if case.idle_queues:
-            cells = measure_idle(connection, case, warm_up, seconds)
-        else:
-            cells = measure_load(connection, case, ended, warm_up, seconds)
+        cells = measure_load(connection, case, ended, warm_up, seconds)
     print(*cells, sep="|")
 
 

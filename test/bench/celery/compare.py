@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+from operator import truediv
 from statistics import median
 from uuid import uuid4
 
@@ -22,14 +23,14 @@ from django.db import connection, transaction
 from django.utils.module_loading import import_string
 from programs import running, wait_until, worker
 
-ROUNDS, SCALE = (1, 0.2) if "--quick" in sys.argv else (5, 1)
-TASKS = {"empty": 4000, "insert": 2500, "compute": 350, "create": 1600}
+ROUNDS, SCALE = (1, 0.1) if "--quick" in sys.argv else (3, 1)
+TASKS = {"empty": 3000, "insert": 2000, "compute": 300, "create": 1600}
 ROWS = {
-    "empty": ("empty tasks per second", "at least", 1.5),
-    "insert": ("tasks with one INSERT, ours in one commit", "at least", 0.8),
-    "create": ("the same through Django's ORM", "at least", 0.55),
-    "compute": ("tasks that compute", "at least", 0.85),
-    "memory": ("memory with Django (PSS), MB", "at most", 0.6),
+    "empty": "empty tasks per second",
+    "insert": "tasks with one `INSERT`, per second",
+    "create": "the same through Django's ORM",
+    "compute": "tasks that compute, per second",
+    "memory": "memory with Django, MB",
 }
 
 
@@ -40,11 +41,19 @@ def ask(statement):
         return cursor.description and cursor.fetchone()[0]
 
 
+def connect_to(database):
+    connection.close()
+    connection.settings_dict["NAME"] = database
+
+
 class Ours:
     command = "pg_ruststream work ours --quiet"
     django_command = "django ruststream_worker --quiet"
     settings = "ours_settings"
     unfinished = "ruststream_tasks.task WHERE processed_at IS NULL"
+
+    def __init__(self, database):
+        self.database = database
 
     def publish(self, kind, tasks):
         with transaction.atomic():
@@ -68,6 +77,7 @@ class Celery:
         " --without-mingle --without-gossip --without-heartbeat"
     )
     settings = "theirs_settings"
+    database = "plain"  # for its results
     broker = redis.Redis(unix_socket_path=theirs.SOCKET)
 
     def publish(self, kind, tasks):
@@ -105,12 +115,17 @@ def measure_rate(side, kind):
 
 def measure_round(side):
     """Return a side's figure for each of ROWS."""
+    connect_to(side.database)
     ask("TRUNCATE ruststream_tasks.task")
     figures = {}
-    with worker(side.command):
+    with worker(side.command, PGDATABASE=side.database):
         for kind in "compute", "empty", "insert":
             figures[kind] = measure_rate(side, kind)
-    with worker(side.django_command, DJANGO_SETTINGS_MODULE=side.settings) as process:
+    with worker(
+        side.django_command,
+        DJANGO_SETTINGS_MODULE=side.settings,
+        PGDATABASE=side.database,
+    ) as process:
         figures["create"] = measure_rate(side, "create")
         family = [process, *process.children(recursive=True)]
         figures["memory"] = (
@@ -120,27 +135,29 @@ def measure_round(side):
 
 
 def print_table(rounds):
-    """Print each side's medians, and the medians of the rounds' ratios."""
-    print("| | ours | Celery | ours / Celery's | range | wanted | met |")
-    print("| --- |" + " ---: |" * 6)
-    for key, (title, bound, goal) in ROWS.items():
-        our, their = (median(each[key] for each in side) for side in zip(*rounds))
-        ratios = [first[key] / second[key] for first, second in rounds]
-        ratio = median(ratios)
-        is_met = ratio >= goal if bound == "at least" else ratio <= goal
-        print(
-            f"| {title} | {our:.0f} | {their:.0f} | {ratio:.2f}"
-            f" | {min(ratios):.2f} to {max(ratios):.2f}"
-            f" | {bound} {goal} | {'yes' if is_met else 'no'} |"
-        )
+    """Print each side's medians, and the medians of the rounds' ratios to Celery."""
+    print("| 10 tasks at a time | extension | plain SQL edition | Celery |")
+    print("| --- | ---: | ---: | ---: |")
+    for key, title in ROWS.items():
+        *editions, their = ([each[key] for each in side] for side in zip(*rounds))
+        cells = [
+            f"{median(our):.0f} ({median(map(truediv, our, their)):.2f})"
+            for our in editions
+        ]
+        print(f"| {title} | {' | '.join(cells)} | {median(their):.0f} |")
 
 
 def main():
     os.environ["DJANGO_SETTINGS_MODULE"] = Ours.settings
     django.setup()
-    if "plain" not in sys.argv:
-        ask("CREATE EXTENSION ruststream")
-    call_command("migrate", run_syncdb=True, verbosity=0)
+    for edition in "extension", "plain":
+        ask(f"CREATE DATABASE {edition}")
+        connect_to(edition)
+        if edition == "extension":
+            ask("CREATE EXTENSION ruststream")
+        call_command("migrate", run_syncdb=True, verbosity=0)
+        has_extension = ask("SELECT 'ruststream' IN (SELECT extname FROM pg_extension)")
+        assert has_extension == (edition == "extension"), "the edition is wrong"
     server = ["redis-server", "--port", "0", "--unixsocket", theirs.SOCKET]
     with running([*server, "--save", ""]):
         wait_until(lambda: os.path.exists(theirs.SOCKET))
@@ -148,7 +165,7 @@ def main():
             f"PostgreSQL {ask('SHOW server_version')}, Celery {celery.__version__},"
             f" Redis {Celery.broker.info()['redis_version']}, {os.cpu_count()} cores\n"
         )
-        sides = Ours(), Celery()
+        sides = Ours("extension"), Ours("plain"), Celery()
         print_table([list(map(measure_round, sides)) for _ in range(ROUNDS)])
 
 
