@@ -250,13 +250,13 @@ names_error(const char *line)
 
 /* Examine a line when it arrives, because a long trace can push the error out of the tail. */
 static void
-note_line(headlines *seen, const char *bytes, int length)
+note_line(headlines *seen, const char *bytes, size_t length)
 {
 	char line[MAX_LINE + 1] = "";
 
 	while (length > 0 && bytes[length - 1] == ' ')
 		length--;
-	memcpy(line, bytes, (size_t) length);
+	memcpy(line, bytes, length);
 	if (length == 0 || strncmp(line, "note: ", 6) == 0)
 		return;
 	rs_make_utf8(line);
@@ -275,7 +275,7 @@ note_line(headlines *seen, const char *bytes, int length)
 	{
 		strcpy(seen->above_frames, line);
 		seen->frames = 0;
-		seen->other_bytes += (size_t) length;
+		seen->other_bytes += length;
 		if (names_error(line))
 		{
 			strcpy(seen->exception, line);
@@ -314,7 +314,7 @@ log_line(stream *from)
 				  call->is_batch ? "batch of row" : "row", call->tasks[0]->id, from->line_length,
 				  from->line);
 	if (!from->is_continued)
-		note_line(&from->headlines, from->line, from->line_length);
+		note_line(&from->headlines, from->line, (size_t) from->line_length);
 	from->line_length = 0;
 }
 
