@@ -21,7 +21,8 @@ our @CARP_NOT = qw(RuststreamNode);    # An error of sql names the line of the t
 my ($node, %default, $default_session);
 
 # Choose the server for sql and ask_as.  Options: database is postgres by default, and role is the superuser.  setup is
-# a statement that each new session runs first.  If a value changes during the test, pass a reference to the variable.
+# a statement that each new session runs first.  If an option changes during the test, pass a reference to its
+# variable.  If the server changes, call this function again.
 sub sql_connects_to
 {
 	($node, %default) = @_;

@@ -574,6 +574,7 @@ $node->stop;
 
 # Without the library in shared_preload_libraries.
 $node = new_node('unloaded', preload => 0, conf => q{shared_preload_libraries = '$libdir/plpgsql'});
+sql_connects_to($node, role => 'app');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
 sql($prepare);
 make('plain');
