@@ -102,6 +102,7 @@ nav:
       - Migrating: docs/evaluation/migrating.md
       - Reliability: docs/evaluation/reliability.md
       - Benchmarks: docs/evaluation/benchmarks.md
+      - Benchmarks of views: docs/evaluation/view-benchmarks.md
       - Beside ruststream-sqlx: docs/evaluation/beside-ruststream-sqlx.md
   - The project:
       - Changes: CHANGELOG.md
