@@ -197,10 +197,14 @@ if ($node->pg_version >= 16)
 	# This role owns no object for which PostgreSQL would check the SET option.
 	my $member = 'BEGIN; CREATE ROLE member LOGIN; GRANT tenant TO member WITH SET FALSE; SET ROLE member';
 	my @reassign = ('REASSIGN OWNED BY member TO tenant', 'ROLLBACK');
-	is(error_of($superuser, 'restored', $member, @reassign), 'no error', 'without subscriptions, inheriting suffices');
+
+	# Some minor versions, such as 17.12, always require that option.  template1 does not have the extension.
+	my $natively = error_of($superuser, 'template1', $member, @reassign);
+	my $detail = $natively eq 'no error' ? 'subscriptions of role "member"' : '';
+	is(error_of($superuser, 'restored', $member, @reassign), $natively, 'without subscriptions, PostgreSQL decides');
 	like(
 		error_of($superuser, 'restored', $member, q{SELECT ruststream.schedule('gift', '@yearly', 'tick')}, @reassign),
-		qr/must be able to SET ROLE "tenant".*subscriptions of role "member"/s,
+		qr/must be able to SET ROLE "tenant".*$detail/s,
 		'to move a subscription, the caller needs the SET option');
 }
 
