@@ -279,10 +279,13 @@ sub socket { return $_[0]{directory} . '/socket'; }
 sub client
 {
 	my ($self, @options) = @_;
-	# MariaDB's shell requires TLS since 11.4.  MySQL's refuses commands such as "connect" since 9.4.
+	# MariaDB's shell requires TLS since 11.4.  MySQL's refuses commands such as "connect" since 9.4, unless it gets an
+	# option that older shells lack.
+	$self->{shell_options} //=
+	  [ $self->is_mariadb ? '--skip-ssl' : `@{[tool('mysql')]} --no-defaults --help` =~ /^ *(--commands)\b/m ];
 	return (
 		tool($self->{kind}),
-		'--no-defaults', $self->is_mariadb ? '--skip-ssl' : '--commands',
+		'--no-defaults', @{ $self->{shell_options} },
 		'-S', "$self->{directory}/socket", '-u', 'root', '-N', '-B', '--default-character-set=utf8mb4', @options);
 }
 
