@@ -175,7 +175,7 @@ run_subscribe(const request *asked, ruststream *db)
 }
 
 static const option_text subscribe_options[] = {
-	{"handler", "SQL", "SQL for each row; MySQL: or a procedure; PostgreSQL: only a function"},
+	{"handler", "SQL", "SQL for each row, such as a CALL; PostgreSQL: a function's name"},
 	{"exec", "COMMAND",
 	 "a program that gets the payload as input; it fails unless it exits with 0"},
 	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},

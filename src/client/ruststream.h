@@ -283,7 +283,7 @@ typedef struct ruststream_subscription
 {
 	const char *name;
 	const char *queue;      /* an attached table; NULL for a schedule */
-	const char *handler;    /* SQL text, or the name of a stored procedure */
+	const char *handler;    /* SQL text, such as "CALL mailer(:payload)" */
 	const char *program;    /* or a command for /bin/sh, or an HTTP URL; neither for a callback */
 	const char *group_name; /* the group to read; by default the subscription's name */
 	const char *transactional; /* "on" or "off"; NULL: on.  Programs and URLs are always off */

@@ -41,6 +41,15 @@ begins_line_comment(bool is_mysql, const char *at)
 	return !is_mysql || at[2] == '\0' || is_space(at[2]);
 }
 
+/* MySQL executes the text of a comment that begins with "!", and MariaDB also that with "M!". */
+static bool
+begins_block_comment(bool is_mysql, const char *at)
+{
+	if (at[0] != '/' || at[1] != '*')
+		return false;
+	return !is_mysql || (at[2] != '!' && (at[2] != 'M' || at[3] != '!'));
+}
+
 /* Return the position after spaces and comments. */
 static const char *
 skip_space(bool is_mysql, const char *at)
@@ -49,7 +58,7 @@ skip_space(bool is_mysql, const char *at)
 	{
 		if (is_space(*at))
 			at++;
-		else if (at[0] == '/' && at[1] == '*')
+		else if (begins_block_comment(is_mysql, at))
 		{
 			const char *end = strstr(at + 2, "*/");
 
@@ -84,22 +93,21 @@ skip_quoted(const char *at, bool has_backslashes)
 	return at;
 }
 
-rs_token
-rs_scan(rs_dialect dialect, const char **cursor)
+static rs_token
+scan(bool is_mysql, rs_mysql_quoting quoting, const char **cursor)
 {
-	bool is_mysql = dialect == RS_DIALECT_MYSQL;
 	const char *at = skip_space(is_mysql, *cursor);
 	rs_token token = {.kind = RS_TOKEN_OTHER, .start = at};
 
 	if (*at == '\0')
 		token.kind = RS_TOKEN_END;
-	else if (*at == '`' || (!is_mysql && (*at == '"' || *at == '[')))
+	else if (*at == '`' || (*at == '"' && quoting.has_ansi_quotes) || (*at == '[' && !is_mysql))
 	{
 		token.kind = RS_TOKEN_QUOTED;
 		at = skip_quoted(at, /* has_backslashes */ false);
 	}
 	else if (*at == '\'' || *at == '"')
-		at = skip_quoted(at, /* has_backslashes */ is_mysql);
+		at = skip_quoted(at, quoting.has_backslashes);
 	else if (is_name(*at) || (*at == ':' && is_name(at[1])))
 	{
 		token.kind = *at == ':' ? RS_TOKEN_ARGUMENT : RS_TOKEN_WORD;
@@ -111,6 +119,21 @@ rs_scan(rs_dialect dialect, const char **cursor)
 	token.length = (size_t) (at - token.start);
 	*cursor = at;
 	return token;
+}
+
+rs_token
+rs_scan(rs_dialect dialect, const char **cursor)
+{
+	bool is_mysql = dialect == RS_DIALECT_MYSQL;
+	rs_mysql_quoting quoting = {.has_backslashes = is_mysql, .has_ansi_quotes = !is_mysql};
+
+	return scan(is_mysql, quoting, cursor);
+}
+
+rs_token
+rs_mysql_scan(rs_mysql_quoting quoting, const char **cursor)
+{
+	return scan(/* is_mysql */ true, quoting, cursor);
 }
 
 bool
@@ -149,9 +172,8 @@ rs_is_among(const char *word, const char *words)
 	return false;
 }
 
-/* Return true if the token is one of these keywords, which are given in lower case. */
-static bool
-is_keyword(rs_token token, const char *keywords)
+bool
+rs_is_keyword(rs_token token, const char *keywords)
 {
 	char word[RS_NAME_SIZE];
 
@@ -190,15 +212,15 @@ rs_mysql_commits(const char *text)
 {
 	rs_token first = rs_scan(RS_DIALECT_MYSQL, &text);
 	/* The exceptions are ROLLBACK [WORK] TO, CREATE [OR REPLACE] TEMPORARY and DROP TEMPORARY. */
-	const char *exception = is_keyword(first, "rollback") ? "to" : "temporary";
+	const char *exception = rs_is_keyword(first, "rollback") ? "to" : "temporary";
 	rs_token next;
 
 	do
 		next = rs_scan(RS_DIALECT_MYSQL, &text);
-	while (is_keyword(next, "work or replace"));
-	return !is_keyword(next, exception) &&
-		   is_keyword(first, "alter analyze begin cache commit create drop flush grant lock "
-							 "optimize rename repair revoke rollback start truncate");
+	while (rs_is_keyword(next, "work or replace"));
+	return !rs_is_keyword(next, exception) &&
+		   rs_is_keyword(first, "alter analyze begin cache commit create drop flush grant lock "
+								"optimize rename repair revoke rollback start truncate");
 }
 
 /* Return SQLite's next token that is not a parenthesis. */
@@ -220,12 +242,12 @@ rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE])
 
 	do
 		token = rs_scan(RS_DIALECT_SQLITE, &index);
-	while (token.kind != RS_TOKEN_END && !is_keyword(token, "where"));
+	while (token.kind != RS_TOKEN_END && !rs_is_keyword(token, "where"));
 	if (!rs_token_name(next_in_condition(&index), column))
 		return false;
 	token = next_in_condition(&index);
-	if (!is_keyword(token, "isnull") &&
-		!(is_keyword(token, "is") && is_keyword(next_in_condition(&index), "null")))
+	if (!rs_is_keyword(token, "isnull") &&
+		!(rs_is_keyword(token, "is") && rs_is_keyword(next_in_condition(&index), "null")))
 		return false;
 	return next_in_condition(&index).kind == RS_TOKEN_END;
 }

@@ -29,6 +29,19 @@ typedef struct rs_token
 /* Return the next token after spaces and comments, and move the cursor past it. */
 extern rs_token rs_scan(rs_dialect dialect, const char **cursor);
 
+/* The parts of MySQL's SQL mode that decide where a quoted text ends. */
+typedef struct rs_mysql_quoting
+{
+	bool has_backslashes; /* a backslash in a string escapes the next character */
+	bool has_ansi_quotes; /* double quotes enclose a name, not a string */
+} rs_mysql_quoting;
+
+/* The same for MySQL in a given SQL mode.  rs_scan assumes the default mode. */
+extern rs_token rs_mysql_scan(rs_mysql_quoting quoting, const char **cursor);
+
+/* Return true if the token is one of these keywords, which are given in lower case. */
+extern bool rs_is_keyword(rs_token token, const char *keywords);
+
 /* Copy a token into "name", without quotes.  Return false if it is not a name, or is too long. */
 #define RS_NAME_SIZE 512
 extern bool rs_token_name(rs_token token, char name[RS_NAME_SIZE]);

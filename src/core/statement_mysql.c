@@ -550,15 +550,18 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 		 .needs = RS_ROLE_GROUP},
 
 	/*
-	 * UPDATE `db`.`table` SET `locked_until` = :until WHERE `id` = :id AND (.. the token ..)
+	 * UPDATE `db`.`table` SET `locked_until` = IF(LAST_INSERT_ID(1), :until, NULL)
+	 * WHERE `id` = :id AND (.. the token ..)
 	 *
 	 * The statement accepts the old and the new token, so the client can repeat it if the
 	 * connection was lost during the update.
+	 *
+	 * The server counts only changed rows, and the row may already have the new token.  So the
+	 * statement shows that it has found its row by returning a generated id.
 	 */
-	[RS_OP_EXTEND] =
-		{.statements =
-			 {"UPDATE {table} SET {locked_until} = {locked_until:until}" THIS_ROW OWNS_ROW},
-		 .needs = RS_ROLE_LOCKED_UNTIL},
+	[RS_OP_EXTEND] = {.statements = {"UPDATE {table} SET {locked_until} = IF(LAST_INSERT_ID(1), "
+									 "{locked_until:until}, NULL)" THIS_ROW OWNS_ROW},
+					  .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
 	 * List the rows of row :id's partition key that have the lease of another claim.  It had

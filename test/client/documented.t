@@ -1,5 +1,5 @@
-# The examples of the README, and of the client's guide and reference, on each engine.
-# mysql.t runs the reference's procedure, second_job.t its trigger, order.t its columns, and http.t its webhooks.
+# The examples of the README, and of the client's guides and reference, on each engine.
+# second_job.t runs the reference's trigger, order.t its columns, and http.t its webhooks.
 use strict;
 use warnings;
 use FindBin;
@@ -32,6 +32,25 @@ sub new_shell
 	};
 }
 
+# Run the commands of a page in docs/editions, and compare the output that it shows.  Return their shell.
+sub follow_guide
+{
+	my ($page, $server) = @_;
+	my $commands = join '', documented("editions/$page.md", qr/(.*)/s) =~ /^```\n(\$ .*?)^```$/msg;
+	my (undef, $variables, @steps) = split /^\$[ ]/m, $commands;
+	my $shell = new_shell($variables, $server, "guide_$page");
+
+	ok(@steps, "$page.md has commands");
+	for my $step (@steps)
+	{
+		my ($command, $printed) = $step =~ /\A([^\n]+\n(?:[ ][^\n]*\n)*)(.*)\z/s;
+		my ($status, $output) = $shell->($command);
+		ok($status == 0 && ($printed eq '' || $output eq $printed), "$page.md: " . ($command =~ /^(\S+ \S+)/)[0])
+		  or diag($output);
+	}
+	return $shell;
+}
+
 on_each_engine
 {
 	my ($url, $sql, $server) = @_;
@@ -42,17 +61,8 @@ on_each_engine
 		qr/\A0 .*of which 0 failed\n1\n\z/s,
 		"the README's commands deliver a task");
 
-	my $guide = join '', documented('editions/client.md', qr/(.*)/s) =~ /^```\n(\$ .*?)^```$/msg;
-	(undef, $variables, my @steps) = split /^\$[ ]/m, $guide;
-	my $shell = new_shell($variables, $server, 'guide');
-	ok(@steps, 'the guide has commands');
-	for my $step (@steps)
-	{
-		my ($command, $printed) = $step =~ /\A([^\n]+\n(?:[ ][^\n]*\n)*)(.*)\z/s;
-		my ($status, $output) = $shell->($command);
-		ok($status == 0 && ($printed eq '' || $output eq $printed), 'the guide: ' . ($command =~ /^(\S+ \S+)/)[0])
-		  or diag($output);
-	}
+	my $shell = follow_guide('client', $server);
+	follow_guide('mysql', $server) if $server;
 
 	# The reference's commands.  Its workers would not end, so http.t and schedule.t test the deliveries.
 	$shell->('ruststream create-queue $url outbox --form lease; $sql "CREATE TABLE session (expires DATETIME)"');

@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish program documented long_run said appears);
+use ClientTest qw(run must start finish program long_run said appears);
 use File::Temp qw(tempdir);
 use MysqlTest;
 use Test::More;
@@ -98,15 +98,6 @@ is(left(), '01', '.. and the subscription delivers');
 
 # ------------------------------------------------------------------ handlers
 
-new_queue('row_lock', qw(--retry-after retry_after --group group_name));
-sql('CREATE TABLE printer SELECT FALSE AS busy; CREATE TABLE sent (address TEXT)');
-sql("DELIMITER //\n" . documented('editions/client-reference.md', qr/^(CREATE PROCEDURE mailer .*?^END)$/ms) . '//');
-subscribe('mailer', qw(--dead-letter dead));
-sql(q{INSERT INTO jobs (payload) VALUES ('{"to": "ada"}'), ('{}')});
-work();
-is(sql(q{SELECT CONCAT(address, payload) FROM sent, jobs WHERE group_name = 'dead'}),
-	'ada{}', 'the procedure of docs/editions/client-reference.md works');
-
 new_queue('row_lock', qw(--retry-after retry_after));
 sql(<<'SQL');
 DELIMITER //
@@ -146,8 +137,11 @@ END//
 DELIMITER ;
 SQL
 for my $case (
-	[ 'absent', 'there is no procedure "absent"' ],
-	[ 'strange', 'unknown parameter "colour"' ],
+	[ 'CALL absent()', 'PROCEDURE app.absent does not exist' ],
+	[ 'strange', 'CALL strange(:payload, @ruststream_outcome)' ],
+	[ 'CALL strange(:id)', 'Incorrect number of arguments' ],
+	[ 'DO 1; CALL strange', 'passes no arguments, but procedure "strange" takes 2' ],
+	[ 'CALL answers(:payload, @a, 1, @c)', 'argument 3 for routine app.answers is not a variable' ],
 	[ 'INSERT INTO nowhere VALUES (:id)', "doesn't exist" ],
 	[ 'SELECT :who', 'unknown parameter ":who"' ],
 	[ " ; -- nothing\n", 'the handler is empty' ],
@@ -168,26 +162,25 @@ sub deliver_one
 	return work();
 }
 
-deliver_one('nothing');
+deliver_one('CALL nothing');
 is(left(), '00', 'a procedure without parameters');
-deliver_one('app.talks');
+deliver_one('CALL app.talks(:payload, :id, :attempt, NULL)');
 is(left(), '01', 'one that returns all kinds of result sets');
-deliver_one('`app`.`talks`');
+deliver_one(q{call `app` . `talks` (CONCAT(:payload, ',)'), :id, (:attempt), @headers)});
 is(left(), '01', '.. its name quoted');
-deliver_one('CALL talks(:payload, :id, :attempt, :headers)');
-is(left(), '01', '.. called by SQL');
-deliver_one('fails_late');
+deliver_one('CALL fails_late()');
 is(left(), '10', 'an error after the first result sets fails the handler');
 like(sql('SELECT message FROM ruststream_failure'), qr/Subquery returns more than 1 row/, '.. and its message is kept');
 
 for my $procedure (qw(commits begins))
 {
-	deliver_one($procedure);
+	deliver_one("CALL $procedure(:id)");
 	is(sql('SELECT COUNT(*) FROM jobs'), 1, "a procedure fails if it $procedure a transaction");
 	like(
 		sql('SELECT message FROM ruststream_failure'),
 		qr/has ended its delivery's transaction/,
 		'.. and the reason is recorded');
+	must('resume', $url, 's');
 }
 deliver_one(
 	"INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> `x`.`a;b` ;"
@@ -199,7 +192,7 @@ deliver_one(
 is(left(), '02', '.. but not inside quotes or comments') or diag(sql('SELECT message FROM ruststream_failure'));
 
 sql("DELETE FROM jobs; DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
-subscribe('spoils');
+subscribe('CALL spoils(:id)');
 work();
 is(left(), '02', 'a handler that changes the settings of its session does not affect the next delivery');
 for my $limit ('sql_select_limit = 0', $server->is_mariadb ? 'max_statement_time = 0.000001' : 'max_execution_time = 1')
@@ -210,6 +203,7 @@ for my $limit ('sql_select_limit = 0', $server->is_mariadb ? 'max_statement_time
 	is(left(), '00', ".. and its outcome is read even after it sets $limit");
 }
 
+my $ANSWERS = 'CALL answers(:payload, @ruststream_outcome, @ruststream_delay, @ruststream_reason)';
 for my $case (
 	[ 'ack', 0 ],
 	[ 'discard', 0 ],
@@ -218,11 +212,11 @@ for my $case (
 	[ 'undecodable', 1 ],
 	[ 'whatever', 1 ])
 {
-	($code, $out, $err) = deliver_one('answers', $case->[0]);
+	($code, $out, $err) = deliver_one($ANSWERS, $case->[0]);
 	is(sql('SELECT COUNT(*) FROM jobs'), $case->[1], "the answer $case->[0]");
 }
 like($err, qr/returned "whatever", which is not an outcome/, '.. an unknown outcome is reported');
-deliver_one('answers', 'retry_after');
+deliver_one($ANSWERS, 'retry_after');
 is( sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND AND retry_after < UTC_TIMESTAMP() + INTERVAL 3610 SECOND FROM jobs'
 	),
 	1,

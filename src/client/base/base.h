@@ -98,6 +98,7 @@ typedef enum rs_kind
 typedef struct rs_value
 {
 	rs_kind kind;
+	bool is_number; /* MySQL: the text is a number that neither of the next two can hold */
 	int64_t integer;
 	double real;
 	const char *text;

@@ -25,6 +25,11 @@ enum
 	TASK_IS_LEASED
 };
 
+/* Selects the workers that have listed a task, by its id and its queue. */
+#define RUNS_TASK                                                                                  \
+	" WHERE task = ? AND subscription IN"                                                          \
+	" (SELECT name FROM ruststream_subscription WHERE queue = ? AND batch_size IS NULL)"
+
 typedef struct cancelling
 {
 	rs_plan plan;
@@ -37,15 +42,20 @@ typedef struct cancelling
 /*
  * Interrupt a handler whose row cannot show the request.  Workers list their tasks after a second.
  * Spare batches, because their other rows would lose an attempt.
+ *
+ * Afterwards, session->found is the number of such handlers.  The UPDATE cannot tell, because MySQL
+ * does not count a worker that was already asked.
  */
 static bool
 interrupt_listed(rs_session *session, const cancelling *work)
 {
-	return rs_query(session, NULL,
-					"UPDATE ruststream_worker SET state = 'cancelling' WHERE task = ?"
-					" AND subscription IN (SELECT name FROM ruststream_subscription"
-					" WHERE queue = ? AND batch_size IS NULL)",
-					RS_VALUES(rs_text(work->id_text), rs_text(work->plan.table.name)));
+	rs_value task = rs_text(work->id_text);
+	rs_value queue = rs_text(work->plan.table.name);
+
+	return rs_query(session, NULL, "UPDATE ruststream_worker SET state = 'cancelling'" RUNS_TASK,
+					RS_VALUES(task, queue)) &&
+		   rs_query(session, NULL, "SELECT 1 FROM ruststream_worker" RUNS_TASK,
+					RS_VALUES(task, queue));
 }
 
 /* End the locked row.  A null removes the header with which a dead task has ended. */

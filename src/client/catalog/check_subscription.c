@@ -74,9 +74,9 @@ bind_handler(rs_session *session, rs_plan *plan)
 			plan->table.fifo ? "FIFO groups" : "partition keys", plan->table.name);
 	if (from->handler != NULL && rs_is_empty_sql(session->driver->dialect, from->handler))
 		return rs_refuse(session, "Write at least one statement.", "the handler is empty");
-	if (from->handler == NULL || session->driver->check_handler(session, from->handler))
+	if (from->handler == NULL || session->driver->check_handler(session, plan))
 		return true;
-	if (session->error->code == RUSTSTREAM_DATABASE)
+	if (session->error->code == RUSTSTREAM_DATABASE && session->error->kind == RS_FAILED)
 		session->error->code = RUSTSTREAM_REFUSED;
 	return false;
 }

@@ -6,7 +6,8 @@
  * A schedule is a subscription and one row of ruststream_schedule, which is a queue of the lease
  * form.  So the loop delivers it like any other task, and its runs never overlap.  The payload is
  * the scheduled time.  Instead of ending the row, the settlement moves it to its next time, in one
- * commit with the handler's writes.  All times are UTC.
+ * commit with the handler's writes.  All times are UTC, except for the payload of an
+ * SQL handler, which is in the zone of its session.
  *
  *-------------------------------------------------------------------------
  */
@@ -200,8 +201,9 @@ read_row(const rs_value *row, timetable *of)
 	}
 }
 
+/* Write a timetable.  "old" is the result of the query above. */
 static bool
-write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value name)
+write_row(rs_session *session, const timetable *of, const rs_value *old, rs_value name)
 {
 	static const char update[] =
 		"UPDATE ruststream_schedule SET run_at = ?, due = ?, paused_at = ?, pauses = ?,"
@@ -212,7 +214,7 @@ write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value 
 	rs_value values[] = {[PAUSED_AT + 1] = rs_text(of->pauses),
 						 rs_integer(of->attempt),
 						 rs_integer(of->missed),
-						 of->is_extra ? rs_text(RS_EXTRA_RUN) : schedule,
+						 of->is_extra ? rs_text(RS_EXTRA_RUN) : old[SCHEDULE],
 						 name,
 						 name};
 	rs_time_text texts[PAUSED_AT + 1];
@@ -223,7 +225,8 @@ write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value 
 		if (of->time[i] != 0)
 			values[i] = rs_text(texts[i].text);
 	}
-	return rs_put(session, update, insert, values, RS_COUNT_OF(values));
+	return rs_query(session, NULL, old[PLANNED_BY].kind != RS_NULL ? update : insert, values,
+					RS_COUNT_OF(values));
 }
 
 bool
@@ -255,7 +258,7 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	if (!parse(session, row[SCHEDULE].text, &of.schedule))
 		return false;
 	apply_event(&of, arena, row, event, with.now);
-	return rs_check_memory(session, arena) && write_row(session, &of, row[SCHEDULE], name);
+	return rs_check_memory(session, arena) && write_row(session, &of, row, name);
 }
 
 bool

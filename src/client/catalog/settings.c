@@ -227,6 +227,7 @@ load(rs_session *session, rs_plan *plan, const char *table, const setting *list,
 static bool
 store(rs_session *session, rs_plan *plan, const char *table, const setting *list, const char *name)
 {
+	const char *exists = rs_print(&plan->arena, "SELECT 1 FROM %s WHERE name = ?", table);
 	const char *update = rs_print(&plan->arena, "UPDATE %s SET %s WHERE name = ?", table,
 								  join(list, "`%s%s` = ?").text);
 	const char *insert = rs_print(&plan->arena, "INSERT INTO %s (%s, name) VALUES (%s, ?)", table,
@@ -238,7 +239,10 @@ store(rs_session *session, rs_plan *plan, const char *table, const setting *list
 		values[count] = get(plan, &list[count]);
 	assert(count < MAX_SETTINGS);
 	values[count++] = rs_text(name);
-	return rs_check_memory(session, &plan->arena) && rs_put(session, update, insert, values, count);
+	if (!rs_check_memory(session, &plan->arena) ||
+		!rs_query(session, NULL, exists, RS_VALUES(rs_text(name))))
+		return false;
+	return rs_query(session, NULL, session->found > 0 ? update : insert, values, count);
 }
 
 bool

@@ -140,6 +140,12 @@ call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *ans
 		arguments[RS_ARGUMENT_ATTEMPT] = rs_integer(claim->rows->attempt);
 		arguments[RS_ARGUMENT_HEADERS] = rs_text(claim->rows->delivery.headers);
 	}
+	/* The handler compares a run's time with NOW(), and with the application's own times. */
+	if (claim->worker->plan.subscription.schedule != NULL &&
+		session->driver->to_local_time != NULL &&
+		!session->driver->to_local_time(session, &claim->worker->arena,
+										&arguments[RS_ARGUMENT_PAYLOAD]))
+		return false;
 	if (!session->driver->call_handler(session, claim->worker->sql, arguments, answer))
 	{
 		answer->undecodable = false;
@@ -266,16 +272,70 @@ start_watch(rs_claim *claim, rs_session *session, int64_t timeout, rs_value *che
 					"no thread could be started to watch the handler");
 }
 
+/* Fail a handler that was asked to end.  done is the result of its call. */
+static bool
+fail_cancelled(rs_claim *claim, rs_session *session, bool done)
+{
+	ruststream_worker *worker = claim->worker;
+
+	claim->is_interrupted = atomic_load(&worker->interrupts);
+	claim->is_withdrawn = worker->watch.is_withdrawn;
+	session->blame = RS_BLAME_TASK;
+	if (!done && session->error->kind == RS_LOST)
+		return false;
+	if (worker->watch.is_revoked || claim->is_withdrawn)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+						"the handler was cancelled by a user");
+	if (claim->is_interrupted)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+						"the handler was cancelled because the worker shut down");
+	return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+					"the handler was cancelled after its timeout of %lld ms",
+					(long long) worker->plan.subscription.timeout);
+}
+
+/* Return true if the writes of a handler that has returned without an error are to be committed. */
+static bool
+keeps_writes(const rs_claim *claim, const rs_answer *answer)
+{
+	if (answer->failed && !claim->is_batch)
+		return false;
+	return !claim->worker->plan.policy.transactional || answer->outcome == RS_OUTCOME_ACK;
+}
+
+/*
+ * Fail, and set claim->has_ended, if a handler whose writes are to be undone has ended our
+ * transaction.  Otherwise return done, which is the result of the call so far.
+ */
+static bool
+check_not_ended(rs_claim *claim, rs_session *session, bool done, bool had_transient_failure)
+{
+	const rs_error *error = session->error;
+
+	if (session->driver->has_ended_transaction == NULL ||
+		!session->driver->has_ended_transaction(session, had_transient_failure))
+		return done;
+	claim->has_ended = true;
+	if (done || strcmp(error->state, "2D000") == 0)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", RS_END_HINT,
+						"the handler has ended its delivery's transaction");
+	return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", RS_END_HINT,
+					"the handler has ended its delivery's transaction, and has failed: %.800s",
+					error->message);
+}
+
 /* Call the handler with its timeout, then check its transaction.  Fail if the whole call fails. */
 static bool
 call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
 	rs_value check_values[RS_MAX_PARAMETERS];
-	int64_t timeout = worker->plan.subscription.timeout;
+	bool had_transient_failure;
 	bool done;
 
-	if (!start_watch(claim, session, timeout, check_values))
+	session->blame = RS_BLAME_TASK;
+	session->undone = RS_UNDONE_ALL;
+	if (!start_watch(claim, session, worker->plan.subscription.timeout, check_values))
 		return false;
 	worker->has_handled = session->in_handler = true;
 	session->forbids_commit = rs_handles_in_transaction(worker);
@@ -283,6 +343,7 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 		session->own_task = claim->given[0];
 	claim->is_started = true;
 	done = call_handler(claim, session, answer);
+	had_transient_failure = !done && session->error->kind == RS_TRANSIENT;
 	session->own_task = NULL;
 	session->in_handler = session->forbids_commit = false;
 	rs_unwatch_handler(&worker->watch);
@@ -297,25 +358,40 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	if (rs_watch_is_cancelled(&worker->watch) &&
 		(!done || worker->sql != NULL || !rs_is_beyond_rollback(worker)))
 	{
-		claim->is_interrupted = atomic_load(&worker->interrupts);
-		claim->is_withdrawn = worker->watch.is_withdrawn;
+		done = fail_cancelled(claim, session, done);
 		answer->undecodable = false;
-		if (!done && session->error->kind == RS_LOST)
-			return false;
-		if (worker->watch.is_revoked)
-			return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
-							"the handler was cancelled by a user");
-		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
-						"the handler was cancelled after its timeout of %lld ms",
-						(long long) timeout);
 	}
-	/* If the handler's writes are to be committed, check them now.  An error fails the handler. */
-	if (!done || rs_is_beyond_rollback(worker) || (answer->failed && !claim->is_batch) ||
-		(worker->plan.policy.transactional && answer->outcome != RS_OUTCOME_ACK))
+	if (rs_is_beyond_rollback(worker))
 		return done;
-	done = session->driver->check_writes(session);
-	answer->undecodable &= done;
-	return done;
+	/* If the handler's writes are to be committed, check them now.  An error fails the handler. */
+	if (done && keeps_writes(claim, answer))
+	{
+		if (session->driver->check_writes(session))
+			return true;
+		done = answer->undecodable = false;
+	}
+	return check_not_ended(claim, session, done, had_transient_failure);
+}
+
+/* Return true if the error of the claim's SQL handler should cost its rows no attempt. */
+static bool
+spares_rows(const rs_claim *claim, rs_blame blame)
+{
+	ruststream_worker *worker = claim->worker;
+
+	if (blame == RS_BLAME_TASK)
+		return false;
+	/* Smaller batches either fit, or isolate the row that is too large. */
+	if (blame == RS_BLAME_SIZE)
+	{
+		worker->limit = MAX(claim->given_count / 2, 1);
+		return claim->given_count > 1;
+	}
+	/* Check the handler before the next claim.  If that fails, the worker is broken. */
+	worker->next_reload = worker->next_columns = 0;
+	if (blame == RS_BLAME_UNCLEAR && !rs_handles_in_transaction(worker))
+		return false;
+	return rs_may_hand_back(claim);
 }
 
 /* Copy the batch's answer to a row.  Keep the row's delay and reason if the batch has none. */
@@ -336,8 +412,9 @@ inherit_answer(rs_answer *own, const rs_answer *common)
 
 /*
  * Call the handler.  Afterwards, each row that it got has an answer or an error.  Return false if
- * the worker was interrupted or the task cancelled, or after a transient failure or a lost
- * connection.
+ * rs_recover must decide instead: if the worker was interrupted or the task cancelled, if the rows
+ * are not to blame, if the handler has ended our transaction, or after a transient failure or a
+ * lost connection.
  */
 bool
 rs_handle(rs_claim *claim)
@@ -364,8 +441,11 @@ rs_handle(rs_claim *claim)
 	duration = MAX(rs_monotonic() - started_at, 1);
 	for (int i = 0; i < claim->given_count; i++)
 		((rs_row *) claim->given[i])->answer.duration = duration;
-	if (claim->is_interrupted || claim->is_withdrawn ||
+	if (claim->is_interrupted || claim->is_withdrawn || claim->has_ended ||
 		(!done && session->error->kind != RS_FAILED))
+		return false;
+	claim->hands_back = !done && spares_rows(claim, session->blame);
+	if (claim->hands_back)
 		return false;
 	claim->may_undo |= !done;
 	if (!done && claim->is_batch)

@@ -561,11 +561,14 @@ bool
 rs_claim_again(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
-	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 	bool leases = worker->plan.form == RS_FORM_LEASE;
+	rs_binding with;
 
 	if (claim->one_transaction || atomic_load(&worker->stops))
 		return false;
+	if (leases && !rs_reset_session(worker))
+		return false;
+	with = rs_binding_of(worker->handle->session, &worker->plan);
 	rs_each_row (row, claim)
 	{
 		if (row->is_over)

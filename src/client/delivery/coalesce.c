@@ -115,7 +115,7 @@ replace_older_rows(rs_binding *with, const rs_rows *bundle, rs_value *id)
 	 * now, so that the replaced rows do not come back.  The session keeps the lock of the key.
 	 */
 	if (with->plan->form == RS_FORM_ROW_LOCK)
-		return rs_query(with->session, NULL, "COMMIT AND CHAIN", NULL, 0);
+		return with->session->driver->commit_and_chain(with->session);
 	return true;
 }
 

@@ -47,6 +47,8 @@ take_step(rs_claim *claim, rs_row *row, rs_step step)
 		case RS_STEP_BEGIN:
 			return rs_begin(worker, RS_FOR_US);
 		case RS_STEP_SETTLE:
+			if (claim->is_started && !rs_is_beyond_rollback(worker))
+				row->undone = session->undone;
 			if (!rs_write_settlement(row))
 				return false;
 			RS_FAILPOINT("after_settle");
@@ -124,10 +126,6 @@ handle_rows(rs_claim *claim)
 	}
 	else if (worker->plan.policy.transactional && !rs_begin(worker, claim->purpose))
 		return false;
-	/* The handler of a schedule runs in the schedule's time zone, which is always UTC. */
-	if (worker->plan.subscription.schedule != NULL && session->driver->use_utc != NULL &&
-		!session->driver->use_utc(session))
-		return false;
 	RS_FAILPOINT("after_begin_delivery");
 	return claim->given_count == 0 || rs_handle(claim);
 }
@@ -149,12 +147,13 @@ deliver(rs_claim *claim)
 	}
 	if (!settle_rows(claim))
 		return false;
-	if (!claim->one_transaction)
-		return true;
-	if (!take_step(claim, claim->rows, RS_STEP_COMMIT))
-		return false;
-	rs_each_row (row, claim)
-		rs_conclude(row, true);
+	if (claim->one_transaction)
+	{
+		if (!take_step(claim, claim->rows, RS_STEP_COMMIT))
+			return false;
+		rs_each_row (row, claim)
+			rs_conclude(row, true);
+	}
 	worker->limit = MIN(2 * worker->limit, most);
 	return true;
 }

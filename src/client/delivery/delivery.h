@@ -45,6 +45,7 @@ typedef struct rs_row
 	bool is_still_due; /* its backoff has not delayed it, for example because of a trigger */
 	bool is_lost;      /* its settlement found that this delivery no longer owns the row */
 	bool is_over;      /* its delivery has ended */
+	rs_undone undone;  /* the handler's writes, if they were rolled back */
 	rs_error error;    /* of the handler, or of the settlement */
 	rs_settlement settlement;
 } rs_row;
@@ -77,6 +78,8 @@ typedef struct rs_claim
 	bool may_undo;       /* a settlement may roll back to the savepoint */
 	bool is_interrupted; /* the worker was interrupted, so the rows are released */
 	bool is_withdrawn;   /* its only row is being cancelled, so the delivery gives up */
+	bool hands_back;     /* the rows are not to blame, so they are released without an attempt */
+	bool has_ended;      /* the handler has ended our transaction, so its writes may be committed */
 	bool has_missed;     /* other workers have taken all candidates */
 } rs_claim;
 
@@ -140,6 +143,12 @@ enum
 /* The first deliveries of each second suffice to tell whether a subscription is failing. */
 #define RS_MAX_RECENT 4096
 
+/* The number of hand-backs that a worker remembers (recover.c). */
+#define RS_MAX_HANDED_BACK 256
+
+/* The interval at which a worker loads its subscription again. */
+#define RS_RELOAD_INTERVAL RS_SECOND
+
 struct ruststream_worker
 {
 	ruststream *handle;
@@ -154,7 +163,7 @@ struct ruststream_worker
 	rs_slots slots;      /* the rows whose requests to that URL are running */
 	bool is_loaded;
 	bool drains;      /* it runs until no row is due */
-	bool has_handled; /* a handler has run in the session */
+	bool has_handled; /* a handler has run since the session was opened or reset */
 
 	rs_arena arena;     /* reset before each claim */
 	rs_rows candidates; /* advisory lock form: those that no claim has tried yet */
@@ -170,6 +179,10 @@ struct ruststream_worker
 	int slow_searches;   /* consecutive ones; see rs_search_cost */
 	int64_t search_time; /* of the last search */
 	int miss_count;      /* consecutive claims that found candidates but could take none */
+
+	/* The latest attempts that were handed back because the handler may have been missing. */
+	uint64_t handed_back[RS_MAX_HANDED_BACK]; /* hashes; 0: unused */
+	int next_handed_back;                     /* the entry that is replaced next */
 
 	atomic_bool stops;
 	atomic_bool interrupts;
@@ -194,7 +207,7 @@ struct ruststream_worker
 	/* The monotonic times at which periodic work is due. */
 	int64_t next_flush;     /* write the counters */
 	int64_t next_reload;    /* load the subscription */
-	int64_t next_columns;   /* check the queue's columns */
+	int64_t next_columns;   /* check the queue's columns, and an SQL handler */
 	int64_t next_heartbeat; /* write the worker's state */
 
 	char name[]; /* of the subscription */
@@ -235,6 +248,8 @@ extern void rs_trace(const ruststream_worker *worker, rs_step step, const char *
 extern bool rs_begin(ruststream_worker *worker, rs_purpose purpose);
 extern bool rs_commit(ruststream_worker *worker);
 extern bool rs_undo(ruststream_worker *worker);
+extern bool rs_resets_session(const ruststream_worker *worker);
+extern bool rs_reset_session(ruststream_worker *worker);
 extern bool rs_handles_in_transaction(const ruststream_worker *worker);
 extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 extern bool rs_starts_once(const rs_row *row);
@@ -281,6 +296,7 @@ extern void rs_prune_all(ruststream_worker *worker);
 extern int64_t rs_prune_due(const ruststream_worker *worker);
 
 /* recover.c */
+extern bool rs_may_hand_back(const rs_claim *claim);
 extern rs_progress rs_recover(rs_claim *claim);
 extern bool rs_recover_session(ruststream_worker *worker, int64_t patience);
 extern void rs_repeat_settlement(rs_row *row, rs_stage stage);

@@ -38,7 +38,8 @@ rs_reason_of(const rs_row *row)
 bool
 rs_has_failed(const rs_row *row)
 {
-	if (row->has_error)
+	/* Otherwise, a snooze would repeat the remaining writes unseen. */
+	if (row->has_error || row->undone == RS_UNDONE_PARTLY)
 		return true;
 	return !row->is_released && rs_answer_is_failure(&row->answer, row->settlement.capped);
 }
@@ -47,7 +48,16 @@ rs_has_failed(const rs_row *row)
 rs_error
 rs_failure_of(const rs_row *row)
 {
-	return row->has_error ? row->error : rs_answer_as_error(&row->answer);
+	rs_error failure = row->has_error ? row->error : rs_answer_as_error(&row->answer);
+
+	if (row->undone != RS_UNDONE_ALL)
+		rs_error_set(
+			&failure, failure.code, failure.state,
+			"Use InnoDB for all tables that the handler writes. The writes to other tables "
+			"stay, and the next attempt repeats them. A temporary table can also cause this "
+			"warning, but is harmless.",
+			"%.900s; the server warns that it could not roll back some tables", failure.message);
+	return failure;
 }
 
 /* Add a row to ruststream_failure.  worker_id is NULL if the attempt's worker is unknown. */

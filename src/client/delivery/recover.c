@@ -8,6 +8,8 @@
  * repeated.  After any other failure, the rows are settled as failed in new transactions.
  *
  * If a task may start only once (rs_starts_once), any interruption of its handler makes it dead.
+ * So does a handler that ends our transaction.  If the server could not roll back all writes of a
+ * handler, the attempt is a failure in any case, so that those writes are not repeated unseen.
  *
  *-------------------------------------------------------------------------
  */
@@ -17,6 +19,9 @@
 
 /* This number of consecutive transient failures counts as an ordinary failure. */
 #define TRANSIENT_LIMIT 10
+
+/* How often a worker hands one attempt back although the check of its handler then succeeds. */
+#define HAND_BACK_LIMIT 4
 
 /* The interval between attempts to connect to an unavailable server. */
 #define RECONNECT_MS 100
@@ -194,7 +199,8 @@ release_rows(rs_claim *claim)
 	for (int i = 0; i < claim->count; i++)
 	{
 		rs_row *row = &claim->rows[i];
-		bool hands_back = claim->is_interrupted || (rs_starts_once(row) && !claim->is_started);
+		bool hands_back = claim->is_interrupted || claim->hands_back ||
+						  (rs_starts_once(row) && !claim->is_started);
 		bool must_write =
 			plan->form == RS_FORM_LEASE || (plan->form == RS_FORM_ADVISORY_LOCK && hands_back);
 
@@ -366,18 +372,49 @@ count_transient(const rs_claim *claim)
 	return worker->transient_count != 0;
 }
 
+/*
+ * Count a hand-back for an error that a deployment may have caused.  Return false if the attempt
+ * has reached HAND_BACK_LIMIT, so the error is probably the task's own.  Other workers may take the
+ * row in between, so remember more than the last one.  A broken worker forgets them all.
+ */
+bool
+rs_may_hand_back(const rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	uint64_t hash = (uint64_t) claim->rows->attempt;
+	int times = 0;
+
+	for (const char *at = claim->rows->delivery.id; *at != '\0'; at++)
+		hash = hash * 1000003 + (unsigned char) *at;
+	for (int i = 0; i < RS_MAX_HANDED_BACK; i++)
+	{
+		if (worker->handed_back[i] == hash)
+			times++;
+	}
+	if (times == HAND_BACK_LIMIT)
+		return false;
+	worker->handed_back[worker->next_handed_back] = hash;
+	worker->next_handed_back = (worker->next_handed_back + 1) % RS_MAX_HANDED_BACK;
+	return true;
+}
+
 /* Call the handler again if the claim still has its rows.  Otherwise, let them be claimed again. */
 static rs_progress
 try_again(rs_claim *claim)
 {
-	if (claim->stage == RS_STAGE_CLAIM || !rs_claim_again(claim))
+	ruststream_worker *worker = claim->worker;
+
+	/* The reset of the session would release the keys, so the rows need a new claim. */
+	claim->hands_back = worker->plan.form == RS_FORM_ADVISORY_LOCK && claim->is_started &&
+						rs_resets_session(worker);
+	if (claim->stage == RS_STAGE_CLAIM || claim->hands_back || !rs_claim_again(claim))
 	{
 		release_rows(claim);
 		return RS_PROGRESS_TRANSIENT;
 	}
 	claim->is_handled = false;
 	claim->purpose = RS_FOR_ANOTHER_TRY;
-	rs_back_off(claim->worker);
+	rs_back_off(worker);
 	return RS_PROGRESS_AGAIN;
 }
 
@@ -407,6 +444,13 @@ fail_rows(rs_claim *claim, const rs_error *error)
 	return RS_PROGRESS_DELIVERED;
 }
 
+/* Return true if the server has said that it could not roll back the handler's writes. */
+static bool
+has_kept_writes(const rs_claim *claim)
+{
+	return claim->count > 0 && claim->rows->undone == RS_UNDONE_PARTLY;
+}
+
 /* Return true if the claim's handler has started, and must not start again. */
 static bool
 has_used_only_start(const rs_claim *claim)
@@ -414,18 +458,43 @@ has_used_only_start(const rs_claim *claim)
 	return claim->is_started && rs_starts_once(claim->rows);
 }
 
-/* Make all remaining rows dead, because their only start was interrupted. */
+/* Make all remaining rows dead, because their handler must not start again.  hint may be NULL. */
 static rs_progress
-give_up_rows(rs_claim *claim, const char *state, const char *reason)
+give_up_rows(rs_claim *claim, const char *state, const char *reason, const char *hint)
 {
 	rs_each_row (row, claim)
 	{
 		if (row->is_over)
 			continue;
 		rs_give_up_row(row, state, reason);
+		if (hint != NULL)
+			rs_fail_row(row, state, hint, "%s", reason);
 		settle_by_policy(claim, row, RS_ATTEMPT_ERROR);
 	}
 	return RS_PROGRESS_DELIVERED;
+}
+
+/*
+ * Keep a handler that has ended our transaction from repeating its writes.  Make its rows dead, or
+ * pause the subscription if they have no place for that.
+ */
+static rs_progress
+stop_repetition(rs_claim *claim, rs_error *error)
+{
+	ruststream_worker *worker = claim->worker;
+
+	if (worker->plan.policy.has_dead_letter)
+		return give_up_rows(claim, error->state, error->message, error->hint);
+	if (rs_recover_session(worker, 0) &&
+		ruststream_pause(worker->handle, worker->name) == RUSTSTREAM_OK)
+		rs_error_set(error, error->code, error->state, error->hint,
+					 "%.900s; the subscription was paused, because the task cannot become dead",
+					 error->message);
+	worker->next_reload = 0;
+	/* Keep the lease or the keys until the other workers have noticed the pause. */
+	if (!claim->one_transaction)
+		rs_wait(worker, RS_RELOAD_INTERVAL);
+	return fail_rows(claim, error);
 }
 
 /* Repeat a delivery after a transient failure or a lost connection.  Otherwise fail its rows. */
@@ -441,9 +510,10 @@ repeat_or_fail(rs_claim *claim, const rs_error *error)
 		char reason[sizeof(error->message)];
 
 		(void) snprintf(reason, sizeof(reason), "%.900s" RS_ONLY_ONE_ATTEMPT, error->message);
-		return give_up_rows(claim, error->state, reason);
+		return give_up_rows(claim, error->state, reason, NULL);
 	}
-	if (has_session && error->kind != RS_FAILED && count_transient(claim))
+	if (has_session && error->kind != RS_FAILED && !has_kept_writes(claim) &&
+		count_transient(claim))
 		return try_again(claim);
 	claim->worker->handle->error = *error;
 	/* Without a row, the subscription itself has a problem. */
@@ -499,8 +569,22 @@ rs_recover(rs_claim *claim)
 	bool is_connected = undo_on_primary(claim->worker);
 	rs_error error = handle->error;
 
+	if (claim->is_started && handle->session != NULL && !rs_is_beyond_rollback(claim->worker))
+	{
+		rs_each_row (row, claim)
+			row->undone = handle->session->undone;
+	}
+	if (claim->has_ended)
+		return stop_repetition(claim, &error);
+	if (claim->hands_back && claim->rows->undone == RS_UNDONE_ALL)
+	{
+		release_rows(claim);
+		return RS_PROGRESS_TRANSIENT;
+	}
+	if (claim->hands_back || (claim->is_interrupted && has_kept_writes(claim)))
+		return fail_rows(claim, &error);
 	if (claim->is_interrupted && has_used_only_start(claim))
-		return give_up_rows(claim, "57014", RS_SHUT_DOWN);
+		return give_up_rows(claim, "57014", RS_SHUT_DOWN, NULL);
 	if (claim->is_interrupted)
 		return release_interrupted(claim);
 	if (claim->is_withdrawn)

@@ -142,6 +142,9 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 
 	if (!rs_run_one(with, RS_OP_UNSETTLED, 0, NULL))
 		return false;
+	/* MySQL does not count a row that already has the new values, and no trigger can skip one. */
+	if (with->session->found > 0 && with->session->driver->dialect == RS_DIALECT_MYSQL)
+		return true;
 	if (with->session->found > 0 || !may_be_gone)
 		return rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
 						"Check whether a trigger prevents deleting or updating the row.",

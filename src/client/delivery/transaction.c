@@ -49,6 +49,31 @@ rs_undo(ruststream_worker *worker)
 	return false;
 }
 
+/* Return true if each call of the worker's handler needs a session like a new one. */
+bool
+rs_resets_session(const ruststream_worker *worker)
+{
+	return worker->sql != NULL && worker->handle->driver->reset != NULL;
+}
+
+/*
+ * Reset or replace the session if the handler needs that.  The worker must hold no key, because
+ * the key would be lost unnoticed.  Return false if the worker is left without a session.
+ */
+bool
+rs_reset_session(ruststream_worker *worker)
+{
+	ruststream *handle = worker->handle;
+
+	if (!rs_resets_session(worker))
+		return true;
+	worker->has_handled = false;
+	if ((handle->session != NULL && handle->driver->reset(handle->session)) || rs_connect(handle))
+		return true;
+	worker->is_loaded = false;
+	return false;
+}
+
 /* Return true if the worker's handlers run in a transaction of ours. */
 bool
 rs_handles_in_transaction(const ruststream_worker *worker)

@@ -12,7 +12,6 @@
 #include <unistd.h>
 
 /* The intervals of the periodic work that ruststream_worker lists. */
-#define RELOAD_INTERVAL RS_SECOND
 #define COLUMNS_INTERVAL (5 * RS_SECOND)
 #define FLUSH_INTERVAL RS_SECOND
 #define HEARTBEAT_INTERVAL (5 * RS_SECOND)
@@ -62,10 +61,11 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 /*
  * Check every few seconds for the migrations after which a claim still succeeds.  Without the
  * column for outcomes, no task could end.  If a DATETIME of MySQL has become a TIMESTAMP, or back,
- * our statements would be off by the server's offset from UTC.
+ * our statements would be off by the server's offset from UTC.  And an SQL handler should not start
+ * if it would fail at a later statement, because it may not be transactional.
  */
 static bool
-has_same_columns(ruststream_worker *worker)
+still_fits_schema(ruststream_worker *worker)
 {
 	rs_session *session = worker->handle->session;
 	rs_plan current = {.queue = worker->plan.queue};
@@ -78,7 +78,8 @@ has_same_columns(ruststream_worker *worker)
 			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
 					 sizeof(current.table.is_zoned)) == 0;
 	rs_arena_free(&current.arena);
-	return is_same;
+	return is_same &&
+		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));
 }
 
 /* Switch to a newly loaded plan if it differs.  *plan then receives the old plan. */
@@ -88,7 +89,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	rs_session *session = worker->handle->session;
 	rs_plan previous = worker->plan;
 
-	if (worker->is_loaded && rs_same_settings(plan, &previous) && has_same_columns(worker))
+	if (worker->is_loaded && rs_same_settings(plan, &previous) && still_fits_schema(worker))
 		return true;
 	if (!rs_bind_subscription(session, plan))
 		return false;
@@ -139,12 +140,15 @@ load(ruststream_worker *worker)
 		if (!rs_connect(handle))
 			return false;
 	}
+	/* The next handler must also find the server's current settings after a long wait. */
+	else if (!rs_reset_session(worker))
+		return false;
 	worker->is_loaded =
 		rs_load_subscription(handle->session, &plan, worker->name) && switch_plan(worker, &plan);
 	rs_arena_free(&plan.arena);
 	if (!worker->is_loaded || rs_monotonic() < worker->next_reload)
 		return worker->is_loaded;
-	worker->next_reload = rs_monotonic() + RELOAD_INTERVAL;
+	worker->next_reload = rs_monotonic() + RS_RELOAD_INTERVAL;
 	if (worker->program == NULL)
 		return true;
 	if (!rs_program_check(worker->program, &handle->error))
@@ -467,14 +471,15 @@ deliver_with_pauses(ruststream_worker *worker)
 	return progress;
 }
 
-/* Reload the subscription if that is due.  Return false if the worker cannot deliver. */
+/* Reload the subscription if that is due, or else reset a used session.  Return false on failure.
+ */
 static bool
 reload_if_due(ruststream_worker *worker, int64_t now)
 {
 	/* Reload a schedule before each claim, so that no run starts after it was paused. */
 	if (worker->is_loaded && now < worker->next_reload &&
 		worker->plan.subscription.schedule == NULL)
-		return true;
+		return !worker->has_handled || rs_reset_session(worker);
 	return load(worker) && rs_require_primary(&worker->handle->session);
 }
 
@@ -521,9 +526,14 @@ step(ruststream_worker *worker, int64_t may_wait)
 		rs_back_off(worker);
 	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;
 	rs_prune(worker, rs_prune_until(now, rs_monotonic()));
-	if (progress == RS_PROGRESS_BROKEN && worker->has_handled)
+	if (progress == RS_PROGRESS_BROKEN)
+		memset(worker->handed_back, 0, sizeof(worker->handed_back));
+	if (progress == RS_PROGRESS_BROKEN && (worker->has_handled || rs_resets_session(worker)))
 	{
-		/* A handler may have left its session unusable, so use a new one for the next attempt. */
+		/*
+		 * Use a new session for the next attempt.  A handler may have left this one unusable, and
+		 * a reset does not give it a new role or global privilege.
+		 */
 		rs_error kept = worker->handle->error;
 
 		worker->has_handled = false;
@@ -541,7 +551,7 @@ refill(ruststream_worker *worker)
 
 	report_if_due(worker, worker->drains ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER);
 	if (atomic_load(&worker->stops) || rs_request_limit(worker) == 0)
-		return RELOAD_INTERVAL;
+		return RS_RELOAD_INTERVAL;
 	progress = step(worker, 0);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		return 0;

@@ -108,6 +108,24 @@ typedef struct rs_kept
 	void *prepared;
 } rs_kept;
 
+/* The cause of an SQL handler's ordinary error, as far as the driver can tell. */
+typedef enum rs_blame
+{
+	RS_BLAME_TASK,
+	RS_BLAME_UNCLEAR, /* something that the handler needs may have been missing; it may have written
+					   */
+	RS_BLAME_HANDLER, /* something that the handler needs is missing, and no statement has run */
+	RS_BLAME_SIZE     /* the arguments are too large for the server, and no statement has run */
+} rs_blame;
+
+/* What the server has said about the rollback of a handler's writes. */
+typedef enum rs_undone
+{
+	RS_UNDONE_ALL,
+	RS_UNDONE_UNCLEAR, /* it has warned, but perhaps only because of a temporary table */
+	RS_UNDONE_PARTLY   /* it could not roll back a table, such as one of MyISAM */
+} rs_undone;
+
 /* The first part of each driver's session structure. */
 typedef struct rs_session
 {
@@ -116,7 +134,7 @@ typedef struct rs_session
 	void *native;    /* the connection of the database's client library */
 	rs_error *error; /* belongs to the caller of rs_session_open */
 
-	int64_t found;  /* the number of rows that the last statement returned or matched */
+	int64_t found;  /* the rows that the last statement returned or matched; MySQL: or changed */
 	int64_t number; /* the first value of its result if that is an integer, otherwise 0 */
 	rs_kept kept[RS_MAX_KEPT];
 	int next_kept; /* the entry that is replaced next */
@@ -131,6 +149,10 @@ typedef struct rs_session
 	bool in_handler;     /* a handler is running */
 	bool forbids_commit; /* the handler runs in our transaction, which it must not end */
 
+	/* The worker clears these before a handler.  The driver sets them during and after its call. */
+	rs_blame blame;
+	rs_undone undone;
+
 	/* The task of the running handler, if that is transactional.  Batches never are. */
 	const ruststream_delivery *own_task;
 } rs_session;
@@ -140,6 +162,12 @@ typedef struct rs_session
 
 /* Set the kind of the session's error, and return false. */
 extern bool rs_fail_as(rs_session *session, rs_failure kind);
+
+/* For a handler that has ended its delivery's transaction, or is about to. */
+#define RS_END_HINT                                                                                \
+	"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, and no "        \
+	"statement that commits, such as CREATE TABLE. A deadlock also ends the transaction, so let "  \
+	"the handler fail after one."
 
 /* The advisory key of a partition key: schema, table, value. */
 #define RS_PARTITION_LOCK "%s.%s:key:%s"
@@ -190,10 +218,12 @@ typedef struct rs_driver
 
 	/*
 	 * Transactions.  rollback is also called if none is open, and fails only if the session is
-	 * lost. savepoint and rollback_to are NULL if the database has no row lock form.
+	 * lost.  commit_and_chain begins the next transaction, and keeps the claim's keys.  It,
+	 * savepoint and rollback_to are NULL if the database has no row lock form.
 	 */
 	bool (*begin)(rs_session *session, rs_purpose purpose, const rs_table *table);
 	bool (*commit)(rs_session *session);
+	bool (*commit_and_chain)(rs_session *session);
 	bool (*rollback)(rs_session *session);
 	bool (*savepoint)(rs_session *session);
 	bool (*rollback_to)(rs_session *session);
@@ -210,8 +240,8 @@ typedef struct rs_driver
 	bool (*now)(rs_session *session, int64_t *now);
 	/* Format a time.  A token (the end of a lease) is rounded to its column's precision. */
 	rs_time_text (*format_time)(int64_t time, bool is_token);
-	/* Let the next handler run in UTC.  NULL if sessions have no time zone. */
-	bool (*use_utc)(rs_session *session);
+	/* Convert a time from UTC to the session's zone.  NULL if sessions have no time zone. */
+	bool (*to_local_time)(rs_session *session, rs_arena *arena, rs_value *time);
 
 	/*
 	 * Find up to limit rows in claim order, in the open transaction.  In the advisory lock form
@@ -259,17 +289,29 @@ typedef struct rs_driver
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 
 	/*
-	 * check_handler validates an SQL handler without running it.  call_handler runs it, with the
-	 * arguments indexed by rs_argument.  Its statements stay prepared until forget_handler.
+	 * check_handler validates the plan's SQL handler without running it.  call_handler runs one,
+	 * with the arguments indexed by rs_argument.  If it keeps statements prepared, forget_handler
+	 * drops them; otherwise that is NULL.
 	 */
-	bool (*check_handler)(rs_session *session, const char *handler);
+	bool (*check_handler)(rs_session *session, const struct rs_plan *plan);
 	bool (*call_handler)(rs_session *session, const char *handler, const rs_value *arguments,
 						 rs_answer *answer);
 	void (*forget_handler)(rs_session *session);
+	/*
+	 * Make the session like a new one, which releases its keys.  Return false if it must be
+	 * replaced instead.  This must precede each call_handler but the first.  NULL if handlers share
+	 * a session.
+	 */
+	bool (*reset)(rs_session *session);
 	/* After a failed callback: fail if the connection's last error is transient. */
 	bool (*check_failure)(rs_session *session);
 	/* Fail if a handler has ended our transaction, or has violated a deferred constraint. */
 	bool (*check_writes)(rs_session *session);
+	/*
+	 * Return true if a handler whose writes are to be undone has ended our transaction itself. Keep
+	 * the session's error.  NULL if the database prevents a handler's commit.
+	 */
+	bool (*has_ended_transaction)(rs_session *session, bool had_transient_failure);
 	/* Return an SQLSTATE if a handler has left a transaction of its own open, otherwise NULL. */
 	const char *(*left_open)(rs_session *session);
 	/* Cancel the running statement, if any.  Called from another thread. */
@@ -317,7 +359,10 @@ extern bool rs_query(rs_session *session, rs_rows *rows, const char *text, const
 extern bool rs_execute(rs_session *session, rs_rows *rows, const char *text, const rs_value *values,
 					   int count);
 extern void rs_forget_statements(rs_session *session);
-/* Update a row, or insert it if it does not exist.  Both statements take the same values. */
+/*
+ * Update a row, or insert it if it does not exist.  Both statements take the same values.  The
+ * update must change its row, because MySQL does not count it otherwise.
+ */
 extern bool rs_put(rs_session *session, const char *update, const char *insert,
 				   const rs_value *values, int count);
 /* Fail with "there is no <what> <name>" if the last statement found no row. */
@@ -325,6 +370,8 @@ extern bool rs_check_found(rs_session *session, const char *what, const char *na
 /* Find the argument that a parameter of an SQL handler names. */
 extern bool rs_find_argument(rs_session *session, const char *name, size_t length,
 							 rs_argument *argument);
+/* Fail unless the plan's deliveries have a value for this parameter of its SQL handler. */
+extern bool rs_check_parameter(rs_session *session, const struct rs_plan *plan, rs_token parameter);
 /* Count a row of the running statement's result, and append a copy unless rows is NULL. */
 extern bool rs_receive_row(rs_session *session, rs_rows *rows, const rs_value *values, int count);
 /* Fail if an allocation in the arena has failed. */

@@ -101,7 +101,8 @@ drop_statement(const rs_session *session, rs_kept *kept)
 void
 rs_forget_statements(rs_session *session)
 {
-	session->driver->forget_handler(session);
+	if (session->driver->forget_handler != NULL)
+		session->driver->forget_handler(session);
 	for (int i = 0; i < RS_MAX_KEPT; i++)
 		drop_statement(session, &session->kept[i]);
 	session->next_kept = 0;
@@ -180,6 +181,31 @@ rs_find_argument(rs_session *session, const char *name, size_t length, rs_argume
 		return true;
 	return rs_refuse(session, "Use :id, :payload, :attempt or :headers.",
 					 "the handler has an unknown parameter \"%.*s\"", (int) length, name);
+}
+
+bool
+rs_check_parameter(rs_session *session, const rs_plan *plan, rs_token parameter)
+{
+	const char *hint = NULL;
+	rs_argument argument;
+
+	if (!rs_find_argument(session, parameter.start, parameter.length, &argument))
+		return false;
+	if (plan->subscription.batch_size > 0)
+	{
+		if (argument != RS_ARGUMENT_PAYLOAD)
+			hint = "Read the value from :payload, which is a JSON array of the batch's rows.";
+	}
+	else if (argument == RS_ARGUMENT_HEADERS && plan->subscription.schedule != NULL)
+		hint = "Remove the parameter, because a schedule has no headers.";
+	else if (argument == RS_ARGUMENT_HEADERS && plan->queue.headers_column == NULL)
+		hint = "Attach the queue with --headers COLUMN.";
+	else if (argument == RS_ARGUMENT_PAYLOAD && plan->queue.payload_column == NULL)
+		hint = "Attach the queue with --payload COLUMN, or select from the task's row by :id.";
+	if (hint == NULL)
+		return true;
+	return rs_refuse(session, hint, "the handler's parameter \"%.*s\" has no value",
+					 (int) parameter.length, parameter.start);
 }
 
 bool

@@ -22,11 +22,11 @@ my %TYPE = (
 # The handler that README.md describes.
 my $HANDLER = <<'SQL';
 DELIMITER //
--- The table tries is not transactional, so a rollback does not undo its count.
+-- A rollback does not undo the count of AUTO_INCREMENT.
 CREATE FUNCTION is_first_try () RETURNS BOOLEAN DETERMINISTIC MODIFIES SQL DATA
 BEGIN
-	UPDATE tries SET number = number + 1;
-	RETURN (SELECT number FROM tries) = 1;
+	INSERT INTO tries VALUES ();
+	RETURN LAST_INSERT_ID() = (SELECT number FROM first_try);
 END//
 CREATE PROCEDURE handle (IN id BIGINT, IN payload LONGTEXT, IN attempt BIGINT, OUT outcome VARCHAR(20), OUT delay INT)
 BEGIN
@@ -76,7 +76,7 @@ BEGIN
 	IF payload = 'error' THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'so it was asked'; END IF;
 	COMMIT;
 END//
-CREATE PROCEDURE left_open (IN id BIGINT, IN payload LONGTEXT, IN attempt BIGINT)
+CREATE PROCEDURE left_open (IN id BIGINT, IN payload LONGTEXT, IN attempt BIGINT, OUT outcome VARCHAR(20), OUT delay INT)
 BEGIN
 	START TRANSACTION;
 	INSERT INTO effect (payload, attempt) VALUES ('open', attempt);
@@ -110,7 +110,12 @@ sub kind { return 'mariadb'; }
 
 sub url { return $_[0]{server}->url; }
 sub session { return $_[0]{server}->session; }
-sub handler { return $_[1]{handler} // 'handle'; }
+
+sub handler
+{
+	my ($self, $scenario) = @_;
+	return 'CALL ' . ($scenario->{handler} // 'handle') . '(:id, :payload, :attempt, @ruststream_outcome, @ruststream_delay)';
+}
 
 sub sql
 {
@@ -133,7 +138,7 @@ sub prepare
 {
 	my ($self) = @_;
 	$self->sql('CREATE TABLE seen (name VARCHAR(10) PRIMARY KEY, value INT);'
-		  . 'CREATE TABLE tries (number INT) ENGINE = MyISAM;'
+		  . 'CREATE TABLE tries (number INT AUTO_INCREMENT PRIMARY KEY); CREATE TABLE first_try (number INT);'
 		  . 'CREATE TABLE anchor (id INT PRIMARY KEY);'
 		  . 'CREATE TABLE effect (number BIGINT AUTO_INCREMENT PRIMARY KEY, payload TEXT, attempt BIGINT,'
 		  . " anchor INT, FOREIGN KEY (anchor) REFERENCES anchor (id));\n$HANDLER");
@@ -147,9 +152,9 @@ sub setup
 	my $columns = $self->columns($scenario);
 
 	$self->prepare unless $self->{prepared}++;
-	$self->{server}->reset(qw(seen tries anchor effect));
+	$self->{server}->reset(qw(seen tries first_try anchor effect));
 	$self->sql(
-		"INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (0);" . "CREATE TABLE jobs ($columns);\n$TRIGGER");
+		"INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (); INSERT INTO first_try VALUES (LAST_INSERT_ID() + 1);" . "CREATE TABLE jobs ($columns);\n$TRIGGER");
 	return;
 }
 

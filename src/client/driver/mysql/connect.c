@@ -1,10 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * connect.c
- *	  The driver for MySQL and MariaDB: connections and their settings.
+ *	  The driver for MySQL and MariaDB: connections.
  *
- * A session uses READ COMMITTED and a fixed SQL mode, regardless of the server's defaults.
- * "Affected rows" means matched rows, not changed ones, because settlements check that count.
+ * A connection does not ask for CLIENT_FOUND_ROWS, because that would also change ROW_COUNT() for
+ * handlers.  So an UPDATE counts only the rows that it has changed.
  *
  *-------------------------------------------------------------------------
  */
@@ -75,7 +75,8 @@ connect_session(rs_session *base, bool is_brief)
 	base->native = rs_mysql_of(base)->db = db = mysql_init(NULL);
 	if (db == NULL)
 		return rs_out_of_memory(base->error);
-	(void) mysql_options(db, MYSQL_SET_CHARSET_NAME, "utf8mb4");
+	/* This is utf8mb3, which suffices for names.  rs_mysql_first_settings says why. */
+	(void) mysql_options(db, MYSQL_SET_CHARSET_NAME, "utf8");
 	(void) mysql_options(db, MYSQL_OPT_CONNECT_TIMEOUT, &timeout);
 	if (is_brief)
 		(void) mysql_options(db, MYSQL_OPT_READ_TIMEOUT, &timeout);
@@ -87,7 +88,7 @@ connect_session(rs_session *base, bool is_brief)
 	}
 	if (mysql_real_connect(db, url->host, url->user, url->password, url->database,
 						   (unsigned) url->port, rs_url_parameter(url, "socket", NULL),
-						   CLIENT_FOUND_ROWS) == NULL)
+						   CLIENT_MULTI_RESULTS) == NULL)
 		return fail_to_connect(base);
 	prepare_socket((int) mysql_get_socket(db));
 	/* If the server has no TLS, the library silently connects without encryption. */
@@ -97,43 +98,16 @@ connect_session(rs_session *base, bool is_brief)
 					 "the connection is not encrypted, though the URL says tls=%s", tls);
 }
 
-/* Set the settings that our statements need. */
-bool
-rs_mysql_set_up(rs_session *base)
-{
-	/* Avoid idle timeouts, because the session is idle while a program or callback runs. */
-	static const char ours[] =
-		"SET SESSION completion_type = 'NO_CHAIN',"
-		" sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION', wait_timeout = 31536000"
-		" /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
-		" idle_write_transaction_timeout = 0 */";
-	rs_mysql_session *session = rs_mysql_of(base);
-
-	if ((session->database != NULL && mysql_select_db(session->db, session->database) != 0) ||
-		mysql_set_character_set(session->db, "utf8mb4") != 0)
-		return rs_mysql_fail(base, NULL);
-	if (!rs_mysql_run(base, ours))
-		return false;
-	if (session->limits != NULL && !rs_mysql_run(base, session->limits))
-		return false;
-	return rs_mysql_run(base, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE");
-}
-
-/* Some variable names are arguments, because MariaDB before 11.1 lacks MySQL's names. */
 #define LIMITS(timeout)                                                                            \
-	"CONCAT('SET SESSION sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"       \
+	"CONCAT('sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"                   \
 	" @@sql_safe_updates, ', foreign_key_checks = ', @@foreign_key_checks, ', " timeout            \
 	" = ', @@" timeout ", ', time_zone = ', QUOTE(@@time_zone))"
-#define SETTINGS(transaction, timeout)                                                             \
-	"CONCAT_WS(' ', DATABASE(), @@time_zone, @@sql_mode, @@character_set_client,"                  \
-	" @@character_set_results, @@collation_connection, @@completion_type, @@sql_select_limit,"     \
-	" @@sql_safe_updates, @@foreign_key_checks, @@" transaction "_isolation, @@" transaction       \
-	"_read_only, @@" timeout ")"
 
+/* MariaDB before 11.1 lacks MySQL's names of some variables. */
 static const rs_mysql_product mysql = {
 	.name = "MySQL",
 	.oldest_version = 80001,
-	.settings = SETTINGS("transaction", "max_execution_time"),
+	.transaction_prefix = "transaction",
 	.limits = LIMITS("max_execution_time"),
 	.begin_writing = "SET SESSION autocommit = 0, transaction_read_only = 0",
 };
@@ -141,32 +115,10 @@ static const rs_mysql_product mysql = {
 static const rs_mysql_product mariadb = {
 	.name = "MariaDB",
 	.oldest_version = 100600,
-	.settings = SETTINGS("tx", "max_statement_time"),
+	.transaction_prefix = "tx",
 	.limits = LIMITS("max_statement_time"),
 	.begin_writing = "SET SESSION autocommit = 0, tx_read_only = 0",
 };
-
-/* Remember the settings of a new session, so that changes by handlers can be found and undone. */
-static bool
-remember_settings(rs_mysql_session *session)
-{
-	rs_rows rows = {.arena = &session->arena};
-	char query[1024];
-
-	(void) snprintf(
-		query, sizeof(query),
-		"SELECT DATABASE(), %s, %s,"
-		" LEFT(@@time_zone, 1) IN ('+', '-')"
-		" OR IF(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone) = 'UTC' LIMIT 1",
-		session->product->settings, session->product->limits);
-	if (!rs_query(&session->base, &rows, query, NULL, 0))
-		return false;
-	session->database = rows.row[0][0].text;
-	session->ours = rows.row[0][1];
-	session->limits = rows.row[0][2].text;
-	session->has_fixed_offset = rows.row[0][3].integer != 0;
-	return true;
-}
 
 bool
 rs_mysql_open(rs_session *base, bool is_brief)
@@ -185,9 +137,7 @@ rs_mysql_open(rs_session *base, bool is_brief)
 		return rs_refuse(base, "Use MariaDB 10.6 or later, or MySQL 8.0.1 or later.",
 						 "the server is %s %.60s, which cannot skip locked rows",
 						 session->product->name, mysql_get_server_info(session->db));
-	if (!rs_mysql_run(base, "SET SESSION autocommit = 1"))
-		return false;
-	if (!rs_mysql_set_up(base) || !remember_settings(session))
+	if (!rs_mysql_first_settings(base))
 		return false;
 	if (!is_brief)
 		return true;

@@ -1,12 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * driver.c
- *	  The driver for MySQL and MariaDB: transactions and the structure of tables.
- *
- * Autocommit is off during a delivery's transaction.  InnoDB rolls back the whole transaction
- * after a deadlock.  If the handler ignores that error, its next statements begin another
- * transaction instead of committing automatically.  check_writes detects this, because the
- * savepoint that was set before the handler no longer exists.
+ *	  The driver for MySQL and MariaDB: the structure of tables, and our own tables.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,123 +11,7 @@
 
 #include "client/driver/mysql/schema.sql.h" /* generated */
 
-#define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
-#define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
 #define INSTALL_KEY "ruststream install"
-
-/* ----------------------------------------------------------- transactions */
-
-/* Return true if the server's last response, to us or to a handler, had this status flag. */
-static bool
-has_status(rs_session *base, unsigned flag)
-{
-	return (rs_mysql_of(base)->db->server_status & flag) != 0;
-}
-
-static bool
-savepoint(rs_session *base)
-{
-	return rs_mysql_run(base, "SAVEPOINT ruststream_claim");
-}
-
-static bool
-begin(rs_session *base, rs_purpose purpose, const rs_table *table)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-	char level[64];
-
-	if (session->needs_set_up && !rs_mysql_set_up(base))
-		return false;
-	session->needs_set_up = false;
-	session->may_be_open = true;
-	if (purpose == RS_FOR_US)
-		return rs_mysql_run_promptly(base, "START TRANSACTION READ WRITE");
-	assert(table != NULL);
-	(void) snprintf(level, sizeof(level), "SET TRANSACTION ISOLATION LEVEL %s",
-					rs_isolation_word(table->isolation));
-	if (table->isolation != RS_ISOLATION_DEFAULT &&
-		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_run_promptly(base, level))
-		return false;
-	/* The next statement starts a transaction that can write, even if a handler set READ ONLY. */
-	if (!rs_mysql_run_promptly(base, session->product->begin_writing))
-		return false;
-	/* In the row lock form, the savepoint is set later, after the claim. */
-	return rs_table_form(table) == RS_FORM_ROW_LOCK || savepoint(base);
-}
-
-static bool
-commit(rs_session *base)
-{
-	/* Turning autocommit on commits the transaction. */
-	if (!rs_mysql_run(base, has_status(base, SERVER_STATUS_AUTOCOMMIT) ? "COMMIT" : AUTOCOMMIT_ON))
-		return false;
-	rs_mysql_of(base)->may_be_open = false;
-	rs_mysql_release_group_lock(base);
-	return true;
-}
-
-static const char *
-left_open(rs_session *base)
-{
-	if (has_status(base, SERVER_STATUS_IN_TRANS))
-		return "25000";
-	return NULL;
-}
-
-static bool
-rollback(rs_session *base)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-	bool done;
-
-	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
-	if (session->may_be_open || left_open(base) != NULL)
-		done = rs_mysql_run(base, ROLLBACK);
-	else
-		done = rs_mysql_run_promptly(base, ROLLBACK);
-	if (done && !has_status(base, SERVER_STATUS_AUTOCOMMIT))
-		done = rs_mysql_run(base, AUTOCOMMIT_ON);
-	session->is_lost |= !done;
-	session->may_be_open = false;
-	rs_mysql_release_group_lock(base);
-	if (done)
-		return true;
-	return rs_fail_as(base, RS_LOST);
-}
-
-/* Run a statement that needs the savepoint, which is gone if the transaction has ended. */
-static bool
-use_savepoint(rs_session *base, const char *text)
-{
-	if (rs_mysql_run(base, text))
-		return true;
-	if (rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST)
-		return rs_mysql_refuse_end(base, "has ended");
-	return false;
-}
-
-static bool
-rollback_to(rs_session *base)
-{
-	return use_savepoint(base, "ROLLBACK TO SAVEPOINT ruststream_claim");
-}
-
-/* Fail if the handler has released its partition key or ended the transaction. */
-static bool
-check_writes(rs_session *base)
-{
-	const rs_mysql_session *session = rs_mysql_of(base);
-
-	if (session->group_lock != NULL && !rs_mysql_key_is_held(base, session->group_lock) &&
-		!session->is_lost)
-		return rs_raise(
-			base, RUSTSTREAM_DATABASE, "55000",
-			"A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() does.",
-			"the handler has released the lock of its partition key");
-	return use_savepoint(base, "RELEASE SAVEPOINT ruststream_claim");
-}
-
-/* ----------------------------------------------------------------- tables */
 
 #define OF_TABLE " WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?"
 /* Omit invisible indexes, because FORCE INDEX cannot name them. */
@@ -344,16 +223,17 @@ const rs_driver rs_mysql_driver = {
 	.close = rs_mysql_close,
 	.check_primary = rs_mysql_check_primary,
 	.warn_about_cluster = warn_about_cluster,
-	.begin = begin,
-	.commit = commit,
-	.rollback = rollback,
-	.savepoint = savepoint,
-	.rollback_to = rollback_to,
+	.begin = rs_mysql_begin,
+	.commit = rs_mysql_commit,
+	.commit_and_chain = rs_mysql_commit_and_chain,
+	.rollback = rs_mysql_rollback,
+	.savepoint = rs_mysql_savepoint,
+	.rollback_to = rs_mysql_rollback_to,
 	.execute = rs_mysql_execute_in_zone,
 	.drop = rs_mysql_drop,
 	.now = rs_mysql_now,
 	.format_time = rs_mysql_format_time,
-	.use_utc = rs_mysql_use_utc,
+	.to_local_time = rs_mysql_to_local_time,
 	.search = rs_mysql_search,
 	.find_head = rs_mysql_find_head,
 	.lock_key = rs_mysql_lock_key,
@@ -366,10 +246,11 @@ const rs_driver rs_mysql_driver = {
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,
-	.forget_handler = rs_mysql_forget_handler,
+	.reset = rs_mysql_reset,
 	.check_failure = rs_mysql_check_failure,
-	.check_writes = check_writes,
-	.left_open = left_open,
+	.check_writes = rs_mysql_check_writes,
+	.has_ended_transaction = rs_mysql_has_ended_transaction,
+	.left_open = rs_mysql_left_open,
 	.interrupt = rs_mysql_interrupt,
 	.scripts = (const char *const[]){rs_schema_sql, NULL},
 	.install = install,

@@ -17,9 +17,9 @@
 typedef struct rs_mysql_product
 {
 	const char *name;
-	unsigned long oldest_version; /* the first with SKIP LOCKED */
-	const char *settings;      /* an SQL expression that lists the settings our statements need */
-	const char *limits;        /* an SQL expression that yields rs_mysql_session.limits */
+	unsigned long oldest_version;   /* the first with SKIP LOCKED */
+	const char *transaction_prefix; /* of the variables for the isolation level and READ ONLY */
+	const char *limits; /* an expression for the part of a SET that restores limits and time zone */
 	const char *begin_writing; /* turns off autocommit and READ ONLY */
 } rs_mysql_product;
 
@@ -29,29 +29,46 @@ typedef struct rs_mysql_session
 	MYSQL *db;
 	bool is_mariadb;
 	const rs_mysql_product *product;
-	bool has_fixed_offset; /* its time zone is UTC or an offset */
 	unsigned long thread_id;
 	MYSQL *killer; /* the connection of rs_driver.interrupt, opened when it is first needed */
 
-	rs_arena arena;       /* the following texts */
-	const char *database; /* of the URL, in the server's spelling */
-	rs_value ours;        /* the value of product->settings after rs_mysql_set_up */
-	const char *limits;   /* a SET statement that restores the session's limits and time zone */
+	/* The session as the server has made it (settings.c). */
+	rs_arena arena;               /* the following texts */
+	const char *database;         /* of the URL, in the server's spelling */
+	const char *handler_settings; /* a SET statement that restores its first settings */
+	const char *our_settings;     /* a SET statement for all other statements */
+	const char *find_defaults;    /* a query for the server's defaults, as one text */
+	const char *defaults;         /* its first result */
+	rs_mysql_quoting quoting;     /* in the first SQL mode */
+	size_t max_packet;            /* max_allowed_packet */
+	bool has_own_collation;       /* the first collation is not the default of utf8mb4 */
+	bool has_fixed_offset;        /* its time zone is UTC or an offset */
+	bool has_init_connect;
+	int64_t opened_at; /* monotonic */
 
 	unsigned code;     /* the number of the last error */
 	bool is_lost;      /* the connection is unusable */
 	bool may_be_open;  /* a transaction may be open; error responses have no status flags */
-	bool needs_set_up; /* before the next transaction, because a handler has changed settings */
+	bool needs_set_up; /* before the next transaction, because our settings are not restored */
 	char *group_lock;  /* the named lock of a partition key, held until the transaction ends */
 	int fifo_misses;   /* consecutive claims of a FIFO group that found one of its rows locked */
 
-	/* An SQL handler. */
-	rs_arena handler_arena;
-	struct rs_mysql_statement *statements;
-	bool has_answer; /* the variables of an outcome may be set */
+	/* Since the session was opened or reset. */
+	bool is_used;        /* an SQL handler has run */
+	int64_t own_commits; /* the statements START TRANSACTION and COMMIT that we have sent */
 } rs_mysql_session;
 
 #define rs_mysql_of(base) ((rs_mysql_session *) (base))
+
+#define RS_MYSQL_ARGUMENTS_HINT                                                                    \
+	"Make the handler's CALL fit the procedure, and subscribe again. Arguments go by position."
+
+/* The statements of a handler. */
+typedef struct rs_mysql_statements
+{
+	const char **text;
+	int count;
+} rs_mysql_statements;
 
 /* keys.c */
 extern bool rs_mysql_lock_key(rs_session *base, const char *key, bool *locked);
@@ -64,18 +81,24 @@ extern void rs_mysql_release_group_lock(rs_session *base);
 extern bool rs_mysql_open(rs_session *base, bool is_brief);
 extern void rs_mysql_close(rs_session *base);
 extern bool rs_mysql_check_primary(rs_session *base);
-extern bool rs_mysql_set_up(rs_session *base);
 extern void rs_mysql_interrupt(rs_session *base);
 
+/* settings.c */
+extern bool rs_mysql_first_settings(rs_session *base);
+extern bool rs_mysql_set_up(rs_session *base);
+extern bool rs_mysql_use_handler_settings(rs_session *base);
+extern bool rs_mysql_use_our_settings(rs_session *base, bool done);
+extern bool rs_mysql_reset(rs_session *base);
+
 /* statement.c */
+extern bool rs_mysql_refuses_call(unsigned code);
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
 extern bool rs_mysql_check_failure(rs_session *base);
 extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
+extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
 extern bool rs_mysql_prepare(rs_session *base, void **prepared, const char *text);
-extern bool rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values,
-						   int count);
 extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text,
 							 const rs_value *values, int count, rs_rows *rows);
 extern void rs_mysql_drop(void *prepared);
@@ -83,18 +106,38 @@ extern void rs_mysql_drop(void *prepared);
 /* time.c */
 extern rs_time_text rs_mysql_format_time(int64_t time, bool is_token);
 extern bool rs_mysql_now(rs_session *base, int64_t *result);
-extern bool rs_mysql_use_utc(rs_session *base);
+extern bool rs_mysql_to_local_time(rs_session *base, rs_arena *arena, rs_value *time);
 extern bool rs_mysql_execute_in_zone(rs_session *base, void **prepared, rs_sql sql,
 									 const rs_value *values, int count, rs_rows *rows);
+
+/* transaction.c */
+extern bool rs_mysql_begin(rs_session *base, rs_purpose purpose, const rs_table *table);
+extern bool rs_mysql_commit(rs_session *base);
+extern bool rs_mysql_commit_and_chain(rs_session *base);
+extern bool rs_mysql_rollback(rs_session *base);
+extern bool rs_mysql_savepoint(rs_session *base);
+extern bool rs_mysql_rollback_to(rs_session *base);
+extern const char *rs_mysql_left_open(rs_session *base);
+extern bool rs_mysql_check_writes(rs_session *base);
+extern bool rs_mysql_has_ended_transaction(rs_session *base, bool had_transient_failure);
+extern void rs_mysql_note_kept_writes(rs_session *base);
 
 /* claim.c */
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);
 extern bool rs_mysql_find_head(rs_binding *with, rs_rows *head);
 
+/* handler_text.c */
+extern bool rs_mysql_split(rs_session *base, rs_arena *arena, const char *handler,
+						   const rs_value *arguments, rs_mysql_statements *statements);
+
+/* check_handler.c */
+extern bool rs_mysql_is_call(const char *text);
+extern bool rs_mysql_check_statement(rs_session *base, rs_arena *arena,
+									 const rs_mysql_statements *statements, int n);
+extern bool rs_mysql_check_handler(rs_session *base, const rs_plan *plan);
+
 /* handler.c */
-extern bool rs_mysql_check_handler(rs_session *base, const char *handler);
 extern bool rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 								  rs_answer *answer);
-extern void rs_mysql_forget_handler(rs_session *base);
 
 #endif /* RUSTSTREAM_DRIVER_MYSQL_H */

@@ -39,7 +39,7 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	name VARCHAR(190) NOT NULL PRIMARY KEY,
 	queue VARCHAR(64) NOT NULL,
-	handler TEXT COMMENT 'a stored procedure, or SQL',
+	handler TEXT COMMENT 'SQL, such as the CALL of a procedure',
 	program TEXT COMMENT 'a shell command; if both handler and program are NULL, a C callback handles the rows',
 	http_headers TEXT COMMENT 'for a URL: NAME=VARIABLE,..; the environment of the worker has the values',
 	group_name VARCHAR(700) COMMENT 'the group to read; by default the name of the subscription',

@@ -36,9 +36,20 @@ kind_of(unsigned code)
 	return RS_FAILED;
 }
 
+/* Return true for an error with which the server refuses a CALL, before the procedure starts. */
+bool
+rs_mysql_refuses_call(unsigned code)
+{
+	return code == ER_SP_DOES_NOT_EXIST || code == ER_PROCACCESS_DENIED_ERROR ||
+		   code == ER_SP_WRONG_NO_OF_ARGS || code == ER_SP_NOT_VAR_ARG || code == ER_BAD_DB_ERROR ||
+		   code == ER_DBACCESS_DENIED_ERROR;
+}
+
 static const char *
 hint_of(unsigned code)
 {
+	if (code == ER_SP_WRONG_NO_OF_ARGS || code == ER_SP_NOT_VAR_ARG)
+		return RS_MYSQL_ARGUMENTS_HINT;
 	if (code == ER_BINLOG_STMT_MODE_AND_ROW_ENGINE)
 		return "Claims and settlements run at READ COMMITTED, which the server's binlog_format "
 			   "STATEMENT cannot log. Set it to ROW or MIXED.";
@@ -90,10 +101,7 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 bool
 rs_mysql_refuse_end(rs_session *base, const char *what)
 {
-	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000",
-					"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, "
-					"and no statement that commits, such as CREATE TABLE. A deadlock also ends "
-					"the transaction, so let the handler fail after one.",
+	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000", RS_END_HINT,
 					"the handler %s its delivery's transaction", what);
 }
 
@@ -119,17 +127,60 @@ check_usable(rs_session *base)
 
 /* ----------------------------------------------------- statements as text */
 
-/* Run one statement without parameters, and ignore its result. */
+/* Read the current result row by row, so that no error is missed and a large one takes no memory.
+ */
+static bool
+read_text_rows(rs_session *base, rs_rows *rows)
+{
+	MYSQL_RES *result = mysql_use_result(base->native);
+	int count = (int) mysql_field_count(base->native);
+	bool done = true;
+	MYSQL_ROW row;
+
+	if (result == NULL)
+		return rs_mysql_fail(base, NULL);
+	while ((row = mysql_fetch_row(result)) != NULL)
+	{
+		rs_value values[RS_MAX_COLUMNS];
+
+		if (rows == NULL || !done)
+			continue;
+		assert(count <= RS_MAX_COLUMNS);
+		for (int i = 0; i < count; i++)
+			values[i] = rs_text(row[i]);
+		done = rs_receive_row(base, rows, values, count);
+	}
+	if (mysql_errno(base->native) != 0)
+		done = rs_mysql_fail(base, NULL);
+	mysql_free_result(result);
+	return done;
+}
+
+/* Run one statement without parameters, and append its rows as text.  rows may be NULL. */
+bool
+rs_mysql_read(rs_session *base, const char *text, rs_rows *rows)
+{
+	int status;
+
+	if (!check_usable(base))
+		return false;
+	/* A procedure has a result for each of its queries, and then one of its own. */
+	for (status = mysql_query(base->native, text); status == 0;
+		 status = mysql_next_result(base->native))
+	{
+		if (mysql_field_count(base->native) > 0 && !read_text_rows(base, rows))
+			return false;
+		if (!mysql_more_results(base->native))
+			return true;
+	}
+	return rs_mysql_fail(base, NULL);
+}
+
+/* Run one statement without parameters, and ignore its results. */
 bool
 rs_mysql_run(rs_session *base, const char *text)
 {
-	if (!check_usable(base))
-		return false;
-	if (mysql_query(base->native, text) == 0 && mysql_field_count(base->native) > 0)
-		mysql_free_result(mysql_store_result(base->native));
-	if (mysql_errno(base->native) == 0)
-		return true;
-	return rs_mysql_fail(base, NULL);
+	return rs_mysql_read(base, text, NULL);
 }
 
 /*
@@ -193,8 +244,8 @@ rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
 }
 
 /* Execute a prepared statement.  The caller reads its results. */
-bool
-rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values, int count)
+static bool
+start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values, int count)
 {
 	/* Text has the connection's character set, and bytes have none. */
 	static const enum enum_field_types types[] = {[RS_NULL] = MYSQL_TYPE_NULL,
@@ -267,6 +318,8 @@ bind_column(const MYSQL_FIELD *field, column *into)
 		bind.buffer_type = MYSQL_TYPE_LONGLONG;
 		bind.buffer = &into->value.integer;
 	}
+	else if (type == MYSQL_TYPE_NEWDECIMAL)
+		into->value.is_number = true;
 	else if (type == MYSQL_TYPE_BIT || (is_string && field->charsetnr == BINARY_CHARACTER_SET))
 		into->value.kind = RS_BYTES;
 	return bind;
@@ -285,7 +338,10 @@ read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, colum
 	*value = from->value;
 	/* Return an unsigned integer above INT64_MAX as text, so that comparisons stay exact. */
 	if (value->integer < 0 && bind.is_unsigned)
+	{
 		*value = rs_text(rs_print(arena, "%llu", (unsigned long long) value->integer));
+		value->is_number = true;
+	}
 	else if (value->kind == RS_TEXT || value->kind == RS_BYTES)
 	{
 		value->text = from->text;
@@ -358,8 +414,7 @@ rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_v
 	{
 		unsigned code;
 
-		if (rs_mysql_prepare(base, prepared, text) &&
-			rs_mysql_start(base, *prepared, values, count))
+		if (rs_mysql_prepare(base, prepared, text) && start(base, *prepared, values, count))
 			break;
 		code = rs_mysql_of(base)->code;
 		if (tries == 2 || (code != ER_NEED_REPREPARE && code != ER_UNKNOWN_STMT_HANDLER))
@@ -368,10 +423,10 @@ rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_v
 	}
 	if (mysql_stmt_field_count(*prepared) > 0)
 		return read_rows(base, *prepared, rows) || drop_failed(prepared);
-	/* Return the generated id of an inserted row, as RETURNING does in other databases. */
+	/* Return a generated id, as RETURNING does in other databases.  See also RS_OP_EXTEND. */
 	id = rs_integer((int64_t) mysql_stmt_insert_id(*prepared));
 	if (id.integer != 0 && !rs_receive_row(base, rows, &id, 1))
 		return false;
-	base->found = (int64_t) mysql_stmt_affected_rows(*prepared);
+	base->found = MAX(base->found, (int64_t) mysql_stmt_affected_rows(*prepared));
 	return true;
 }

@@ -60,12 +60,18 @@ rs_mysql_now(rs_session *base, int64_t *result)
 	return done;
 }
 
-/* Switch to UTC until the next transaction begins. */
+/* The result has whole seconds, like the time of a schedule's run. */
 bool
-rs_mysql_use_utc(rs_session *base)
+rs_mysql_to_local_time(rs_session *base, rs_arena *arena, rs_value *time)
 {
-	rs_mysql_of(base)->needs_set_up = true;
-	return rs_mysql_run(base, "SET time_zone = '+00:00'");
+	static const char query[] =
+		"SELECT CONVERT_TZ(CAST(? AS DATETIME), '+00:00', @@time_zone) LIMIT 1";
+	rs_rows local = {.arena = arena};
+
+	if (!rs_query(base, &local, query, time, 1))
+		return false;
+	*time = local.row[0][0];
+	return true;
 }
 
 /* Execute a statement, with a fixed offset from UTC if it needs one. */

@@ -129,8 +129,8 @@ bind_arguments(rs_session *base, sqlite3_stmt *statement, const rs_value *argume
 }
 
 /* Only the first statement must be valid now.  Later ones may depend on its effects. */
-bool
-rs_sqlite_check_handler(rs_session *base, const char *handler)
+static bool
+check_statements(rs_session *base, const char *handler)
 {
 	static const rs_value none[RS_ARGUMENT_COUNT];
 	bool is_empty = true;
@@ -147,6 +147,20 @@ rs_sqlite_check_handler(rs_session *base, const char *handler)
 		(void) sqlite3_finalize(statement);
 	}
 	return done;
+}
+
+bool
+rs_sqlite_check_handler(rs_session *base, const rs_plan *plan)
+{
+	const char *cursor = plan->subscription.handler;
+	rs_token token;
+
+	while ((token = rs_scan(RS_DIALECT_SQLITE, &cursor)).kind != RS_TOKEN_END)
+	{
+		if (token.kind == RS_TOKEN_ARGUMENT && !rs_check_parameter(base, plan, token))
+			return false;
+	}
+	return check_statements(base, plan->subscription.handler);
 }
 
 /* Prepare the handler's next statement.  It is NULL if only a comment remains. */

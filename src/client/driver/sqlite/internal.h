@@ -72,7 +72,7 @@ extern bool rs_sqlite_key_is_held(rs_session *base, const char *key);
 
 /* handler.c */
 extern bool rs_sqlite_register_outcomes(rs_session *base);
-extern bool rs_sqlite_check_handler(rs_session *base, const char *handler);
+extern bool rs_sqlite_check_handler(rs_session *base, const rs_plan *plan);
 extern bool rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 								   rs_answer *answer);
 extern void rs_sqlite_forget_handler(rs_session *base);

@@ -1,0 +1,246 @@
+/*-------------------------------------------------------------------------
+ *
+ * check_handler.c
+ *	  The driver for MySQL and MariaDB: find out whether an SQL handler can start, but run nothing.
+ *
+ * The server must be able to prepare the first statement.  Later ones may depend on its effects.
+ * Each procedure that the handler calls directly must exist, be granted, and fit its CALL.  These
+ * checks use no task's data.
+ *
+ * MariaDB prepares a CALL without a look at its procedure.  So we execute a probe, which is the
+ * same CALL with an argument that always fails.  The server checks the procedure before it computes
+ * the arguments, and it cannot start the procedure without them.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+#define FAILING_ARGUMENT "(SELECT 1 UNION SELECT 2)"
+
+/* A statement "CALL name(arguments)". */
+typedef struct call
+{
+	const char *name; /* as it is written, with its schema if it has one */
+	rs_token schema;  /* RS_TOKEN_END: none */
+	rs_token procedure;
+	bool *is_variable; /* for each argument; only a variable can receive an OUT parameter */
+	int count;
+} call;
+
+/* Return true if the statement calls a procedure. */
+bool
+rs_mysql_is_call(const char *text)
+{
+	return rs_is_keyword(rs_scan(RS_DIALECT_MYSQL, &text), "call");
+}
+
+/* Read the arguments that follow the opening parenthesis of a CALL. */
+static bool
+read_arguments(rs_session *base, rs_arena *arena, const char *cursor, call *into)
+{
+	rs_mysql_quoting quoting = rs_mysql_of(base)->quoting;
+	rs_token token = rs_mysql_scan(quoting, &cursor);
+	bool begins_argument = true;
+	int room = 0;
+
+	for (int depth = 0; token.kind != RS_TOKEN_END && (depth > 0 || *token.start != ')');)
+	{
+		if (begins_argument)
+		{
+			into->is_variable = rs_grow(arena, into->is_variable, into->count, &room, sizeof(bool));
+			if (!rs_check_memory(base, arena))
+				return false;
+			into->is_variable[into->count++] = *token.start == '@';
+		}
+		if (*token.start == '(')
+			depth++;
+		else if (*token.start == ')')
+			depth--;
+		begins_argument = depth == 0 && *token.start == ',';
+		token = rs_mysql_scan(quoting, &cursor);
+	}
+	return true;
+}
+
+static bool
+read_call(rs_session *base, rs_arena *arena, const char *cursor, call *into)
+{
+	rs_mysql_quoting quoting = rs_mysql_of(base)->quoting;
+	const char *start;
+	const char *end;
+	rs_token token;
+
+	(void) rs_mysql_scan(quoting, &cursor); /* CALL */
+	start = end = cursor;
+	while ((token = rs_mysql_scan(quoting, &cursor)).kind != RS_TOKEN_END && *token.start != '(')
+	{
+		if (*token.start == '.')
+			into->schema = into->procedure;
+		else
+			into->procedure = token;
+		end = cursor;
+	}
+	into->name = rs_copy_bytes(arena, start, (size_t) (end - start));
+	return rs_check_memory(base, arena) && read_arguments(base, arena, cursor, into);
+}
+
+/*
+ * Return the position of the probe's failing argument.  MariaDB checks and computes one argument
+ * after the other, so choose the last one that it could refuse.  Return -1 if all are variables.
+ */
+static int
+last_expression(const call *of)
+{
+	int n = of->count - 1;
+
+	while (n >= 0 && of->is_variable[n])
+		n--;
+	return n;
+}
+
+/* Return the probe for a call, or NULL if memory is exhausted.  It has at least one argument. */
+static const char *
+probe_of(rs_arena *arena, const call *of)
+{
+	int failing = MAX(last_expression(of), 0);
+	const char *list = "";
+
+	for (int n = 0; n < MAX(of->count, 1) && list != NULL; n++)
+	{
+		const char *argument = "NULL";
+
+		if (n == failing)
+			argument = FAILING_ARGUMENT;
+		else if (of->is_variable[n])
+			argument = "@ruststream_outcome";
+		list = rs_print(arena, "%s%s%s", list, n > 0 ? ", " : "", argument);
+	}
+	if (list == NULL)
+		return NULL;
+	return rs_print(arena, "CALL %s(%s)", of->name, list);
+}
+
+/* Fail if the procedure has parameters.  No probe can show that, because it needs an argument. */
+static bool
+check_no_parameters(rs_session *base, const call *of)
+{
+	static const char query[] =
+		"SELECT COUNT(*) FROM information_schema.PARAMETERS WHERE ROUTINE_TYPE = 'PROCEDURE'"
+		" AND SPECIFIC_SCHEMA = ? AND SPECIFIC_NAME = ? LIMIT 1";
+	const char *database = rs_mysql_of(base)->database;
+	char schema[RS_NAME_SIZE];
+	char name[RS_NAME_SIZE];
+
+	if (!rs_token_name(of->procedure, name))
+		return true; /* the server reports the syntax error */
+	if (rs_token_name(of->schema, schema))
+		database = schema;
+	if (!rs_query(base, NULL, query, RS_VALUES(rs_text(database), rs_text(name))))
+		return false;
+	if (base->number == 0)
+		return true;
+	return rs_raise(base, RUSTSTREAM_DATABASE, "42000", RS_MYSQL_ARGUMENTS_HINT,
+					"the handler passes no arguments, but procedure \"%s\" takes %lld", name,
+					(long long) base->number);
+}
+
+static bool
+check_call(rs_session *base, rs_arena *arena, const char *text)
+{
+	call given = {0};
+	const char *probe;
+	unsigned code;
+
+	if (!read_call(base, arena, text, &given))
+		return false;
+	probe = probe_of(arena, &given);
+	if (!rs_check_memory(base, arena))
+		return false;
+	if (!rs_mysql_run(base, probe) && base->error->kind != RS_FAILED)
+		return false;
+	code = rs_mysql_of(base)->code;
+
+	/* Without arguments, or with only variables, the probe differs from the handler's CALL. */
+	if (given.count == 0 && (code == ER_SP_WRONG_NO_OF_ARGS || code == ER_SP_NOT_VAR_ARG ||
+							 code == ER_SUBQUERY_NO_1_ROW))
+		return check_no_parameters(base, &given);
+	if (last_expression(&given) < 0 && code == ER_SP_NOT_VAR_ARG)
+		return true;
+	return !rs_mysql_refuses_call(code);
+}
+
+static bool
+check_prepares(rs_session *base, const char *text)
+{
+	void *prepared = NULL;
+
+	if (!rs_mysql_prepare(base, &prepared, text))
+		return rs_mysql_of(base)->code == ER_UNSUPPORTED_PS;
+	rs_mysql_drop(prepared);
+	return true;
+}
+
+/* Check statement number n of those with placeholders.  The session has the handler's settings. */
+bool
+rs_mysql_check_statement(rs_session *base, rs_arena *arena, const rs_mysql_statements *statements,
+						 int n)
+{
+	if (n == 0 && !check_prepares(base, statements->text[n]))
+		return false;
+	return !rs_mysql_is_call(statements->text[n]) || check_call(base, arena, statements->text[n]);
+}
+
+/* Refuse a handler that is only "name" or "schema.name", because the server's error is no help. */
+static bool
+check_not_a_name(rs_session *base, const char *handler)
+{
+	const char *cursor = handler;
+	char name[RS_NAME_SIZE];
+	rs_token next;
+	char hint[256];
+
+	do
+	{
+		if (!rs_token_name(rs_scan(RS_DIALECT_MYSQL, &cursor), name))
+			return true;
+		next = rs_scan(RS_DIALECT_MYSQL, &cursor);
+	} while (*next.start == '.');
+	if (!rs_is_empty_sql(RS_DIALECT_MYSQL, next.start))
+		return true;
+	handler = rs_scan(RS_DIALECT_MYSQL, &handler).start;
+	(void) snprintf(hint, sizeof(hint),
+					"Call a procedure with the arguments that it takes, for example: "
+					"CALL %.*s(:payload, @ruststream_outcome)",
+					(int) MIN(next.start - handler, 140), handler);
+	return rs_refuse(base, hint, "the handler is a name, but it must be SQL");
+}
+
+static bool
+check_parameters(rs_session *base, const rs_plan *plan)
+{
+	const char *cursor = plan->subscription.handler;
+	rs_token token;
+
+	while ((token = rs_mysql_scan(rs_mysql_of(base)->quoting, &cursor)).kind != RS_TOKEN_END)
+	{
+		if (token.kind == RS_TOKEN_ARGUMENT && !rs_check_parameter(base, plan, token))
+			return false;
+	}
+	return true;
+}
+
+bool
+rs_mysql_check_handler(rs_session *base, const rs_plan *plan)
+{
+	const char *handler = plan->subscription.handler;
+	rs_arena arena = {0};
+	rs_mysql_statements statements;
+	bool done = check_not_a_name(base, handler) && check_parameters(base, plan) &&
+				rs_mysql_split(base, &arena, handler, NULL, &statements) &&
+				rs_mysql_use_handler_settings(base);
+
+	for (int n = 0; done && n < statements.count; n++)
+		done = rs_mysql_check_statement(base, &arena, &statements, n);
+	rs_arena_free(&arena);
+	return rs_mysql_use_our_settings(base, done);
+}

@@ -1,0 +1,182 @@
+/*-------------------------------------------------------------------------
+ *
+ * settings.c
+ *	  The driver for MySQL and MariaDB: the settings of a session, and its reset between handlers.
+ *
+ * Our own statements need READ COMMITTED, a strict SQL mode and utf8mb4, whatever the server's
+ * defaults are.  An SQL handler must instead find what a new session of the account has.  So we
+ * remember the first settings of a session, and switch to them around a handler.  Before the next
+ * claim, a reset discards all that the handler has left behind.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+/* If a reset needs a new connection, an unused session is good for this long. */
+#define UNUSED_LIFETIME (60 * RS_SECOND)
+
+/* The columns of the query in rs_mysql_first_settings. */
+enum
+{
+	FIRST_DATABASE,
+	FIRST_SQL_MODE,
+	FIRST_HAS_BACKSLASHES,
+	FIRST_HAS_ANSI_QUOTES,
+	FIRST_COLLATION, /* NULL: the default of utf8mb4 */
+	FIRST_LIMITS,
+	FIRST_HAS_FIXED_OFFSET,
+	FIRST_MAX_PACKET,
+	FIRST_HAS_INIT_CONNECT,
+	FIRST_DEFAULTS
+};
+
+/*
+ * All that we remember of a new session and that can change, and the role, which a reset keeps.
+ * This is a format, whose argument is rs_mysql_product.limits.
+ */
+#define DEFAULTS                                                                                   \
+	"CONCAT_WS(' ', %s, @@sql_mode, @@max_allowed_packet, LENGTH(@@init_connect), CURRENT_ROLE())"
+
+static bool
+is_true(const rs_value *value)
+{
+	return value->text != NULL && strcmp(value->text, "1") == 0;
+}
+
+/* Build the statements that switch between the handler's settings and ours. */
+static void
+remember(rs_mysql_session *session, const rs_value *first)
+{
+	const char *collation = first[FIRST_COLLATION].text;
+	const char *transaction = session->product->transaction_prefix;
+
+	session->database = first[FIRST_DATABASE].text;
+	session->quoting.has_backslashes = is_true(&first[FIRST_HAS_BACKSLASHES]);
+	session->quoting.has_ansi_quotes = is_true(&first[FIRST_HAS_ANSI_QUOTES]);
+	session->has_own_collation = collation != NULL;
+	session->has_fixed_offset = is_true(&first[FIRST_HAS_FIXED_OFFSET]);
+	session->max_packet = strtoull(first[FIRST_MAX_PACKET].text, NULL, 10);
+	session->has_init_connect = is_true(&first[FIRST_HAS_INIT_CONNECT]);
+	session->defaults = first[FIRST_DEFAULTS].text;
+	session->opened_at = rs_monotonic();
+
+	/* A claim can insert a failure, and so set LAST_INSERT_ID(). */
+	session->handler_settings =
+		rs_print(&session->arena, "SET SESSION last_insert_id = 0, sql_mode = '%s'%s%s",
+				 first[FIRST_SQL_MODE].text, collation != NULL ? ", collation_connection = " : "",
+				 collation != NULL ? collation : "");
+	/* Avoid idle timeouts, because the session is idle while a program or callback runs. */
+	session->our_settings =
+		rs_print(&session->arena,
+				 "SET NAMES utf8mb4, SESSION completion_type = 'NO_CHAIN',"
+				 " sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION',"
+				 " %s_isolation = 'READ-COMMITTED', %s_read_only = 0, %s, wait_timeout = 31536000"
+				 " /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
+				 " idle_write_transaction_timeout = 0 */",
+				 transaction, transaction, first[FIRST_LIMITS].text);
+	session->find_defaults =
+		rs_print(&session->arena, "SELECT " DEFAULTS " LIMIT 1", session->product->limits);
+}
+
+/* Turn autocommit on, unless the server's last response has shown that it is. */
+static bool
+use_autocommit(rs_session *base)
+{
+	return (rs_mysql_of(base)->db->server_status & SERVER_STATUS_AUTOCOMMIT) != 0 ||
+		   rs_mysql_run(base, "SET SESSION autocommit = 1");
+}
+
+/*
+ * Remember the settings of a session that has just connected, and replace them by ours.
+ *
+ * The connection has asked for utf8mb3.  So if it has a collation of utf8mb4, the server's
+ * administrator has chosen that for all sessions, for example in init_connect.
+ */
+bool
+rs_mysql_first_settings(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	rs_rows first = {.arena = &session->arena};
+	const char *query =
+		rs_print(&session->arena,
+				 "SELECT CAST(DATABASE() AS BINARY), @@sql_mode,"
+				 " FIND_IN_SET('NO_BACKSLASH_ESCAPES', @@sql_mode) = 0,"
+				 " FIND_IN_SET('ANSI_QUOTES', @@sql_mode) > 0,"
+				 " IF(LEFT(@@collation_connection, 7) = 'utf8mb4',"
+				 " NULLIF(@@collation_connection, COLLATION(_utf8mb4 'a')), NULL), %s,"
+				 " LEFT(@@time_zone, 1) IN ('+', '-')"
+				 " OR IF(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone) = 'UTC',"
+				 " @@max_allowed_packet, LENGTH(@@init_connect) > 0, " DEFAULTS " LIMIT 1",
+				 session->product->limits, session->product->limits);
+
+	if (!rs_check_memory(base, &session->arena) || !rs_mysql_read(base, query, &first))
+		return false;
+	remember(session, first.row[0]);
+	if (!rs_check_memory(base, &session->arena) || !use_autocommit(base))
+		return false;
+	/* The library must know the character set too, because a callback may use it to quote text. */
+	if (mysql_set_character_set(session->db, "utf8mb4") != 0)
+		return rs_mysql_fail(base, NULL);
+	return rs_mysql_run(base, session->our_settings);
+}
+
+/* Select our database, and set the settings that our statements need. */
+bool
+rs_mysql_set_up(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	session->needs_set_up = true;
+	if (!rs_mysql_run(base, session->our_settings))
+		return false;
+	/* This also makes the session notice a GRANT or REVOKE on the database. */
+	if (mysql_select_db(session->db, session->database) != 0)
+		return rs_mysql_fail(base, NULL);
+	session->needs_set_up = false;
+	return true;
+}
+
+bool
+rs_mysql_use_handler_settings(rs_session *base)
+{
+	return rs_mysql_run(base, rs_mysql_of(base)->handler_settings);
+}
+
+/* Switch back after a handler or its check, whose result is "done".  Keep its error if possible. */
+bool
+rs_mysql_use_our_settings(rs_session *base, bool done)
+{
+	rs_error error = *base->error;
+
+	if (!rs_mysql_set_up(base) && (done || base->error->kind == RS_LOST))
+		return false;
+	*base->error = error;
+	return done;
+}
+
+/*
+ * Discard the session's variables, temporary tables, locks and caches, and take the server's
+ * current settings.  Return false if only a new connection can do that: a reset does not repeat
+ * init_connect, and keeps the role that a handler has chosen.
+ */
+bool
+rs_mysql_reset(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	rs_arena arena = {0};
+	rs_rows found = {.arena = &arena};
+	bool is_same;
+
+	assert(session->group_lock == NULL);
+	if (session->has_init_connect)
+		return !session->is_used && rs_monotonic() - session->opened_at < UNUSED_LIFETIME;
+	if (session->is_lost || mysql_reset_connection(session->db) != 0)
+		return false;
+	rs_forget_statements(base);
+	session->is_used = false;
+	session->own_commits = 0;
+	is_same = rs_mysql_read(base, session->find_defaults, &found) &&
+			  strcmp(found.row[0][0].text, session->defaults) == 0;
+	rs_arena_free(&arena);
+	return is_same && use_autocommit(base) && rs_mysql_set_up(base);
+}

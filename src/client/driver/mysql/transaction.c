@@ -1,0 +1,220 @@
+/*-------------------------------------------------------------------------
+ *
+ * transaction.c
+ *	  The driver for MySQL and MariaDB: transactions, and what a handler has done to them.
+ *
+ * Autocommit is off during a delivery's transaction.  InnoDB rolls back the whole transaction
+ * after a deadlock.  If the handler ignores that error, its next statements begin another
+ * transaction instead of committing automatically.  We detect this, because the
+ * savepoint that was set before the handler no longer exists.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+#define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
+#define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
+#define ROLLBACK_TO "ROLLBACK TO SAVEPOINT ruststream_claim"
+
+/* Return true if the server's last response, to us or to a handler, had this status flag. */
+static bool
+has_status(rs_session *base, unsigned flag)
+{
+	return (rs_mysql_of(base)->db->server_status & flag) != 0;
+}
+
+bool
+rs_mysql_savepoint(rs_session *base)
+{
+	return rs_mysql_run(base, "SAVEPOINT ruststream_claim");
+}
+
+bool
+rs_mysql_begin(rs_session *base, rs_purpose purpose, const rs_table *table)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	char level[64];
+
+	if (session->needs_set_up && !rs_mysql_set_up(base))
+		return false;
+	session->may_be_open = true;
+	if (purpose == RS_FOR_US)
+	{
+		session->own_commits++;
+		return rs_mysql_run_promptly(base, "START TRANSACTION READ WRITE");
+	}
+	assert(table != NULL);
+	(void) snprintf(level, sizeof(level), "SET TRANSACTION ISOLATION LEVEL %s",
+					rs_isolation_word(table->isolation));
+	if (table->isolation != RS_ISOLATION_DEFAULT &&
+		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_run_promptly(base, level))
+		return false;
+	/* The next statement starts a transaction that can write, even if a handler set READ ONLY. */
+	if (!rs_mysql_run_promptly(base, session->product->begin_writing))
+		return false;
+	/* In the row lock form, the savepoint is set later, after the claim. */
+	return rs_table_form(table) == RS_FORM_ROW_LOCK || rs_mysql_savepoint(base);
+}
+
+bool
+rs_mysql_commit(rs_session *base)
+{
+	/* Turning autocommit on commits the transaction. */
+	const char *text = AUTOCOMMIT_ON;
+
+	if (has_status(base, SERVER_STATUS_AUTOCOMMIT))
+	{
+		rs_mysql_of(base)->own_commits++;
+		text = "COMMIT";
+	}
+	if (!rs_mysql_run(base, text))
+		return false;
+	rs_mysql_of(base)->may_be_open = false;
+	rs_mysql_release_group_lock(base);
+	return true;
+}
+
+bool
+rs_mysql_commit_and_chain(rs_session *base)
+{
+	rs_mysql_of(base)->own_commits++;
+	return rs_mysql_run(base, "COMMIT AND CHAIN");
+}
+
+/* Return the sum of the session's counters that a condition selects, or 0 after an error. */
+static int64_t
+read_counters(rs_session *base, const char *condition)
+{
+	rs_arena arena = {0};
+	rs_rows counters = {.arena = &arena};
+	const char *query = rs_print(&arena, "SHOW SESSION STATUS WHERE Variable_name %s", condition);
+	int64_t sum = 0;
+
+	if (query != NULL)
+		(void) rs_mysql_read(base, query, &counters);
+	for (int i = 0; i < counters.count; i++)
+		sum += strtoll(counters.row[i][1].text, NULL, 10);
+	rs_arena_free(&arena);
+	return sum;
+}
+
+/* Set base->undone if the last statement has warned about its rollback.  Keep the session's error.
+ */
+void
+rs_mysql_note_kept_writes(rs_session *base)
+{
+	rs_error error = *base->error;
+	rs_arena arena = {0};
+	rs_rows warnings = {.arena = &arena};
+	bool has_warned = false;
+
+	(void) rs_mysql_read(base, "SHOW WARNINGS", &warnings);
+	for (int i = 0; i < warnings.count; i++)
+		has_warned |= atoi(warnings.row[i][1].text) == ER_WARNING_NOT_COMPLETE_ROLLBACK;
+	rs_arena_free(&arena);
+
+	/* MariaDB gives the same warning for a new temporary table.  MySQL lacks this counter. */
+	if (has_warned && read_counters(base, "= 'Com_create_temporary_table'") > 0)
+		base->undone = RS_UNDONE_UNCLEAR;
+	else if (has_warned)
+		base->undone = RS_UNDONE_PARTLY;
+	*base->error = error;
+}
+
+const char *
+rs_mysql_left_open(rs_session *base)
+{
+	if (has_status(base, SERVER_STATUS_IN_TRANS))
+		return "25000";
+	return NULL;
+}
+
+bool
+rs_mysql_rollback(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	bool done;
+
+	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
+	if (session->may_be_open || rs_mysql_left_open(base) != NULL)
+		done = rs_mysql_run(base, ROLLBACK);
+	else
+		done = rs_mysql_run_promptly(base, ROLLBACK);
+	if (done && mysql_warning_count(session->db) > 0)
+		rs_mysql_note_kept_writes(base);
+	if (done && !has_status(base, SERVER_STATUS_AUTOCOMMIT))
+		done = rs_mysql_run(base, AUTOCOMMIT_ON);
+	session->is_lost |= !done;
+	session->may_be_open = false;
+	rs_mysql_release_group_lock(base);
+	if (done)
+		return true;
+	return rs_fail_as(base, RS_LOST);
+}
+
+/* Run a statement that needs the savepoint, which is gone if the transaction has ended. */
+static bool
+use_savepoint(rs_session *base, const char *text)
+{
+	if (rs_mysql_run(base, text))
+		return true;
+	if (rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST)
+		return rs_mysql_refuse_end(base, "has ended");
+	return false;
+}
+
+bool
+rs_mysql_rollback_to(rs_session *base)
+{
+	if (!use_savepoint(base, ROLLBACK_TO))
+		return false;
+	if (mysql_warning_count(base->native) > 0)
+		rs_mysql_note_kept_writes(base);
+	return true;
+}
+
+/* Fail if the handler has released its partition key or ended the transaction. */
+bool
+rs_mysql_check_writes(rs_session *base)
+{
+	const rs_mysql_session *session = rs_mysql_of(base);
+
+	if (session->group_lock != NULL && !rs_mysql_key_is_held(base, session->group_lock) &&
+		!session->is_lost)
+		return rs_raise(
+			base, RUSTSTREAM_DATABASE, "55000",
+			"A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() does.",
+			"the handler has released the lock of its partition key");
+	return use_savepoint(base, "RELEASE SAVEPOINT ruststream_claim");
+}
+
+/*
+ * Return true if the session has run more statements that commit than we have sent.  The counters
+ * of CREATE TABLE and DROP TABLE are of no use, because they include temporary tables.
+ */
+static bool
+has_committed(rs_session *base)
+{
+	static const char commits[] = "REGEXP '^Com_(commit|begin|truncate|alter_table|rename_table"
+								  "|(create|drop)_(index|view)|analyze|optimize)$'";
+
+	return read_counters(base, commits) > rs_mysql_of(base)->own_commits;
+}
+
+/*
+ * The transaction has ended if its savepoint is gone.  But after a deadlock, the server has ended
+ * it, so only a commit before that counts.  The counters cannot show that of a callback, because
+ * its session is never reset.
+ */
+bool
+rs_mysql_has_ended_transaction(rs_session *base, bool had_transient_failure)
+{
+	const rs_mysql_session *session = rs_mysql_of(base);
+	rs_error error = *base->error;
+	bool has_ended = !rs_mysql_run(base, ROLLBACK_TO) && session->code == ER_SP_DOES_NOT_EXIST;
+
+	if (has_ended && had_transient_failure)
+		has_ended = session->is_used && has_committed(base);
+	*base->error = error;
+	return has_ended;
+}
