@@ -11,7 +11,7 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/cli.h"
-#include "client/driver/driver.h"
+#include "client/catalog/catalog.h"
 
 #include <malloc.h>
 #include <signal.h>
@@ -182,37 +182,24 @@ open_database(const request *asked, ruststream **db)
 	return true;
 }
 
-/*
- * Return false with an error if the chosen schedules would hold more than half of the connections
- * of a MySQL server.  Even a yearly schedule holds one, so they could lock the application out.
- */
+/* Return false with an error if the chosen schedules would hold too many connections. */
 static bool
 check_schedules(rs_session *session)
 {
 	static const char query[] =
-		"SELECT name, @@max_connections FROM ruststream_subscription WHERE schedule IS NOT NULL";
+		"SELECT name FROM ruststream_subscription WHERE schedule IS NOT NULL";
 	rs_arena arena = {0};
 	rs_rows schedules = {.arena = &arena};
-	long long held = 0;
-	long long limit = 0;
-	bool is_read;
+	int64_t held = 0;
+	bool is_read = rs_query(session, &schedules, query, NULL, 0);
 
-	if (session->driver->dialect != RS_DIALECT_MYSQL)
-		return true;
-	is_read = rs_query(session, &schedules, query, NULL, 0);
 	for (int i = 0; is_read && i < schedules.count; i++)
 	{
-		limit = schedules.row[i][1].integer;
 		for (const work_thread *one = threads; one != NULL; one = one->next)
 			held += strcmp(one->name, schedules.row[i][0].text) == 0;
 	}
 	rs_arena_free(&arena);
-	if (held <= limit / 2)
-		return is_read;
-	return rs_refuse(
-		session, "Raise max_connections, combine schedules, or name the subscriptions to serve.",
-		"the schedules would hold %lld connections, more than half of max_connections (%lld)", held,
-		limit);
+	return is_read && rs_check_schedule_connections(session, held);
 }
 
 /* Read from our tables which subscriptions need workers.  Return an exit code. */

@@ -116,7 +116,18 @@ sql('ALTER USER crowded WITH MAX_USER_CONNECTIONS 0; SET GLOBAL max_connections 
 is($code, 4, 'schedules may not hold more than half of the connections');
 like($err, qr/hold 6 connections.*\(10\)\nhint: Raise max_connections/, '.. and the error has a hint');
 is((run('work', $url, '--drain', 's', map { "yearly$_" } 1 .. 5))[0], 0, '.. but only the served schedules count');
-sql('SET GLOBAL max_connections = DEFAULT');
+my @yearly = (qw(yearly6 --schedule @yearly --handler), 'DO 1');
+like(
+	join(' ', run('subscribe', $url, @yearly)),
+	qr/^0 .*warning: work will refuse to start.*hold 6 connections.*\(10\).*Raise max_connections/s,
+	'subscribe warns about such a schedule');
+sql('SET GLOBAL max_connections = DEFAULT; ALTER USER crowded WITH MAX_USER_CONNECTIONS 12');
+is((run('subscribe', $crowded, @yearly))[2], '', "schedules may hold half of the account's connections");
+is((run('work', $crowded, '--drain'))[0], 0, '.. and work starts');
+my $TOO_MANY = qr/hold 7 connections, more than half of max_user_connections \(12\).*Raise max_user_connections/s;
+like((run('subscribe', $crowded, @yearly, qw(--workers 2)))[2], $TOO_MANY, 'subscribe warns about one more');
+like(join(' ', run('work', $crowded, '--drain')), qr/^4 .*$TOO_MANY/s, '.. and work refuses it');
+sql('ALTER USER crowded WITH MAX_USER_CONNECTIONS 0');
 
 my $HELD = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE USER = 'crowded'";
 $holder = $server->session;

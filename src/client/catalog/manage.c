@@ -293,6 +293,28 @@ warn_about_row_locks(ruststream *handle, const rs_plan *plan)
 		plan->table.name);
 }
 
+/*
+ * Warn if "work" would refuse to start with a stored schedule.  Do not refuse the schedule, because
+ * work may use another account or serve only some subscriptions.  Ignore other errors, because the
+ * subscription has been committed.
+ */
+static void
+warn_about_connections(ruststream *handle)
+{
+	static const char query[] =
+		"SELECT CAST(SUM(workers) AS SIGNED INTEGER) FROM ruststream_subscription"
+		" WHERE schedule IS NOT NULL AND COALESCE(handler, program) IS NOT NULL";
+	rs_session *session = handle->session;
+	rs_error kept = handle->error;
+
+	if (rs_query(session, NULL, query, NULL, 0) &&
+		!rs_check_schedule_connections(session, session->number) &&
+		handle->error.code == RUSTSTREAM_REFUSED)
+		rs_notice(&handle->notices, "warning: work will refuse to start, because %s",
+				  rs_format_error(&handle->error).text);
+	handle->error = kept;
+}
+
 static bool
 subscribe(ruststream *handle, rs_plan *plan)
 {
@@ -320,7 +342,11 @@ subscribe(ruststream *handle, rs_plan *plan)
 	if (!warn_about_shared_rows(handle, plan))
 		return false;
 	warn_about_row_locks(handle, plan);
-	return rs_transact(session, RS_TRIES, write_subscription, plan);
+	if (!rs_transact(session, RS_TRIES, write_subscription, plan))
+		return false;
+	if (given->schedule != NULL)
+		warn_about_connections(handle);
+	return true;
 }
 
 ruststream_code

@@ -85,6 +85,38 @@ rs_check_schedule(rs_session *session, const ruststream_subscription *given)
 	return parse(session, given->schedule, &unused);
 }
 
+/* Refuse to hold more than half of the connections that a variable allows, if it sets a limit. */
+static bool
+check_half_of(rs_session *session, const char *variable, int64_t held)
+{
+	char text[128];
+
+	(void) snprintf(text, sizeof(text), "SELECT @@%s", variable);
+	if (!rs_query(session, NULL, text, NULL, 0))
+		return false;
+	if (session->number <= 0 || held <= session->number / 2)
+		return true;
+	(void) snprintf(text, sizeof(text),
+					"Raise %s, combine schedules, or name the subscriptions to serve.", variable);
+	return rs_refuse(session, text,
+					 "the schedules would hold %lld connections, more than half of %s (%lld)",
+					 (long long) held, variable, (long long) session->number);
+}
+
+/*
+ * Refuse this number of workers for schedules if they could lock the application out of a MySQL
+ * server.  Even a yearly schedule holds a connection.  A session's max_user_connections is the
+ * limit of its account, or else the server's limit for each account.
+ */
+bool
+rs_check_schedule_connections(rs_session *session, int64_t held)
+{
+	if (session->driver->dialect != RS_DIALECT_MYSQL)
+		return true;
+	return check_half_of(session, "max_connections", held) &&
+		   check_half_of(session, "max_user_connections", held);
+}
+
 static int64_t
 utc_identity(const rs_zone *zone, int64_t time)
 {
