@@ -72,6 +72,12 @@ claim_tasks(worker *me, int most)
 				 " FROM (SELECT *, lease AS token FROM ruststream.claim($1, $2)) AS claimed",
 				 PARAMETERS(me->thread->name, limit, me->locked_until_column)))
 		return false;
+	for (int i = 0; i < PQntuples(me->result); i++)
+	{
+		/* The caller rolls back, and claims again after the next extension. */
+		if (rs_has_slot(&me->slots, PQgetvalue(me->result, i, 0)))
+			return rs_error_set(&me->error, RUSTSTREAM_BUSY, "", NULL, RS_OWN_LEASE_EXPIRED);
+	}
 	me->claimed_at = me->extended_at = rs_monotonic();
 	me->count = PQntuples(me->result);
 	/* Before our first claim, another worker may have used up the limit. */

@@ -338,6 +338,57 @@ sub held_up
 	return;
 }
 
+# Check that the next request is that of a new task, and that the running one has lost no attempt.
+sub is_not_repeated
+{
+	my ($worker, $running, $what) = @_;
+	ask("INSERT INTO jobs (id) VALUES ('next')");
+	my $next = receive();
+	is("$next->{'Idempotency-Key'} " . ask("SELECT attempt FROM jobs WHERE id = 'own'"), 'next 2', "$name: $what")
+	  or die "the worker would wait for more answers\n";
+	answer($_, 200) for $running, $next;
+	like((finish($worker))[2], qr/delivered 2, of which 0 failed/, '.. and its answer counts');
+	is(ask('SELECT COUNT(*) FROM jobs') . failure('own'), 0, '.. without a recorded failure');
+	return;
+}
+
+# A trigger lets renewals fail, but not claims, which count an attempt.
+sub failed_renewals
+{
+	my $trigger = 'CREATE TRIGGER refuse BEFORE UPDATE ON jobs FOR EACH ROW';
+	my $renews = 'NEW.attempt = OLD.attempt';
+	my %create = (
+		sqlite => "$trigger WHEN $renews BEGIN SELECT RAISE(ABORT, 'no'); END",
+		mysql => "$trigger SET NEW.id = IF($renews, NULL, NEW.id)",
+		postgres => q{CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END';}
+		  . "$trigger WHEN ($renews) EXECUTE FUNCTION refuse()");
+	my $worker = work(['own'], 1, qw(--timeout 1h));
+	my $request = receive();
+	ask($create{$name});
+	eventually
+	{
+		ClientTest::contents("$worker->{files}.err") =~ /claims wait/ || IO::Select->new($listener)->can_read(0)
+	};
+	ask($name eq 'postgres' ? 'DROP FUNCTION refuse CASCADE' : 'DROP TRIGGER refuse');
+	is_not_repeated($worker, $request, 'a worker does not claim its own request after the lease has expired');
+	return;
+}
+
+# The account is locked out for longer than the lease.
+sub outage
+{
+	ask('CREATE USER sender; GRANT ALL ON app.* TO sender');
+	local $engine->{url} = $mysql->url('sender');
+	my $worker = work(['own'], 1, qw(--timeout 1h));
+	my $request = receive();
+	ask('ALTER USER sender ACCOUNT LOCK');
+	ask("KILL $_") for split /,/, ask("SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'sender'");
+	$mysql->wait_for('SELECT COUNT(*) FROM jobs WHERE locked_until < UTC_TIMESTAMP()', 1);
+	ask('ALTER USER sender ACCOUNT UNLOCK');
+	is_not_repeated($worker, $request, 'a running request is not sent again after an outage');
+	return;
+}
+
 sub rate_limit
 {
 	ask("DELETE FROM jobs; INSERT INTO jobs (id) VALUES ('a'), ('b'), ('c')",
@@ -625,6 +676,8 @@ for (sort keys %ENGINE)
 	locked_row() if $name eq 'mysql';
 	held_up() if $name eq 'mysql';
 	rate_limit() if $name eq 'postgres';
+	failed_renewals();
+	outage() if $name eq 'mysql';
 
 	if ($name ne 'postgres')
 	{

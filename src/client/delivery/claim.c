@@ -207,6 +207,25 @@ revoke_leases(rs_binding with, rs_arena *arena)
 	return done;
 }
 
+/* Return true, and log it, if a search has found a row whose request this worker is sending. */
+static bool
+has_found_own_request(ruststream_worker *worker, const rs_rows *found)
+{
+	for (int i = 0; worker->slots.count > 0 && i < found->count; i++)
+	{
+		const char *id = rs_text_of_id(&worker->arena, &found->row[i][RS_CLAIMED_ID]);
+
+		/* If memory is exhausted, create_rows reports that. */
+		if (id == NULL || !rs_has_slot(&worker->slots, id))
+			continue;
+		if (rs_may_log(worker->log_limit, &worker->handle->notices))
+			rs_notice(&worker->handle->notices, "subscription \"%s\": " RS_OWN_LEASE_EXPIRED,
+					  worker->name);
+		return true;
+	}
+	return false;
+}
+
 /* Claim rows in the row lock or lease form. */
 static bool
 claim_directly(rs_claim *claim)
@@ -224,6 +243,8 @@ claim_directly(rs_claim *claim)
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
 		return false;
+	if (has_found_own_request(worker, &found))
+		return rs_undo(worker);
 	if (found.count > 0 && worker->plan.table.coalescing && !rs_coalesce(&with, &found))
 		return false;
 	/* Write the leases, if this database's search has only read the rows. */

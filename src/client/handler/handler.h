@@ -102,6 +102,7 @@ extern void rs_http_close(void *connections);
 /* slots.c */
 #define RS_DEFAULT_CONCURRENCY 10
 #define RS_MAX_CONCURRENCY 1000
+#define RS_OWN_LEASE_EXPIRED "claims wait until the expired lease of a running request is renewed"
 
 /* A leased task, from its claim until its settlement.  Times are monotonic. */
 typedef struct rs_slot
@@ -142,6 +143,7 @@ typedef struct rs_engine
 
 extern bool rs_check_file_limit(int64_t workers, int concurrency, rs_error *error);
 extern int rs_claim_size(const rs_slots *slots, int concurrency);
+extern bool rs_has_slot(const rs_slots *slots, const char *id);
 extern bool rs_occupy_slot(rs_slots *slots, rs_arena *arena, ruststream_delivery *task,
 						   rs_answer *answer, const rs_receiver *receiver);
 extern void rs_run_slots(rs_slots *slots, const rs_engine *engine, void *arg);

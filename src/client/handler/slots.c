@@ -52,6 +52,23 @@ rs_claim_size(const rs_slots *slots, int concurrency)
 }
 
 /*
+ * Return true if a slot has the task with this id.  A claim can find such a task if its lease could
+ * not be renewed, as during an outage.  The caller must then roll the claim back, so that the next
+ * extension renews the lease.  Extending before each claim would not be enough, because the claim
+ * itself can wait for the database for longer than a lease.
+ */
+bool
+rs_has_slot(const rs_slots *slots, const char *id)
+{
+	for (int i = 0; i < slots->count; i++)
+	{
+		if (strcmp(slots->slot[i]->task->id, id) == 0)
+			return true;
+	}
+	return false;
+}
+
+/*
  * Put a task into a slot, and start its request unless it has failed.  The slot takes over the
  * arena, which contains the task and its answer, and copies the task's texts into it.  If memory
  * is exhausted, free the arena and return false.  The lease then expires.
@@ -186,7 +203,7 @@ rs_run_slots(rs_slots *slots, const rs_engine *engine, void *arg)
 		/* Read the answers right before the timeouts are checked. */
 		rs_http_advance(slots->connections, socket, must_claim ? 0 : WAIT_MS);
 		must_claim |= settle_finished(slots, engine, arg);
-		/* After a slow settlement, extend first, or the claim could take our own running tasks. */
+		/* After a slow settlement, extend first, or the claim could find our own running tasks. */
 		if (rs_monotonic() - extended_at >= slots->lease / 2)
 			continue;
 		if (must_claim && slots->count > 0)
