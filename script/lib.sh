@@ -168,6 +168,7 @@ need_citus() {
 want_mariadb() {
 	want mariadb-server-core /usr/sbin/mariadbd /usr/bin/mariadb-install-db
 	want mariadb-client-core /usr/bin/mariadb
+	want mariadb-client /usr/bin/mariadb-dump
 	want libmariadb-dev /usr/include/mariadb/mysql.h
 }
 

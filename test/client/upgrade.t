@@ -1,4 +1,4 @@
-# Upgrades of the client's tables, to a version 2 that this file invents and next_version.c installs.
+# Upgrades of the client's tables, to a version 2 that this file invents and next_version.c installs.  Also restores.
 use strict;
 use warnings;
 use FindBin;
@@ -60,6 +60,51 @@ sub upgrades
 	return;
 }
 
+# One ordinary account dumps a database, and another one restores it.
+sub restores
+{
+	my ($mysql) = @_;
+	my $dumper = MysqlServer::tool($mysql->is_mariadb ? 'mariadb-dump' : 'mysqldump')
+	  or plan skip_all => 'there is no program for dumps';
+	my ($old, $new) = map { $mysql->url($_) =~ s{/app\?}{/$_?}r } qw(source target);
+	my $omit = documented('editions/client-reference.md', qr/`(--ignore-table=.*?)`/) =~ s/DATABASE/source/r;
+	my $restore = sub {
+		my $dump = join ' ', $dumper, '--no-defaults', ($mysql->is_mariadb ? '--skip-ssl' : ()), '-S', $mysql->socket,
+		  qw(-u source --no-tablespaces), @_, 'source';
+		my $shell = join ' ', $mysql->client(qw(-u target target));
+		$mysql->sql('DROP DATABASE IF EXISTS target; CREATE DATABASE target');
+		return scalar `($dump | $shell) 2>&1`;
+	};
+	my $repairs = sub {
+		like(
+			join(' ', run('status', $new)),
+			qr/^5 .*ruststream_status is missing.*ruststream install/s,
+			'.. status asks for install');
+		must('install', $new);
+		is($mysql->sql('SELECT subscription, state FROM ruststream_status', 'target'),
+			's no_workers', '.. which creates the view');
+		like((run('work', $new, '--drain'))[2], qr/delivered 1, of which 0/, '.. and the task runs');
+	};
+
+	$mysql->sql("CREATE DATABASE $_; CREATE USER $_; GRANT ALL ON $_.* TO $_") for qw(source target);
+	must('install', $old);
+	must('create-queue', $old, 'jobs');
+	must('subscribe', $old, qw(s jobs --handler), 'DO 1');
+	must('publish', $old, 'jobs', '{}');
+
+	is($restore->($omit), '', 'another account restores a dump without the view');
+	$repairs->();
+	like($restore->(), qr/^ERROR 1227 /m, 'the server refuses a view of another account');
+	$repairs->();
+	$mysql->sql('CREATE VIEW earlier AS SELECT 1', 'source');
+	like($restore->(), qr/^ERROR 1227 /m, 'a restore that stops at an earlier view leaves a placeholder');
+	$repairs->();
+
+	$mysql->sql('CREATE USER reader; GRANT SELECT ON target.* TO reader');
+	is((run('install', $new =~ s/target\@/reader@/r))[0], 0, 'install does not replace an intact view');
+	return;
+}
+
 subtest sqlite => sub {
 	upgrades(url(), \&sql, 'UPDATE ruststream_version SET version = 2', 'sqlite_schema WHERE name', 0);
 };
@@ -84,6 +129,8 @@ subtest mysql => sub {
 	like(join(' ', run(@install)), qr/^6 .*another installation is running/s, 'only one installation runs at a time');
 	$other->do('DO RELEASE_ALL_LOCKS()');
 	$other->close;
+
+	subtest restores => sub { restores($mysql) };
 
 	upgrades(
 		$mysql->url, $sql,

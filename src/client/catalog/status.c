@@ -450,6 +450,11 @@ ruststream_each_status(ruststream *handle, const char *name, ruststream_status_c
 	bool done = rs_enter(handle, RS_NEEDS_ALL) &&
 				rs_query(handle->session, &rows, query, RS_VALUES(rs_text(name), rs_text(name)));
 
+	/* On MySQL, a restore can lose the view, or leave a placeholder with a row of constants. */
+	if (done ? rows.count > 0 && rows.row[0][0].kind != RS_TEXT
+			 : strcmp(handle->error.state, "42S02") == 0)
+		done = rs_raise(handle->session, RUSTSTREAM_NOT_INSTALLED, "",
+						"Run: ruststream install URL", "the view ruststream_status is missing");
 	if (done && name != NULL)
 		done = rs_check_found(handle->session, "subscription", name);
 	for (int i = 0; done && i < rows.count; i++)

@@ -12,6 +12,7 @@
 #include "client/driver/mysql/schema.sql.h" /* generated */
 
 #define INSTALL_KEY "ruststream install"
+#define CREATE_VIEW "CREATE OR REPLACE SQL SECURITY INVOKER VIEW ruststream_status"
 
 #define OF_TABLE " WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?"
 /* Omit invisible indexes, because FORCE INDEX cannot name them. */
@@ -188,6 +189,36 @@ run_script(rs_session *base, const char *text)
 }
 
 /*
+ * Create the view from its newest definition if a restore has lost it.  A dump names the definer of
+ * each view, and an ordinary account cannot create a view for another one.  A restore that stops
+ * earlier leaves the dump's placeholder, whose columns are constants.
+ */
+static bool
+repair_view(rs_session *base)
+{
+	static const char query[] = "SELECT 1 FROM information_schema.COLUMNS" OF_TABLE
+								" AND COLUMN_NAME = 'subscription' AND DATA_TYPE = 'varchar'";
+	const char *newest = NULL;
+
+	if (!rs_query(base, NULL, query, RS_VALUES(rs_text("ruststream_status"))))
+		return false;
+	if (base->found > 0)
+		return true;
+	for (const char *const *script = base->driver->scripts; *script != NULL; script++)
+	{
+		const char *definition = strstr(*script, CREATE_VIEW);
+
+		if (definition != NULL)
+			newest = definition;
+	}
+	assert(newest != NULL);
+	if (mysql_real_query(base->native, newest, (unsigned long) (strstr(newest, ";\n") - newest)) !=
+		0)
+		return rs_mysql_fail(base, NULL);
+	return true;
+}
+
+/*
  * Each statement of the schema commits separately, and can be repeated.  The version is written
  * last.  So the next install completes an interrupted installation or upgrade.
  */
@@ -204,7 +235,7 @@ install(ruststream *handle, bool with_wal)
 	if (!locked)
 		return rs_raise(base, RUSTSTREAM_BUSY, "", "Wait until it has finished.",
 						"another installation is running in this database");
-	done = rs_make_tables(base, run_script);
+	done = rs_make_tables(base, run_script) && repair_view(base);
 	rs_mysql_unlock_key(base, INSTALL_KEY);
 	return done;
 }
