@@ -1,0 +1,233 @@
+# The client on MariaDB or MySQL: which errors are a task's own, writes that a rollback cannot undo, and refused handlers.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest qw(run must eventually);
+use MysqlTest;
+use Test::More;
+
+my $CALL = 'CALL pay(:id, :attempt)';
+my $PAY = 'INSERT INTO effect (id, attempt) VALUES (task, try)';
+my $ATTEMPTS = 'SELECT GROUP_CONCAT(attempt ORDER BY number) FROM effect';
+my @DEAD = qw(--dead-letter dead --retry-delay 1ms);
+my %LIKE_A_DEPLOYMENT = (
+	'a missing inner procedure' => 'CALL missing()',
+	'SIGNAL with the number 1305' => "SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO = 1305");
+my $session = $server->session;
+
+# Create a queue with one task, and the procedure "pay" with the given body.  A rollback does not take back a number of
+# AUTO_INCREMENT, so effect.number counts the handler's starts.
+sub prepare
+{
+	my ($form, $body) = @_;
+
+	new_queue($form, qw(--group group_name --retry-after retry_after));
+	sql("TRUNCATE effect; CREATE TABLE scrap (attempt INT) ENGINE = MyISAM; INSERT INTO jobs (payload) VALUES ('x');\n"
+		  . "DELIMITER //\nDROP PROCEDURE IF EXISTS pay//\nCREATE PROCEDURE pay (task BIGINT, try INT) BEGIN $body; END//"
+	);
+	return;
+}
+
+# Run a worker until a query is true, and return whether that has happened.  A function may act meanwhile.
+sub works_until
+{
+	my ($query, $meanwhile) = @_;
+	my $worker = start_worker();
+	my $has_happened = eval {
+		$meanwhile->() if $meanwhile;
+		eventually { sql($query) };
+	};
+
+	stop_worker($worker);
+	return $has_happened;
+}
+
+sub task_dies { return works_until("SELECT COUNT(*) FROM jobs WHERE group_name = 'dead'", @_); }
+sub messages { return sql('SELECT message FROM ruststream_failure'); }
+
+# ------------------------------------------------------- a task's own errors
+
+for my $form (sort keys %FORM)
+{
+	for my $name (sort keys %LIKE_A_DEPLOYMENT)
+	{
+		my $error = $LIKE_A_DEPLOYMENT{$name};
+
+		prepare($form, "$PAY; $error");
+		subscribe($CALL, @DEAD, qw(--max-attempts 1));
+		ok(task_dies(), "$form: $name is the task's own failure");
+		like(messages(), qr/\A.*\(error 1305\).*\z/, '.. which is recorded once');
+		cmp_ok(sql('INSERT INTO effect () VALUES (); SELECT LAST_INSERT_ID() - 1'), '<=', 20, '.. after few starts');
+
+		next if $form eq 'row_lock';
+		prepare($form, "$PAY; $error");
+		subscribe($CALL, @DEAD, qw(--max-attempts 2 --transactional off));
+		task_dies();
+		is(sql($ATTEMPTS), '1,2', '.. and without a transaction, each start counts as an attempt');
+	}
+
+	prepare($form, 'INSERT INTO scrap VALUES (try); CALL missing()');
+	subscribe($CALL, @DEAD, qw(--max-attempts 2));
+	task_dies();
+	is(sql('SELECT GROUP_CONCAT(attempt) FROM scrap'),
+		'1,2', "$form: each start that writes to MyISAM counts as an attempt");
+	like(messages(), qr/could not roll back/, '.. and the failure says that the write stays');
+
+	next if $form eq 'row_lock';
+	# The worker starts while the procedure of the second statement is missing.
+	prepare($form, 'DO 0');
+	subscribe("$EFFECT; $CALL", @DEAD, qw(--transactional off));
+	sql('DROP PROCEDURE pay');
+	my $is_done = works_until(
+		'SELECT COUNT(*) = 0 FROM jobs',
+		sub {
+			my $is_shown = eval {
+				eventually { sql('SELECT state FROM ruststream_status') eq 'broken' };
+			};
+			ok($is_shown, "$form: the view shows \"broken\" if the procedure is missing at the worker's start");
+			sql('CREATE PROCEDURE pay (task BIGINT, try INT) DO 0');
+		});
+	ok($is_done, '.. a handler without a transaction continues when the procedure is back');
+	is(sql('SELECT COUNT(*) - COUNT(DISTINCT attempt) FROM effect'),
+		0, '.. and has repeated no write within an attempt');
+}
+
+# ------------------------------------------------------- handlers that commit
+
+# Make the handler the victim of a deadlock.  InnoDB rolls back the transaction that has written less.
+sub deadlock
+{
+	wait_for("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_state = 'LOCK WAIT'", 1);
+	$session->do('UPDATE other SET n = n + 1 WHERE id = 1');
+	$session->do('ROLLBACK');
+	return;
+}
+
+for my $form (sort keys %FORM)
+{
+	for my $case (
+		[ 'COMMIT', 'COMMIT' ],
+		[ 'TRUNCATE', 'TRUNCATE scrap' ],
+		[ 'START TRANSACTION', 'START TRANSACTION' ],
+		[ 'COMMIT before an error', "COMMIT; SIGNAL SQLSTATE '45000'" ],
+		[ 'TRUNCATE before a missing procedure', 'TRUNCATE scrap; CALL missing()' ],
+		[ 'COMMIT before a timeout', 'COMMIT; DO SLEEP(600)', qw(--timeout 300ms) ],
+		[
+			'COMMIT before a deadlock',
+			'COMMIT; START TRANSACTION; UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2'
+		])
+	{
+		my ($name, $rest, @options) = @$case;
+		my $has_deadlock = $name =~ /deadlock/;
+
+		prepare($form, "$PAY; $rest");
+		subscribe($CALL, @DEAD, @options);
+		$session->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1') if $has_deadlock;
+		ok(task_dies($has_deadlock ? \&deadlock : ()), "$form: after $name, the task is dead");
+		is(sql('SELECT COUNT(*) FROM effect'), 1, '.. and has paid once');
+	}
+
+	prepare($form, "$PAY; COMMIT");
+	subscribe($CALL, qw(--retry-delay 1ms));
+	ok( works_until('SELECT paused FROM ruststream_subscription'),
+		"$form: without a destination, COMMIT pauses the subscription");
+	is(left(), '11', '.. the task stays, and has paid once');
+	like(messages(), qr/paused/, '.. and the failure says why');
+
+	next if $form eq 'row_lock';
+	prepare($form, "START TRANSACTION; $PAY; COMMIT; IF try = 1 THEN SIGNAL SQLSTATE '45000'; END IF");
+	subscribe($CALL, @DEAD, qw(--transactional off));
+	works_until('SELECT COUNT(*) = 0 FROM jobs');
+	is(sql($ATTEMPTS), '1,2', "$form: a handler without a transaction may commit, and is retried");
+}
+
+prepare('row_lock', "INSERT INTO scrap VALUES (try); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'declined'");
+subscribe($CALL, @DEAD, qw(--max-attempts 1));
+work();
+like(messages(), qr/^(?=.*declined).*could not roll back/, 'a failure has both its error and the warning about MyISAM');
+
+# ------------------------------------------------------- the session of a task
+
+for my $form (sort keys %FORM)
+{
+	prepare($form,
+		'INSERT INTO effect (id, attempt) VALUES (IFNULL(@mark, 0) + LAST_INSERT_ID() + (@@div_precision_increment = 9), try);'
+		  . ' SET @mark = 1, div_precision_increment = 9; CREATE TEMPORARY TABLE scratch (n INT);'
+		  . ' IF LAST_INSERT_ID() = 1 THEN SET innodb_lock_wait_timeout = 0; UPDATE other SET n = 2 WHERE id = 1; END IF'
+	);
+	subscribe($CALL, @DEAD, qw(--max-attempts 1));
+	$session->do('START TRANSACTION; UPDATE other SET n = 1 WHERE id = 1');
+	works_until("SELECT COUNT(*) = 0 FROM jobs WHERE group_name = 's'");
+	$session->do('ROLLBACK');
+	is(sql('SELECT number, id, attempt FROM effect'),
+		'2 0 1', "$form: a repeat after a transient failure has a clean session");
+
+	# The server can send this payload, but the statement has it twice.
+	prepare($form, 'DO 0');
+	sql("INSERT INTO jobs (payload) VALUES (REPEAT('x', 600000)), ('y'); SET GLOBAL max_allowed_packet = 1048576");
+	subscribe('INSERT INTO effect (id, attempt) VALUES (:id, LENGTH(:payload) + LENGTH(:payload))',
+		@DEAD, qw(--max-attempts 1));
+	works_until("SELECT COUNT(*) = 0 FROM jobs WHERE group_name = 's'");
+	sql('SET GLOBAL max_allowed_packet = DEFAULT');
+	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM effect'),
+		'1,3', "$form: a statement that is too long fails only its task");
+	like(
+		sql('SELECT id, message FROM ruststream_failure'),
+		qr/\A2 .*max_allowed_packet.*\z/,
+		'.. and the failure names the limit');
+}
+
+new_queue('lease');
+sql("CREATE TABLE run (zone TEXT, planned DATETIME); SET GLOBAL time_zone = '+09:00'");
+must('subscribe', $url, qw(tick --schedule @yearly --handler), 'INSERT INTO run VALUES (@@time_zone, :payload)');
+sql("UPDATE ruststream_schedule SET run_at = '2020-01-01', due = '2020-01-01'");
+work();
+is( sql("SELECT zone, DATE_FORMAT(planned, '%m-%d %H:%i') FROM run"),
+	'+09:00 01-01 09:00',
+	"a schedule's SQL sees the server's time zone, and gets its time in that zone");
+sql('SET GLOBAL time_zone = DEFAULT');
+
+# ------------------------------------------------------- refused handlers
+
+my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler pay));
+isnt($code, 0, 'subscribe refuses the bare name of a procedure');
+like($err, qr/hint.*CALL \w+\(/, '.. with a hint that shows CALL');
+
+my @engines = ([ 'MySQL', $url, \&sql, 'DATETIME' ]);
+if (must('--version') =~ /\bsqlite\b/)
+{
+	ClientTest::new_database();
+	push @engines, [ 'SQLite', ClientTest::url(), \&ClientTest::sql, 'TEXT' ];
+}
+for (@engines)
+{
+	my ($engine, $place, $sql, $time) = @$_;
+	my @batch = qw(--batch-size 2 --transactional off);
+	my @lease = qw(--id id --locked-until locked_until --delete-finished);
+	my $subscribe = sub {
+		my ($queue, $parameter, @options) = @_;
+		return run('subscribe', $place, $queue, $queue, '--handler',
+			"INSERT INTO effect (id) VALUES (LENGTH($parameter))", @options);
+	};
+
+	$sql->( "CREATE TABLE bare (id INTEGER PRIMARY KEY, locked_until $time);"
+		  . "CREATE TABLE rich (id INTEGER PRIMARY KEY, locked_until $time, attempt INTEGER, payload TEXT, headers TEXT)"
+	);
+	must('attach', $place, 'bare', @lease);
+	must('attach', $place, 'rich', @lease, qw(--attempt attempt --payload payload --headers headers));
+	for my $case ((map { [ bare => $_ ] } qw(:payload :headers)),
+		map { [ rich => $_, @batch ] } qw(:id :attempt :headers))
+	{
+		my ($queue, $parameter) = @$case;
+
+		($code, undef, $err) = $subscribe->(@$case);
+		like($code ? $err : 'accepted',
+			qr/$parameter/,
+			"$engine: subscribe refuses $parameter " . ($queue eq 'bare' ? 'without its column' : 'in a batch'));
+	}
+	is(($subscribe->('bare', ':payload', @batch))[0], 0, '.. but a batch has :payload without a payload column');
+	is(($subscribe->('bare', "':payload'"))[0], 0, '.. and a string is no parameter');
+}
+
+done_testing();
