@@ -91,6 +91,7 @@ work_once(work_thread *me)
 	code = ruststream_open(me->asked->url, &db);
 	if (db == NULL)
 		return show_error(me->asked, NULL);
+	db->starts_broken = how == RUSTSTREAM_FOREVER;
 	ruststream_on_notice(db, show_notice, NULL);
 	if (option_flag(me->asked, "trace"))
 		ruststream_on_trace(db, print_trace, me);

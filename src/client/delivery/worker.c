@@ -274,6 +274,27 @@ set_state(ruststream_worker *worker, bool is_broken)
 
 /* ---------------------------------------------------- opening and closing */
 
+/*
+ * Return true if a worker that could not load its subscription should start anyway.  It is then
+ * broken like any running worker: the view shows the reason, and the worker keeps trying.
+ */
+static bool
+may_start_broken(const ruststream_worker *worker)
+{
+	ruststream *handle = worker->handle;
+	rs_error problem = handle->error;
+	rs_plan plan = {0};
+	bool exists;
+
+	if (!handle->starts_broken ||
+		(problem.code != RUSTSTREAM_REFUSED && problem.code != RUSTSTREAM_NOT_FOUND))
+		return false;
+	exists = handle->session != NULL && rs_load_subscription(handle->session, &plan, worker->name);
+	rs_arena_free(&plan.arena);
+	handle->error = problem;
+	return exists;
+}
+
 static bool
 open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 			ruststream_batch_handler batch_handler, void *arg, ruststream_worker **result)
@@ -309,7 +330,7 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 		(void) rs_out_of_memory(&handle->error);
 	else if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
 		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
-	else if (load(worker))
+	else if (load(worker) || may_start_broken(worker))
 	{
 		if (handle->driver->warn_about_cluster != NULL)
 			handle->driver->warn_about_cluster(handle);
@@ -422,6 +443,9 @@ idle_time(ruststream_worker *worker, rs_progress progress)
 	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
 	int64_t time = 60 * RS_SECOND;
 
+	/* A worker that has started broken has no settings yet. */
+	if (most == 0)
+		return RS_RELOAD_INTERVAL;
 	if (progress != RS_PROGRESS_BROKEN)
 	{
 		int64_t skips = rs_skipped_until(&worker->skipped) - rs_monotonic();

@@ -464,6 +464,7 @@ struct ruststream
 	const rs_driver *driver;
 	rs_session *session; /* NULL after a connection has failed */
 	bool is_brief;       /* see rs_driver.open */
+	bool starts_broken;  /* a worker opens even if its subscription cannot work yet */
 	rs_error error;      /* shared with the session */
 	rs_listener notices;
 	ruststream_notice_callback trace;
