@@ -478,7 +478,7 @@ on_server(
 	'worker',
 	{ init_connect => q{SET @tenant = 7, time_zone = '+03:00', sql_mode = 'PIPES_AS_CONCAT', lc_time_names = 'fr_FR'} },
 	[ 'the settings', $SESSION ],
-	[ 'a variable', record('@tenant', "'a' || :payload") . '; SET @tenant = 8' ],
+	[ 'a variable', record('@tenant + 0', "'a' || :payload") . '; SET @tenant = 8' ],
 	[ 'a procedure', 'CALL store(:payload, @ruststream_outcome)' ]);
 
 on_server(

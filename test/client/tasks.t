@@ -363,13 +363,11 @@ sub publishing
 
 	# The trigger holds both publishers between their search and their INSERT.
 	ask(q{CREATE TRIGGER hold BEFORE INSERT ON jobs FOR EACH ROW DO GET_LOCK('gate', 100)});
-	ask(q{INSERT INTO jobs (payload) VALUES ('gate')});
-	subscribe('--handler', q{DO GET_LOCK('gate', 100)});
-	my $worker = start({}, 'work', $url);
-	eventually { ask(q{SELECT COUNT(ended) FROM jobs WHERE payload = 'gate'}) };
+	my $gate = $server->session;
+	$gate->do(q{DO GET_LOCK('gate', 100)});
 	my @twins = map { start({}, 'publish', $url, qw(jobs --unique-key b)) } 1, 2;
 	eventually { ask(q{SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'}) == 2 };
-	stop($worker);
+	$gate->close;
 	like(
 		join('', sort map { join ' ', (finish($_))[ 0, 1 ] } @twins),
 		qr/\A0 \n0 \d+\n\z/,

@@ -1095,6 +1095,7 @@ test_scan(void)
 										"1--1 # x",
 										"[a b] \"c\"\"d\" /* ; */ e",
 										" ; /* open",
+										"/*!50100 :id */ /*M! ; */ /*+ hint */",
 										"`",
 										"'open\\"};
 	static const char *const statements[] = {"commit",
