@@ -351,7 +351,8 @@ static const command commands[] = {
 	{"subscribe", "NAME [TABLE]", 1, 2,
 	 "register a handler for the rows of a table, or for a schedule",
 	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent (id) VALUES (:id)\"\n"
-	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
+	 "  ruststream subscribe mysql://app@db.example/shop mailer email \\\n"
+	 "    --handler 'CALL send_mail(:payload, @ruststream_outcome)'\n"
 	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
 	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
 	 subscribe_options, .run = run_subscribe},
@@ -440,8 +441,8 @@ print_command_help(const command *one)
 			"\nSQL may use :id, :payload, :attempt and :headers. The outcome is ack by default.\n"
 			"  SQLite: SELECT ruststream_retry_after(30), or ruststream_retry, _snooze, _discard,\n"
 			"  _dead_letter or _undecodable; a reason may be the last argument.\n"
-			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a\n"
-			"  procedure's OUT parameters outcome, delay and reason.\n"
+			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30,\n"
+			"  @ruststream_reason = 'busy', or pass these variables to a procedure.\n"
 			"With --batch-size, :payload is a JSON array of the rows' id, attempt, headers and\n"
 			"  payload. A program gets one line per row, and may write one outcome per row.\n"
 			"A program fails unless it exits with 0. For another outcome than ack, it writes a "

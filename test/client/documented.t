@@ -111,7 +111,10 @@ on_each_engine
 		q{:payload ->> 'word'} => 'null',
 		q{COUNT(*) FROM sent WHERE value = :payload ->> 'to'} => 0,
 		q{':payload ->> 1'} => ':payload ->> 1',
-		$server ? (q{json_value( :payload, '$.to')} => 'ada') : ());
+		$server
+		? ( q{json_value( :payload, '$.to')} => 'ada',
+			q{COUNT(*) FROM sent WHERE value = JSON_VALUE(:payload, '$.to')} => 0)
+		: ());
 	is($deliver->($payload, "INSERT INTO sent SELECT $_"), $fields{$_}, "a handler reads $_") for sort keys %fields;
 };
 

@@ -88,7 +88,7 @@ SQL
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
 	# InnoDB rolls back the transaction that has written less.
 	$session->do('START TRANSACTION');
-	$session->do('INSERT INTO effect (attempt) SELECT 3 FROM seq_1_to_2000');
+	$session->do($server->readable('INSERT INTO effect (attempt) SELECT 3 FROM seq_1_to_2000'));
 	$session->do('UPDATE other SET n = n + 1 WHERE id = 2');
 	$worker = start_worker();
 	wait_for("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_state = 'LOCK WAIT'", 1);
@@ -102,6 +102,15 @@ SQL
 		'1,2', "@$case: a handler that ignores a deadlock has its effects once");
 	stop_worker($worker);
 }
+
+new_queue('row_lock', qw(--retry-after retry_after));
+sql("INSERT INTO jobs (payload) VALUES ('x')");
+subscribe(
+	'CREATE TEMPORARY TABLE scratch ENGINE = MEMORY SELECT 1; SET @ruststream_outcome = "snooze", @ruststream_delay = 3600'
+);
+work();
+is(sql('SELECT `delayed`, failed FROM ruststream_counter'), '1 0',
+	'a temporary table does not make a snooze a failure');
 
 # ------------------------------------------------------- connections that end
 

@@ -338,7 +338,8 @@ SKIP:
 	new_queue('lease');
 	sql("CREATE PROCEDURE handle (IN id BIGINT, IN payload LONGTEXT) BEGIN INSERT INTO effect (id, payload) VALUES (id, payload); DO SLEEP(IF(payload = 'slow', 30, 0)); END//"
 		  =~ s/^/DELIMITER \/\/\n/r . "\nGRANT EXECUTE ON PROCEDURE app.handle TO works//");
-	must('subscribe', $url, 's', 'jobs', '--handler', 'CALL handle(:id, :payload)', '--timeout', '500ms', '--retry-delay', '1h');
+	must('subscribe', $url, 's', 'jobs', '--handler', 'CALL handle(:id, :payload)',
+		'--timeout', '500ms', '--retry-delay', '1h');
 	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'slow'), ('s', 'quick')");
 	($code, $out, $err) = run('work', 'mysql://works@/app?socket=' . $server->socket, '--drain');
 	is(sql("$LEFT; SELECT payload FROM effect"), "11\nquick", 'the documented privileges suffice for a worker')

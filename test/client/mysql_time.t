@@ -74,7 +74,9 @@ must('subscribe', $url, qw(tick --schedule @yearly --handler),
 	'INSERT INTO invoice (id, zone) VALUES (0, @@time_zone)');
 sql("UPDATE ruststream_schedule SET run_at = '2020-01-01', due = '2020-01-01'");
 must('work', $url, qw(tick --drain));
-is(sql('SELECT zone FROM invoice WHERE id = 0'), sql('SELECT @@time_zone'), "a schedule's handler sees the server's time zone");
+is( sql('SELECT zone FROM invoice WHERE id = 0'),
+	sql('SELECT @@time_zone'),
+	"a schedule's handler sees the server's time zone");
 
 sql("SET GLOBAL time_zone = '+09:00'; DELETE FROM jobs; ALTER TABLE jobs MODIFY due DATETIME NOT NULL");
 my $worker = ClientTest::start({}, 'work', $url);

@@ -114,7 +114,10 @@ sub session { return $_[0]{server}->session; }
 sub handler
 {
 	my ($self, $scenario) = @_;
-	return 'CALL ' . ($scenario->{handler} // 'handle') . '(:id, :payload, :attempt, @ruststream_outcome, @ruststream_delay)';
+	return
+		'CALL '
+	  . ($scenario->{handler} // 'handle')
+	  . '(:id, :payload, :attempt, @ruststream_outcome, @ruststream_delay)';
 }
 
 sub sql
@@ -154,7 +157,8 @@ sub setup
 	$self->prepare unless $self->{prepared}++;
 	$self->{server}->reset(qw(seen tries first_try anchor effect));
 	$self->sql(
-		"INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (); INSERT INTO first_try VALUES (LAST_INSERT_ID() + 1);" . "CREATE TABLE jobs ($columns);\n$TRIGGER");
+		"INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (); INSERT INTO first_try VALUES (LAST_INSERT_ID() + 1);"
+		  . "CREATE TABLE jobs ($columns);\n$TRIGGER");
 	return;
 }
 

@@ -119,7 +119,7 @@ write_string(FILE *out, const char *character_set, const rs_value *value)
 	(void) fputc('\'', out);
 }
 
-/* Write a value as a literal of its own type.  The operators for JSON take only text. */
+/* Write a value as a literal of its own type.  A document of JSON must be text. */
 static bool
 write_literal(const splitter *from, const rs_value *value, bool is_json)
 {
@@ -149,9 +149,11 @@ write_literal(const splitter *from, const rs_value *value, bool is_json)
 
 /* Write the argument or the placeholder for a parameter, with the arrows that follow it. */
 static bool
-write_parameter(splitter *from, rs_token token, bool needs_type)
+write_parameter(splitter *from, rs_token token, bool follows_json_value)
 {
 	wrapper arrows = read_arrows(from);
+	/* Unlike MySQL's other JSON functions, JSON_VALUE does not infer a placeholder's type. */
+	bool needs_type = follows_json_value && !rs_mysql_of(from->base)->is_mariadb;
 	rs_argument argument;
 
 	if (!rs_check_memory(from->base, from->arena) ||
@@ -161,7 +163,8 @@ write_parameter(splitter *from, rs_token token, bool needs_type)
 	(void) fprintf(from->out, " %s", arrows.before);
 	if (from->arguments == NULL)
 		(void) fputs(needs_type ? "CONVERT(? USING utf8mb4)" : "?", from->out);
-	else if (!write_literal(from, &from->arguments[argument], arrows.before[0] != '\0'))
+	else if (!write_literal(from, &from->arguments[argument],
+							follows_json_value || arrows.before[0] != '\0'))
 		return false;
 	(void) fprintf(from->out, "%s ", arrows.after);
 	return true;
@@ -174,19 +177,18 @@ write_statement(splitter *from)
 	const char *rest = from->cursor; /* the part that is not written yet */
 	rs_token previous = {.kind = RS_TOKEN_END};
 	rs_token token = scan(from, &from->cursor);
-	bool needs_type = false;
+	bool follows_json_value = false;
 
 	while (token.kind != RS_TOKEN_END && *token.start != ';')
 	{
 		if (token.kind == RS_TOKEN_ARGUMENT || *token.start == '?')
 		{
 			(void) fwrite(rest, 1, (size_t) (token.start - rest), from->out);
-			if (!write_parameter(from, token, needs_type))
+			if (!write_parameter(from, token, follows_json_value))
 				return false;
 			rest = from->cursor;
 		}
-		/* Unlike MySQL's other JSON functions, JSON_VALUE does not infer a placeholder's type. */
-		needs_type = rs_is_keyword(previous, "json_value") && *token.start == '(';
+		follows_json_value = rs_is_keyword(previous, "json_value") && *token.start == '(';
 		previous = token;
 		token = scan(from, &from->cursor);
 	}

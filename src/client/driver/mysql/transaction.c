@@ -113,8 +113,12 @@ rs_mysql_note_kept_writes(rs_session *base)
 		has_warned |= atoi(warnings.row[i][1].text) == ER_WARNING_NOT_COMPLETE_ROLLBACK;
 	rs_arena_free(&arena);
 
-	/* MariaDB gives the same warning for a new temporary table.  MySQL lacks this counter. */
-	if (has_warned && read_counters(base, "= 'Com_create_temporary_table'") > 0)
+	/*
+	 * A new temporary table causes the same warning, on MySQL only with the engine MEMORY.  MySQL
+	 * counts it like any other table, which a handler cannot create in our transaction.
+	 */
+	if (has_warned &&
+		read_counters(base, "IN ('Com_create_temporary_table', 'Com_create_table')") > 0)
 		base->undone = RS_UNDONE_UNCLEAR;
 	else if (has_warned)
 		base->undone = RS_UNDONE_PARTLY;
