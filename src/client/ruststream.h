@@ -32,7 +32,8 @@
  *			Different handles are independent.  As an exception, any thread may call
  *			ruststream_worker_stop, _interrupt and _counts on an open worker, and a signal handler
  *			may call ruststream_worker_stop.  A worker has a background thread for leases and
- *			timeouts, which blocks all signals and never calls your code.
+ *			timeouts, which blocks all signals.  Of your code, it calls only the callback of
+ *			ruststream_on_connect.
  * Children	Handler programs are children of your process, and the library collects their exit
  *			status.  So do not ignore SIGCHLD, and wait for your own children by their pids, not
  *			with waitpid(-1, ..).  If a handler is a URL, ignore SIGPIPE.
@@ -116,6 +117,7 @@ RUSTSTREAM_API const char *ruststream_drivers(void);
  * 				?mode=ro|rw|rwc			rw: the file must exist (rwc creates it)
  * 				&busy_timeout=MS		the longest wait for a lock, 10000 by default
  * 				&foreign_keys=on|off	on by default
+ * 				&dqs=on|off				on: read an unknown name in double quotes as a string
  * 			mysql://user@host:port/database
  * 				?socket=PATH			instead of the host
  * 				&tls=off|on|verify		off by default; on: require encryption
@@ -163,6 +165,29 @@ RUSTSTREAM_API void ruststream_on_notice(ruststream *handle, ruststream_notice_c
  */
 RUSTSTREAM_API void ruststream_on_trace(ruststream *handle, ruststream_notice_callback callback,
 										void *arg);
+
+/* Prepares a connection, which is a sqlite3 * or MYSQL *.  Returns false if it has failed. */
+typedef bool (*ruststream_connect_callback)(void *arg, void *connection);
+
+/*
+ * Set the function that prepares each connection of a handle, for example with SQL functions,
+ * PRAGMAs or variables, and replace the handle's connection by a prepared one.  Call this before
+ * you open a worker.  What you set through ruststream_connection is lost when a worker connects
+ * again.
+ *
+ * A worker also has a second connection for its leases, so the function can run in the worker's
+ * background thread.  On MySQL, it runs again after each reset for an SQL handler.  It must not use
+ * the handle, or leave a transaction open.  On SQLite, it must not replace the library's
+ * authorizer, busy handler (also set by PRAGMA busy_timeout), trace, commit hook or rollback hook.
+ * On MySQL, the library then sets its own isolation level and character set, and except for SQL
+ * handlers its SQL mode.
+ *
+ * RUSTSTREAM_UNAVAILABLE: the function or the connection has failed.  RUSTSTREAM_MISUSE: the handle
+ * already has a worker.
+ */
+RUSTSTREAM_API ruststream_code ruststream_on_connect(ruststream *handle,
+													 ruststream_connect_callback callback,
+													 void *arg);
 
 /*
  * Return the handle's native connection: a sqlite3 * or MYSQL *. Inside the handler of a

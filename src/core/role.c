@@ -72,17 +72,38 @@ hint_of(const type_rule *rule, const char *type)
 	return rule->types == NULL || rs_is_among(type, rule->types) ? NULL : rule->hint;
 }
 
+/* Return true if a declared type of SQLite is this word, with or without a suffix such as "(6)". */
+static bool
+begins_with_word(const char *type, const char *word)
+{
+	size_t length = strlen(word);
+
+	return strncmp(type, word, length) == 0 &&
+		   (type[length] == '\0' || type[length] == '(' || type[length] == ' ');
+}
+
+/* Return true if SQLite's rules give a declared type the affinity TEXT. */
+static bool
+has_text_affinity(const char *type)
+{
+	return strstr(type, "int") == NULL &&
+		   (strstr(type, "char") != NULL || strstr(type, "clob") != NULL ||
+			strstr(type, "text") != NULL);
+}
+
 /*
  * A column of SQLite stores any value, unless its table is STRICT.  But an application that
- * declares a time as a number neither writes nor reads our texts.
+ * declares a time as a number, a date or a flag neither writes nor reads our texts.
  */
 static const char *
 sqlite_hint_of(rs_role role, const char *type)
 {
 	bool is_time =
 		role == RS_ROLE_RETRY_AFTER || role == RS_ROLE_PROCESSED_AT || role == RS_ROLE_LOCKED_UNTIL;
+	bool holds_times = type[0] == '\0' || strcmp(type, "any") == 0 || has_text_affinity(type) ||
+					   begins_with_word(type, "datetime") || begins_with_word(type, "timestamp");
 
-	if (is_time && (strstr(type, "int") != NULL || rs_is_among(type, "real float double")))
+	if (is_time && !holds_times)
 		return "Use a TEXT or DATETIME column, with times such as 2030-01-31 12:00:00 in UTC.";
 	return NULL;
 }

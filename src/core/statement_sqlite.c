@@ -15,13 +15,13 @@
  *
  * SQLite locks the whole database, so there is no row lock form.  A claim is one statement that
  * finds a row and writes the lease.  No other session can write meanwhile, so FIFO groups and
- * partition keys need no locks of their own.  We write times as text that sorts chronologically
- * (time.c).  Applications write retry_after too, so statements and the index use its value, {due}.
- * The comments show the plain column in its place.
+ * partition keys need no locks of their own.  Applications write times in many forms, and an ORM
+ * even writes a lease back in its own.  So statements compare times by their Julian days, which
+ * for retry_after is {due}.  The comments show the plain column in its place.
  *
- * SQLite reads an unknown name in double quotes as a string, and users' triggers may rely on that.
- * So a worker's statement qualifies its columns, which makes it fail if one was renamed.  It need
- * not qualify a column that it also sets, or has qualified in another place.
+ * With dqs=on, SQLite reads an unknown name in double quotes as a string.  So a worker's statement
+ * qualifies its columns, which makes it fail if one was renamed.  It need not qualify a column that
+ * it also sets, or has qualified in another place.
  *
  * The client's driver registers these functions on the connection:
  *
@@ -49,14 +49,17 @@
 #define THIS_ROW WHERE " ruststream_row.{id} = :id"
 
 /*
- * UNLEASED tests that no lease is live, and OWNS_ROW that the row has our token.  For the token of
- * the advisory lock form, see fragments_postgresql.h.
+ * HAS_LEASE lets SQLite use the index of the leases.  UNLEASED tests that no lease is live, and
+ * OWNS_ROW that the row has our token.  For the token of the advisory lock form, see
+ * fragments_postgresql.h.
  */
-#define UNLEASED                                                                                   \
-	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL"                               \
-	" OR ruststream_row.{locked_until} <= :now)]"
+#define HAS_LEASE(row) row ".{locked_until} IS NOT NULL"
+#define IS_LIVE(row) "julianday(" row ".{locked_until}) > julianday(:now)"
+#define IS_LEASED(row) HAS_LEASE(row) " AND " IS_LIVE(row)
+#define UNLEASED "[locked_until:" WHERE " (" IS_LIVE("ruststream_row") ") IS NOT TRUE]"
 #define OWNS_ROW                                                                                   \
-	"[locked_until:" WHERE " ruststream_row.{locked_until} IN (:token, :announced)]"               \
+	"[locked_until:" WHERE " julianday(ruststream_row.{locked_until})"                             \
+	" IN (julianday(:token), julianday(:announced))]"                                              \
 	"[advisory_lock:[attempt: AND ruststream_row.{attempt} >= :attempt AND {key} = :key]]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
@@ -125,10 +128,11 @@
 #define KEY_NOT_RUNNING                                                                            \
 	"[partition_key:[locked_until:" WHERE " (ruststream_row.{partition_key} IS NULL"               \
 	" OR ruststream_row.{partition_key} NOT IN (SELECT +ruststream_leased.{partition_key}"         \
-	" FROM {table} AS ruststream_leased WHERE ruststream_leased.{locked_until} > :now"             \
-	" AND +ruststream_leased.{partition_key} IS NOT NULL))]]"                                      \
-	"[advisory_lock:" WHERE " NOT ruststream_key_is_held({key})"                                   \
-	"[partition_key:" WHERE " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
+	" FROM {table} AS ruststream_leased WHERE " IS_LEASED(                                         \
+		"ruststream_leased") " AND +ruststream_leased.{partition_key} IS NOT NULL))]]"             \
+							 "[advisory_lock:" WHERE " NOT ruststream_key_is_held({key})"          \
+							 "[partition_key:" WHERE                                               \
+							 " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
 
 /*
  * Exclude the rows up to the lower bound in claim order, and the other rows of their partition
@@ -194,7 +198,7 @@
 	" WHERE ruststream_head.due <= {due:now}"                                                      \
 	" AND NOT ruststream_is_skipped(ruststream_head.id)"                                           \
 	" AND NOT EXISTS (SELECT 1 FROM {table} AS ruststream_leased"                                  \
-	" WHERE +ruststream_leased.{group} = :group AND ruststream_leased.{locked_until} > :now))"
+	" WHERE +ruststream_leased.{group} = :group AND " IS_LEASED("ruststream_leased") "))"
 
 /*
  * A claim reads the ranges of the index in claim order: for each priority, the due rows.
@@ -245,6 +249,12 @@
 	" ruststream_row.{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"     \
 	" AND ({due ruststream_row} <= {due:now} OR ruststream_row.{attempt} > 1)"                     \
 	" ORDER BY +ruststream_row.{id}"
+
+/* The ended rows with :outcome, up to :until, in a range of the texts of processed_at. */
+#define EXPIRED(range)                                                                             \
+	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row"                                    \
+	" WHERE ruststream_row.{outcome} IS :outcome AND ruststream_row.{processed_at} " range         \
+	" AND julianday({processed_at}) <= julianday(:until)"
 
 #define LEASED RS_IN_FORM(RS_FORM_LEASE)
 #define ADVISORY RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
@@ -297,8 +307,11 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * Only one process may serve a database's advisory lock queues (driver/sqlite/claim.c).  So no
 	 * other process can take the candidate's key, and one candidate is enough.
+	 *
+	 * In the lease form, this lets an idle worker look for a task without the write lock.
 	 */
-	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = ADVISORY, .of_bundles = true},
+	[RS_OP_CANDIDATES] = {.statements = {"[fifo:" FIND_HEAD "][!fifo:" FIND("") "]"},
+						  .forms = LEASED | ADVISORY},
 
 	/* The same for many candidates.  This statement also reads rows that are not due. */
 	[RS_OP_MORE_CANDIDATES] =
@@ -484,12 +497,14 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * index.
 	 */
 	[RS_OP_EXPIRED] =
-		{.statements =
-			 {"SELECT ruststream_leased.{id} FROM {table} AS ruststream_row"
-			  " CROSS JOIN {table} AS ruststream_leased" THIS_ROW
-			  " AND ruststream_leased.{locked_until} <= :now"
-			  "[fifo: AND +ruststream_leased.{group} = ruststream_row.{group}]"
-			  "[!fifo: AND +ruststream_leased.{partition_key} = ruststream_row.{partition_key}]"},
+		{.statements = {"SELECT ruststream_leased.{id} FROM {table} AS ruststream_row"
+						" CROSS JOIN {table} AS ruststream_leased" THIS_ROW
+						" AND " HAS_LEASE("ruststream_leased") " AND (" IS_LIVE(
+							"ruststream_leased") ") IS NOT TRUE"
+												 "[fifo: AND +ruststream_leased.{group} = "
+												 "ruststream_row.{group}]"
+												 "[!fifo: AND +ruststream_leased.{partition_key} = "
+												 "ruststream_row.{partition_key}]"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
 		 .ordering = RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP) |
 					 RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)},
@@ -552,7 +567,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			" AND nullif(ruststream_counted.due, 0) <= {due:until})"
 			" FROM (SELECT ruststream_row.{id} AS id,"
 			" [retry_after:{due ruststream_row}][!retry_after:0] AS due, "
-			"[locked_until:ifnull(ruststream_row.{locked_until} > :now, 0)][!locked_until:0]"
+			"[locked_until:ifnull(" IS_LIVE("ruststream_row") ", 0)][!locked_until:0]"
 			" AS leased FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED CLAIM_ORDER
 			" LIMIT :limit) AS ruststream_counted"}},
 	/* clang-format on */
@@ -595,17 +610,15 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_FIND_UNIQUE_KEY] = {.statements = {FIND_UNIQUE_KEY}, .needs = RS_ROLE_UNIQUE_KEY},
 
 	/*
-	 * The index serves the comparison of the texts.  The comparison of the values keeps a row from
-	 * expiring early if an application has written its time in another form.
+	 * The index serves the comparison of the texts.  A time with a "T", as the crate writes it,
+	 * sorts after all of our times of that day, so it needs a second range.  The comparison of the
+	 * values keeps a row from expiring early if its time has an offset.
 	 */
-	[RS_OP_PRUNE_OUTCOME] =
-		{.statements = {"SELECT ruststream_row.{id} FROM {table} AS ruststream_row"
-						" WHERE ruststream_row.{outcome} IS :outcome"
-						" AND ruststream_row.{processed_at} <= :until"
-						" AND julianday({processed_at}) <= julianday(:until)"
-						" LIMIT :limit OFFSET :offset",
-						"DELETE FROM {table} AS ruststream_row" THIS_ROW},
-		 .needs = RS_ROLE_OUTCOME},
+	[RS_OP_PRUNE_OUTCOME] = {.statements = {EXPIRED("<= :until") " UNION ALL " EXPIRED(
+												"BETWEEN date(:until) || 'T' AND replace(:until, ' "
+												"', 'T')") " LIMIT :limit OFFSET :offset",
+											"DELETE FROM {table} AS ruststream_row" THIS_ROW},
+							 .needs = RS_ROLE_OUTCOME},
 };
 
 /*

@@ -356,16 +356,26 @@ put_due(rendering *out, const char *alias, size_t length)
 	}
 }
 
-/* Write a placeholder {role:parameter} or {due:parameter}.  The parameter is a time in UTC. */
+/* Write a placeholder such as {role:parameter} or {due:parameter}.  The parameter is a time in UTC.
+ */
 static void
 put_time(rendering *out, const char *placeholder, const char *colon)
 {
 	size_t length = (size_t) (colon - placeholder);
-	bool is_due = is_word(placeholder, length, "due");
-	rs_role role = is_due ? RS_ROLE_RETRY_AFTER : role_named(placeholder, length);
+	bool is_value = true;
 	const char *after = "";
+	rs_role role;
 
-	if (is_due && out->dialect == RS_DIALECT_SQLITE)
+	if (is_word(placeholder, length, "due"))
+		role = RS_ROLE_RETRY_AFTER;
+	else if (is_word(placeholder, length, "lease"))
+		role = RS_ROLE_LOCKED_UNTIL;
+	else
+	{
+		role = role_named(placeholder, length);
+		is_value = false;
+	}
+	if (is_value && out->dialect == RS_DIALECT_SQLITE)
 	{
 		put_text(out, "julianday(");
 		after = ")";
@@ -427,6 +437,9 @@ put_placeholder(rendering *out, const char *placeholder)
 		put_due(out, "", 0);
 	else if (strncmp(placeholder, "due ", strlen("due ")) == 0)
 		put_due(out, placeholder + strlen("due "), length - strlen("due "));
+	else if (is_word(placeholder, length, "lease"))
+		put_template(out, out->dialect == RS_DIALECT_SQLITE ? "julianday({locked_until})"
+															: "{locked_until}");
 	else if (is_word(placeholder, length, "to_utc"))
 		put_to_utc(out);
 	else if (is_word(placeholder, length, "table"))

@@ -14,6 +14,7 @@
  *	{may_start_bundle}		SQLite, MySQL: false while the row's key waits for a first retry
  *	{due}, {due alias}	SQLite, MySQL: the value by which retry_after is compared and sorted
  *	{due:now}			a time parameter, for a comparison with {due}
+ *	{lease}, {lease:now}	SQLite, MySQL: the same for locked_until
  *	{locked_until:now}	a time parameter, in the form of the column with this role
  *	{to_utc}			MySQL: converts the preceding value of retry_after to UTC
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index

@@ -1,11 +1,9 @@
 /*-------------------------------------------------------------------------
  *
  * time.c
- *	  Reads and writes times for SQLite, which stores them as text.
+ *	  Reads times, and writes them in the form of RFC 3339.
  *
- * The fields have a fixed order and the offset is always the same, so comparing two texts
- * compares their times.  This includes times without a fraction: the "+" of their offset
- * sorts before the "." that starts a fraction.
+ * That is the form of the crate's leases on SQLite, and the one that programs get.
  *
  *-------------------------------------------------------------------------
  */

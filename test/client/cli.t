@@ -254,9 +254,9 @@ run('unsubscribe', $url, 'sql');
 
 ($code, $out) = run('publish', $url, 'leased', '{"n": 1}', '--delay', '1h', '--json');
 ok($code == 0 && $out =~ /^\{"id":"\d+"\}$/, 'publish prints the id');
-is(sql("SELECT payload || (retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '+59 minutes')) FROM leased"),
+is(sql("SELECT payload || (retry_after > datetime('now', '+59 minutes')) FROM leased"),
 	'{"n": 1}1', 'and the row waits');
-is(sql("SELECT retry_after GLOB '????-??-??T??:??:??*+00:00' FROM leased"), 1, 'its time is text that sorts');
+is(sql("SELECT retry_after GLOB '????-??-?? ??:??:??*' FROM leased"), 1, "its time has SQLite's form");
 is((run('publish', $url, 'leased', 'x', '--group', 'g'))[0], 4, 'no group without a column for it');
 sql("CREATE TABLE binary_id (id BLOB NOT NULL PRIMARY KEY DEFAULT x'00ff', payload TEXT, locked_until TEXT)");
 run('attach', $url, qw(binary_id --id id --payload payload --locked-until locked_until --delete-finished));

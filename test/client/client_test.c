@@ -430,7 +430,7 @@ test_failed_ack(void)
 	ruststream_worker_close(worker);
 	ok(delivered, "an ack that violates a foreign key counts as a delivery");
 	is(sql("SELECT (SELECT count(*) FROM effect) || '/' || attempt || '/' || (locked_until IS NULL)"
-		   " || '/' || (retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now')) FROM leased"),
+		   " || '/' || (retry_after > datetime('now')) FROM leased"),
 	   "0/2/1/1", "everything is rolled back, the row released and delayed");
 	is(sql("SELECT message FROM ruststream_failure"), "FOREIGN KEY constraint failed",
 	   "and the failure recorded");

@@ -24,7 +24,7 @@
 
 /* Without leases, the workers report their tasks.  These ids are untrusted, so they are written in hex. */
 #define IS_RUNNING \
-	"[locked_until:{locked_until} > {locked_until:now}]" \
+	"[locked_until:{lease} > {lease:now}]" \
 	"[!locked_until:HEX(CAST({id} AS CHAR)) IN (%s)]"
 #define STATE \
 	"CASE WHEN " HAS_ENDED " THEN " OUTCOME " WHEN " IN_DEAD_GROUP " THEN 'dead'" \

@@ -81,7 +81,7 @@ read_task(inquiry *why, const char *id)
 	static const char template[] =
 		"SELECT CAST({id} AS CHAR), " COLUMN("group") ", " COLUMN("partition_key") ", "
 		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after", "due") ", "
-		IF_LATER("locked_until", "locked_until") ", " COLUMN("attempt")
+		IF_LATER("locked_until", "lease") ", " COLUMN("attempt")
 		", [processed_at:CASE WHEN {processed_at} IS NOT NULL THEN " OUTCOME " END][!processed_at:NULL]"
 		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL], {id}"
 		" FROM {table} AS ruststream_row WHERE {id} = :id";
@@ -527,7 +527,8 @@ is_behind_running(inquiry *why, const char *member, const char *what)
 	/* The inner query makes the planner use the index on the leases. */
 	static const char leased[] =
 		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, [fifo:{group}][!fifo:{partition_key}]"
-		" FROM {table} WHERE {locked_until} > {locked_until:now} LIMIT 1000) AS leased"
+		" FROM {table} WHERE {locked_until} IS NOT NULL AND {lease} > {lease:now}"
+		" LIMIT 1000) AS leased"
 		" WHERE [fifo:{group} = :group][!fifo:" SAME_KEY "] LIMIT 1";
 
 	for (size_t i = 0; i < json_array_size(why->workers); i++)

@@ -90,6 +90,13 @@ extern void rs_refresh_state(rs_session *session, const char *name);
 
 /* check_subscription.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);
+/* Fail if a bound queue lacks an index, even one that a worker can do without. */
+extern bool rs_require_indexes(rs_session *session, rs_plan *plan);
+/*
+ * Fail unless this session can prepare the claims and settlements of a bound subscription.  Only
+ * workers check that, because other sessions may lack their privileges or SQL functions.
+ */
+extern bool rs_check_settlements(rs_session *session, rs_plan *plan);
 
 /* --------------------------------------------------------------- schedule.c */
 

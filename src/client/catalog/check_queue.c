@@ -242,6 +242,24 @@ check_unique_key(rs_session *session, const rs_plan *plan, const rs_rows *indexe
 					 "column \"%s\" of table \"%s\" is not a unique key", column, plan->table.name);
 }
 
+/*
+ * Return true if we have created this index for claims, but its condition no longer names the
+ * column for processed_at.  An index follows a renamed column, so another column has taken that
+ * name.
+ */
+static bool
+has_followed_other_column(const rs_plan *plan, const rs_value *part)
+{
+	static const char prefix[] = "ruststream_claim_";
+	const char *processed = plan->table.column[RS_ROLE_PROCESSED_AT];
+	char tested[RS_NAME_SIZE];
+
+	return processed != NULL && part[INDEX_IF_PARTIAL].text != NULL &&
+		   strncmp(part[INDEX_NAME].text, prefix, strlen(prefix)) == 0 &&
+		   rs_sqlite_null_condition(part[INDEX_IF_PARTIAL].text, tested) &&
+		   strcasecmp(tested, processed) != 0;
+}
+
 /* Check that the id is unique, and note the indexes that serve claims. */
 static bool
 check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
@@ -256,6 +274,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 		bool fits = makes_unique(indexes, i, id);
 
 		is_unique |= fits;
+		plan->has_replaced_column |= has_followed_other_column(plan, part);
 		is_primary |= fits && strcmp(part[INDEX_NAME].text, "PRIMARY") == 0;
 	}
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)

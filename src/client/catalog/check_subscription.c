@@ -13,8 +13,17 @@
 #define DESTINATION_HINT                                                                           \
 	"Attach the queue with --processed-at and --outcome, or set dead_letter to a group."
 
+/* Turn the database's error into a refusal, unless it is transient.  Return false. */
 static bool
-check_indexes(rs_session *session, rs_plan *plan)
+refuse_if_lasting(rs_session *session)
+{
+	if (session->error->code == RUSTSTREAM_DATABASE && session->error->kind == RS_FAILED)
+		session->error->code = RUSTSTREAM_REFUSED;
+	return false;
+}
+
+bool
+rs_require_indexes(rs_session *session, rs_plan *plan)
 {
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
@@ -26,6 +35,18 @@ check_indexes(rs_session *session, rs_plan *plan)
 				"table \"%s\" has no index for its %s", plan->table.name, rs_index_purpose(index));
 	}
 	return rs_check_memory(session, &plan->arena);
+}
+
+/*
+ * Return true if a worker can do without the missing indexes.  On SQLite, they only serve speed,
+ * and most migrations of a framework drop them.  On MySQL, they also decide which rows a claim
+ * locks. If a new column has replaced that of processed_at, all finished rows would run again.
+ */
+static bool
+tolerates_missing_indexes(const rs_session *session, const rs_plan *plan)
+{
+	return session->driver->dialect == RS_DIALECT_SQLITE &&
+		   (plan->index[RS_INDEX_CLAIM] != NULL || !plan->has_replaced_column);
 }
 
 static bool
@@ -76,9 +97,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 		return rs_refuse(session, "Write at least one statement.", "the handler is empty");
 	if (from->handler == NULL || session->driver->check_handler(session, plan))
 		return true;
-	if (session->error->code == RUSTSTREAM_DATABASE && session->error->kind == RS_FAILED)
-		session->error->code = RUSTSTREAM_REFUSED;
-	return false;
+	return refuse_if_lasting(session);
 }
 
 static bool
@@ -147,7 +166,9 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 
 	if (!rs_bind_queue(session, plan))
 		return false;
-	if (!rs_check_order(session, plan) || !check_indexes(session, plan))
+	if (!rs_check_order(session, plan))
+		return false;
+	if (!tolerates_missing_indexes(session, plan) && !rs_require_indexes(session, plan))
 		return false;
 
 	if (!bind_handler(session, plan))
@@ -158,4 +179,25 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 	if (session->driver->check_plan == NULL)
 		return true;
 	return session->driver->check_plan(session, plan);
+}
+
+bool
+rs_check_settlements(rs_session *session, rs_plan *plan)
+{
+	static const rs_operation operations[] = {RS_OP_CLAIM_ROW,   RS_OP_TAKE_ROW,  RS_OP_ACK,
+											  RS_OP_END,         RS_OP_SNOOZE,    RS_OP_RETRY,
+											  RS_OP_RELEASE,     RS_OP_HAND_BACK, RS_OP_UNCOUNT,
+											  RS_OP_RETRY_AFTER, RS_OP_EXTEND,    RS_OP_MOVE_GROUP};
+	rs_binding with = rs_binding_of(session, plan);
+
+	for (int i = 0; i < RS_COUNT_OF(operations); i++)
+	{
+		/* The account may lack the privilege for a column that this subscription never writes. */
+		if (operations[i] == RS_OP_MOVE_GROUP && plan->subscription.dead_letter == NULL)
+			continue;
+		if (rs_count_statements(&with, operations[i]) > 0 &&
+			!rs_check_operation(&with, operations[i]))
+			return refuse_if_lasting(session);
+	}
+	return true;
 }

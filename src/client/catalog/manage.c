@@ -337,7 +337,7 @@ subscribe(ruststream *handle, rs_plan *plan)
 		if (!rs_bind_queue(session, plan) || !create_or_suggest_indexes(handle, plan, true))
 			return false;
 	}
-	if (!rs_bind_subscription(session, plan))
+	if (!rs_bind_subscription(session, plan) || !rs_require_indexes(session, plan))
 		return false;
 	if (!warn_about_shared_rows(handle, plan))
 		return false;

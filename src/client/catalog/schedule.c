@@ -261,12 +261,22 @@ write_row(rs_session *session, const timetable *of, const rs_value *old, rs_valu
 					RS_COUNT_OF(values));
 }
 
+/* The row of a deleted schedule stays during a run, so that the run can commit. */
+static bool
+delete_unless_running(const rs_binding *with, rs_value name)
+{
+	const char *delete =
+		"DELETE FROM ruststream_schedule WHERE id = ? AND (locked_until > ?) IS NOT TRUE";
+
+	if (with->session->driver->dialect == RS_DIALECT_SQLITE)
+		delete = "DELETE FROM ruststream_schedule"
+				 " WHERE id = ? AND (julianday(locked_until) > julianday(?)) IS NOT TRUE";
+	return rs_query(with->session, NULL, delete, RS_VALUES(name, with->value[RS_PARAM_NOW]));
+}
+
 bool
 rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedule_event event)
 {
-	/* The row of a deleted schedule stays during a run, so that the run can commit. */
-	static const char delete[] =
-		"DELETE FROM ruststream_schedule WHERE id = ? AND (locked_until > ?) IS NOT TRUE";
 	static const char mark[] = "UPDATE ruststream_schedule SET planned_by = '' WHERE id = ?";
 	static const char lock[] = "UPDATE ruststream_schedule SET missed = missed WHERE id = ?";
 	rs_binding with = rs_binding_of(session, plan);
@@ -281,8 +291,7 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	if (!rs_execute(session, &rows, query, &name, 1) || !rs_bind_now(&with))
 		return false;
 	if (rows.count == 0)
-		return rs_execute(session, NULL, mark, &name, 1) &&
-			   rs_query(session, NULL, delete, RS_VALUES(name, with.value[RS_PARAM_NOW]));
+		return rs_execute(session, NULL, mark, &name, 1) && delete_unless_running(&with, name);
 	row = rows.row[0];
 	/* A new schedule keeps only the lease of a deleted one, so that their runs do not overlap. */
 	if (row[PLANNED_BY].length > 0)

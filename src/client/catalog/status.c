@@ -23,7 +23,8 @@
 /* Like the view ruststream_status, ignore workers that have not reported for this long. */
 #define SILENCE (30 * RS_SECOND)
 
-/* A stored state is replaced at this age, which is just below the interval of the heartbeats. */
+/* A stored state is replaced at this age, which is just below the interval of a worker's
+ * inspections. */
 #define STATE_LIFETIME (4 * RS_SECOND)
 
 /* The ids of the tasks that an explanation can name.  Each may be NULL. */
@@ -323,6 +324,36 @@ find_unreadable_time(rs_session *session, rs_plan *plan, ruststream_status *stat
 	return true;
 }
 
+/* Warn about the indexes that a migration has dropped.  Only workers on SQLite can do without them.
+ */
+static bool
+explain_missing_indexes(rs_session *session, rs_plan *plan, ruststream_status *status)
+{
+	const char *statements = "";
+	const char *warning;
+
+	for (rs_index index = 0; index < RS_INDEX_COUNT && statements != NULL; index++)
+	{
+		const char *missing = rs_missing_index(session, plan, index);
+
+		if (missing != NULL)
+			statements = rs_print(&plan->arena, "%s %s;", statements, missing);
+	}
+	if (!rs_check_memory(session, &plan->arena))
+		return false;
+	if (statements[0] == '\0' || strcmp(status->state, "broken") == 0)
+		return true;
+	if (strcmp(status->state, "running") == 0)
+		status->state = "degraded";
+	warning =
+		rs_print(&plan->arena, "table \"%s\" lacks an index, which slows its workers down; run:%s",
+				 plan->table.name, statements);
+	if (status->explanation != NULL && warning != NULL)
+		warning = rs_print(&plan->arena, "%s; %s", status->explanation, warning);
+	status->explanation = warning;
+	return rs_check_memory(session, &plan->arena);
+}
+
 /*
  * Say why ended tasks do not expire, unless there is a more urgent explanation.  Workers do not
  * store this with their state, because MariaDB opens all tables of the server to find foreign keys.
@@ -346,7 +377,23 @@ inspect(rs_session *session, rs_plan *plan, ruststream_status *status)
 		status->explanation = NULL;
 	}
 	return rs_bind_subscription(session, plan) && count_rows(session, plan, status) &&
-		   find_unreadable_time(session, plan, status);
+		   find_unreadable_time(session, plan, status) &&
+		   explain_missing_indexes(session, plan, status);
+}
+
+/* Return true if an inspection has found no task, and the state that is stored already. */
+static bool
+is_idle_as_stored(rs_session *session, const ruststream_status *status)
+{
+	static const char query[] =
+		"SELECT 1 FROM ruststream_state"
+		" WHERE subscription = ? AND state = ? AND COALESCE(explanation, '') = COALESCE(?, '')";
+
+	return status->ready == 0 && status->running <= 0 &&
+		   rs_query(session, NULL, query,
+					RS_VALUES(rs_text(status->subscription), rs_text(status->state),
+							  rs_text(status->explanation))) &&
+		   session->found > 0;
 }
 
 /* Inspect a subscription whose workers run, and store its state. */
@@ -356,7 +403,8 @@ store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 	static const char query[] =
 		"SELECT workers, last_error FROM ruststream_status"
 		" WHERE subscription = ? AND state <> 'paused' AND subscription NOT IN"
-		" (SELECT subscription FROM ruststream_state WHERE checked_at BETWEEN ? AND ?)";
+		" (SELECT subscription FROM ruststream_state"
+		" WHERE state <> 'broken' AND checked_at BETWEEN ? AND ?)";
 	static const char replace[] =
 		"REPLACE INTO ruststream_state (subscription, state, explanation, checked_at)"
 		" VALUES (?, ?, ?, ?)";
@@ -383,8 +431,12 @@ store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 		status.state = "broken";
 		status.explanation = rs_copy(&plan->arena, session->error->message);
 	}
-	return rs_check_memory(session, &plan->arena) &&
-		   rs_query(session, NULL, replace,
+	if (!rs_check_memory(session, &plan->arena))
+		return false;
+	/* On SQLite, each write of an idle worker can make a transaction of the application fail. */
+	if (is_idle_as_stored(session, &status))
+		return true;
+	return rs_query(session, NULL, replace,
 					RS_VALUES(rs_text(name), rs_text(status.state), rs_text(status.explanation),
 							  rs_integer(now)));
 }
@@ -415,7 +467,6 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 								.delivered = row[5].integer,
 								.failed = row[6].integer,
 								.last_error = row[7].text,
-								.last_error_at = row[8].text,
 								.explanation = row[9].text,
 								.ready = -1,
 								.waiting = -1,
@@ -424,6 +475,7 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 	rs_plan plan = {0};
 	bool done;
 
+	status.last_error_at = rs_time_for_programs(session, &plan.arena, row[8].text);
 	if (!rs_load_subscription(session, &plan, status.subscription) ||
 		!inspect(session, &plan, &status) || !explain_history(session, &plan, &status))
 	{

@@ -70,7 +70,7 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 		worker->slow_searches = 0;
 	else if (worker->slow_searches < SLOW_SEARCHES)
 		worker->slow_searches++;
-	if (done)
+	if (done && !session->only_looks)
 		trace_claim(worker, found->count - before);
 	return done;
 }
@@ -123,6 +123,13 @@ create_rows(rs_claim *claim, const rs_rows *found)
 											  .headers = columns[RS_CLAIMED_HEADERS].text,
 											  .payload = row->payload.text,
 											  .payload_length = row->payload.length};
+		/* Only an SQL handler gets the time of a run as it is stored. */
+		if (worker->plan.subscription.schedule != NULL)
+		{
+			row->delivery.payload =
+				rs_time_for_programs(worker->handle->session, &worker->arena, row->payload.text);
+			row->delivery.payload_length = rs_text(row->delivery.payload).length;
+		}
 	}
 	if (!rs_check_memory(worker->handle->session, &worker->arena))
 		return false;
@@ -564,13 +571,46 @@ claim_by_keys(rs_claim *claim)
 
 /* -------------------------------------------------------------- all forms */
 
+/* Find out whether a claim would get a row, without SQLite's write lock.  Return false on failure.
+ */
+static bool
+look_for_row(ruststream_worker *worker, bool *is_found)
+{
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	rs_rows found = {.arena = &worker->arena};
+	bool done;
+
+	with.session->only_looks = true;
+	done = search(worker, &with, 1, &found);
+	with.session->only_looks = false;
+	*is_found = found.count > 0;
+	return done;
+}
+
 /* Claim rows.  The transaction stays open only if there are rows in the row lock form. */
 bool
 rs_claim_rows(rs_claim *claim)
 {
-	if (claim->worker->plan.form == RS_FORM_ADVISORY_LOCK)
-		return claim_by_keys(claim);
-	return claim_directly(claim);
+	ruststream_worker *worker = claim->worker;
+	bool done;
+
+	/*
+	 * Each time that we take SQLite's write lock, a deferred transaction of the application can
+	 * fail.  So an idle worker looks first.  For a busy one, that would only double the searches.
+	 */
+	if (!worker->is_busy && worker->handle->driver->dialect == RS_DIALECT_SQLITE)
+	{
+		if (!look_for_row(worker, &worker->is_busy))
+			return false;
+		if (!worker->is_busy)
+			return true;
+	}
+	if (worker->plan.form == RS_FORM_ADVISORY_LOCK)
+		done = claim_by_keys(claim);
+	else
+		done = claim_directly(claim);
+	worker->is_busy = claim->count > 0;
+	return done;
 }
 
 /*

@@ -197,9 +197,11 @@ rs_deliver(ruststream_worker *worker)
 					  .one_transaction = worker->plan.form == RS_FORM_ROW_LOCK,
 					  .purpose = RS_FOR_DELIVERY};
 	rs_progress progress;
+	rs_error failed_extension;
 
 	assert(worker->watch.claim == NULL); /* the watch must not read rows of the old arena */
 	rs_arena_reset(&worker->arena);
+	worker->migration_deadline = 0;
 	if (rs_is_http(worker->program))
 		worker->limit = rs_request_limit(worker);
 	if (worker->limit == 0)
@@ -216,6 +218,8 @@ rs_deliver(ruststream_worker *worker)
 			return rs_start_requests(&claim) ? RS_PROGRESS_DELIVERED : RS_PROGRESS_BROKEN;
 		progress = deliver_and_recover(&claim);
 	}
-	rs_unwatch_leases(&worker->watch);
+	rs_unwatch_leases(&worker->watch, &failed_extension);
+	if (failed_extension.code != RUSTSTREAM_OK)
+		rs_report_failed_extension(worker, &failed_extension);
 	return progress;
 }

@@ -111,8 +111,9 @@ typedef struct rs_watch
 
 	const rs_claim *claim; /* the claim whose leases are extended, or NULL */
 	const rs_command *extend;
-	bool is_schedule;    /* the last claim was the run of a schedule */
-	uint64_t generation; /* changes with the claim */
+	bool is_schedule;          /* the last claim was the run of a schedule */
+	uint64_t generation;       /* changes with the claim */
+	rs_error failed_extension; /* the last lasting error of an extension that is not reported yet */
 
 	rs_session *session; /* in which a handler runs, or NULL */
 	int64_t deadline;    /* of that handler; monotonic, INT64_MAX: none */
@@ -162,6 +163,7 @@ struct ruststream_worker
 	const char *program; /* the same for its command or URL */
 	rs_slots slots;      /* the rows whose requests to that URL are running */
 	bool is_loaded;
+	bool is_busy;     /* its last claim has got a row */
 	bool drains;      /* it runs until no row is due */
 	bool has_handled; /* a handler has run since the session was opened or reset */
 
@@ -184,6 +186,8 @@ struct ruststream_worker
 	uint64_t handed_back[RS_MAX_HANDED_BACK]; /* hashes; 0: unused */
 	int next_handed_back;                     /* the entry that is replaced next */
 
+	int64_t migration_deadline; /* monotonic; see rs_await_migration.  0: it has not waited */
+
 	atomic_bool stops;
 	atomic_bool interrupts;
 	int stop_pipe[2]; /* becomes readable when the worker must stop */
@@ -205,10 +209,11 @@ struct ruststream_worker
 	int64_t unprunable;   /* the rows that the pass has failed to delete with the current outcome */
 
 	/* The monotonic times at which periodic work is due. */
-	int64_t next_flush;     /* write the counters */
-	int64_t next_reload;    /* load the subscription */
-	int64_t next_columns;   /* check the queue's columns, and an SQL handler */
-	int64_t next_heartbeat; /* write the worker's state */
+	int64_t next_flush;      /* write the counters */
+	int64_t next_reload;     /* load the subscription */
+	int64_t next_columns;    /* check the queue's columns, and an SQL handler */
+	int64_t next_heartbeat;  /* write the worker's state */
+	int64_t next_inspection; /* store the subscription's state */
 
 	char name[]; /* of the subscription */
 };
@@ -226,6 +231,17 @@ typedef enum rs_progress
 } rs_progress;
 
 /* The functions are described where they are defined. */
+
+/* report.c */
+extern void rs_flush_counts(ruststream_worker *worker);
+extern void rs_report_if_due(ruststream_worker *worker, ruststream_work_mode how);
+extern void rs_set_state(ruststream_worker *worker, bool is_broken);
+extern void rs_report_exit(ruststream_worker *worker);
+
+/* migration.c */
+extern bool rs_notice_migration(ruststream_worker *worker);
+extern bool rs_has_met_migration(ruststream_worker *worker);
+extern bool rs_await_migration(ruststream_worker *worker);
 
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
@@ -275,6 +291,7 @@ extern bool rs_handle(rs_claim *claim);
 extern void rs_decide(rs_row *row);
 extern bool rs_find_cancelled(rs_binding with);
 extern bool rs_write_settlement(rs_row *row);
+extern void rs_report_failed_extension(const ruststream_worker *worker, const rs_error *error);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
 
@@ -305,7 +322,7 @@ extern void rs_repeat_settlement(rs_row *row, rs_stage stage);
 extern bool rs_watch_init(rs_watch *watch, const ruststream *handle);
 extern void rs_watch_destroy(rs_watch *watch);
 extern bool rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend);
-extern void rs_unwatch_leases(rs_watch *watch);
+extern void rs_unwatch_leases(rs_watch *watch, rs_error *failed_extension);
 extern void rs_watch_stop(rs_watch *watch, rs_row *row);
 extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout,
 							 const char *task, const rs_command *check,

@@ -56,6 +56,27 @@ check_cascade(rs_session *session, ruststream_worker *worker)
 	return true;
 }
 
+/* Find the expired rows of the next step.  The binding can then delete them. */
+static bool
+find_expired(const ruststream_worker *worker, rs_binding *with, rs_rows *expired)
+{
+	with->value[RS_PARAM_OUTCOME] = rs_text(expiring[worker->pruning.table]);
+	with->value[RS_PARAM_LIMIT] = rs_integer(RS_PRUNE_ROWS);
+	with->value[RS_PARAM_OFFSET] = rs_integer(worker->unprunable);
+	return rs_bind_until(with, -rs_microseconds(worker->plan.queue.retention)) &&
+		   rs_run_one(with, RS_OP_PRUNE_OUTCOME, 0, expired);
+}
+
+/* Return true if the step can spare SQLite's write lock, because it would find no row. */
+static bool
+has_nothing_to_delete(ruststream_worker *worker)
+{
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+
+	return with.session->driver->dialect == RS_DIALECT_SQLITE &&
+		   find_expired(worker, &with, NULL) && with.session->found == 0;
+}
+
 /* Delete the rows one by one, so that a foreign key or a trigger keeps only its own row. */
 static bool
 delete_expired(rs_session *session, void *arg)
@@ -65,11 +86,7 @@ delete_expired(rs_session *session, void *arg)
 	rs_binding with = rs_binding_of(session, &worker->plan);
 	rs_rows expired = {.arena = &worker->arena};
 
-	with.value[RS_PARAM_OUTCOME] = rs_text(expiring[worker->pruning.table]);
-	with.value[RS_PARAM_LIMIT] = rs_integer(RS_PRUNE_ROWS);
-	with.value[RS_PARAM_OFFSET] = rs_integer(worker->unprunable);
-	if (!rs_bind_until(&with, -rs_microseconds(worker->plan.queue.retention)) ||
-		!rs_run_one(&with, RS_OP_PRUNE_OUTCOME, 0, &expired))
+	if (!find_expired(worker, &with, &expired))
 		return false;
 	if (expired.count > 0 && with.value[RS_PARAM_OUTCOME].kind == RS_NULL &&
 		!check_outcome_column(session, &worker->plan.queue))
@@ -136,7 +153,7 @@ take_step(ruststream_worker *worker)
 
 	rs_arena_reset(&worker->arena);
 	handle->session->pauses = true;
-	if (!rs_transact(handle->session, 1, delete_expired, &step))
+	if (!has_nothing_to_delete(worker) && !rs_transact(handle->session, 1, delete_expired, &step))
 	{
 		result->deleted = 0;
 		result->has_failed = true;

@@ -102,7 +102,7 @@ settle_once(rs_row *row, bool settles)
 
 /*
  * Record the row's failure in a new transaction, together with its settlement if settles is true.
- * Repeat this for a while after transient failures and lost connections.
+ * Repeat this for a while after transient failures and lost connections, and during a migration.
  */
 static settle_result
 settle_separately(rs_claim *claim, rs_row *row, bool settles)
@@ -110,7 +110,7 @@ settle_separately(rs_claim *claim, rs_row *row, bool settles)
 	const ruststream *handle = claim->worker->handle;
 	bool is_lost = handle->session == NULL;
 
-	for (int i = 0; i < TRANSIENT_LIMIT; i++)
+	for (int failures = 0; failures < TRANSIENT_LIMIT;)
 	{
 		settle_result result;
 
@@ -120,9 +120,11 @@ settle_separately(rs_claim *claim, rs_row *row, bool settles)
 		if (result != FAILED)
 			return result;
 		(void) undo_on_primary(claim->worker);
-		if (handle->error.kind == RS_FAILED)
-			break;
 		is_lost = handle->error.kind == RS_LOST;
+		if (handle->error.kind != RS_FAILED)
+			failures++;
+		else if (!rs_await_migration(claim->worker))
+			break;
 	}
 	return FAILED;
 }
@@ -568,7 +570,15 @@ rs_recover(rs_claim *claim)
 					   (claim->is_handled || !claim->one_transaction);
 	bool is_connected = undo_on_primary(claim->worker);
 	rs_error error = handle->error;
+	bool has_met_migration = was_settling && error.kind == RS_FAILED &&
+							 (claim->settling == NULL || !claim->settling->is_lost) &&
+							 rs_has_met_migration(claim->worker);
 
+	/* If a migration is the cause, notice it before further handlers run in vain. */
+	if (was_settling && error.kind == RS_FAILED)
+		claim->worker->next_reload = claim->worker->next_columns = 0;
+	if (has_met_migration && !rs_is_beyond_rollback(claim->worker))
+		claim->hands_back = rs_may_hand_back(claim);
 	if (claim->is_started && handle->session != NULL && !rs_is_beyond_rollback(claim->worker))
 	{
 		rs_each_row (row, claim)
@@ -594,14 +604,11 @@ rs_recover(rs_claim *claim)
 		report_cancelled(claim->rows);
 		return RS_PROGRESS_TRANSIENT;
 	}
-	/* If a migration is the cause, notice it before further handlers run in vain. */
-	if (was_settling && error.kind == RS_FAILED)
-		claim->worker->next_reload = claim->worker->next_columns = 0;
 	/* If the session was lost, keep the row: a new session can lock its keys again. */
 	if (is_connected && was_settling && claim->settling != NULL && claim->settling->is_lost)
 		fail_lost_row(claim, claim->settling);
-	else if (is_finished &&
-			 (error.kind != RS_FAILED || (claim->one_transaction && claim->is_batch)))
+	else if (is_finished && (error.kind != RS_FAILED || has_met_migration ||
+							 (claim->one_transaction && claim->is_batch)))
 	{
 		claim->worker->counts[RS_COUNT_TRANSIENT]++;
 		repeat_settlements(claim, error.kind);

@@ -225,8 +225,11 @@ extend(void *arg, rs_slot **slots, int count)
 {
 	const sender *me = arg;
 
-	if (!extend_together(me->worker, slots, count))
-		(void) rs_recover_session(me->worker, 0);
+	if (extend_together(me->worker, slots, count))
+		return;
+	if (me->worker->handle->error.kind != RS_TRANSIENT)
+		rs_report_failed_extension(me->worker, &me->worker->handle->error);
+	(void) rs_recover_session(me->worker, 0);
 }
 
 /* --------------------------------------------------------------- settling */

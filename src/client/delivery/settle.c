@@ -101,13 +101,13 @@ run_with_reason(const rs_row *row, rs_binding *with, rs_operation operation)
  * In that case, the delivery's own handler has deleted or finished the row.
  */
 static bool
-is_visible_to_others(rs_binding with)
+is_visible_to_others(const ruststream *handle, rs_binding with)
 {
 	int last = rs_count_statements(&with, RS_OP_UNSETTLED) - 1;
 	rs_error ignored;
 	bool found;
 
-	with.session = rs_session_open(with.session->driver, with.session->url, true, &ignored);
+	with.session = rs_session_open(handle, true, &ignored);
 	found = with.session != NULL && rs_run_one(&with, RS_OP_UNSETTLED, last, NULL) &&
 			with.session->found > 0;
 	rs_session_close(with.session);
@@ -149,8 +149,8 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 		return rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
 						"Check whether a trigger prevents deleting or updating the row.",
 						"the settlement of row %s changed nothing", row->delivery.id);
-	row->is_lost =
-		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));
+	row->is_lost = is_lease || (row->keys[0] != NULL && transactional &&
+								!is_visible_to_others(row->worker->handle, *with));
 	if (!row->is_lost && row->keys[0] != NULL)
 	{
 		/* A new task has the id, or the handler has changed its row's key or attempt. */
@@ -273,6 +273,16 @@ static bool
 may_log(const ruststream_worker *worker)
 {
 	return rs_may_log(worker->log_limit, &worker->handle->notices);
+}
+
+void
+rs_report_failed_extension(const ruststream_worker *worker, const rs_error *error)
+{
+	if (may_log(worker))
+		rs_notice(
+			&worker->handle->notices,
+			"subscription \"%s\": a lease could not be extended, so its task may run twice: %s",
+			worker->name, rs_format_error(error).text);
 }
 
 /* Report one line for a batch whose rows have failed together. */

@@ -60,7 +60,7 @@ read_clock(rs_watch *watch, int64_t *now)
 	if (!done)
 	{
 		rs_session_close(watch->own);
-		watch->own = rs_session_open(driver, &watch->handle->url, true, &watch->error);
+		watch->own = rs_session_open(watch->handle, true, &watch->error);
 		done = watch->own != NULL && driver->now(watch->own, now);
 	}
 	pthread_mutex_lock(&watch->mutex);
@@ -124,6 +124,9 @@ extend_lease(rs_watch *watch, rs_row *row)
 		row->announced = watch->own->driver->format_time(end, true);
 	}
 	done = done && write_token(watch, row, is_unclear);
+	/* On SQLite, a handler's own transaction causes transient failures. */
+	if (!done && watch->error.kind != RS_TRANSIENT)
+		watch->failed_extension = watch->error;
 	if (watch->generation != generation || row->next_extension == 0)
 		return;
 	if (!done)
@@ -359,11 +362,18 @@ rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend
 	return wake_and_unlock(watch, time);
 }
 
-/* Stop extending all leases.  The claim's rows may be freed afterwards. */
+/*
+ * Stop extending all leases.  The claim's rows may be freed afterwards.  If an extension has
+ * failed, set *failed_extension, because the thread must not call the application's listener.
+ */
 void
-rs_unwatch_leases(rs_watch *watch)
+rs_unwatch_leases(rs_watch *watch, rs_error *failed_extension)
 {
 	pthread_mutex_lock(&watch->mutex);
+	failed_extension->code = RUSTSTREAM_OK;
+	if (watch->failed_extension.code != RUSTSTREAM_OK)
+		*failed_extension = watch->failed_extension;
+	watch->failed_extension.code = RUSTSTREAM_OK;
 	watch->generation++;
 	watch->claim = NULL;
 	watch->extend = NULL;

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * worker.c
- *	  A worker: load its subscription, deliver, wait, and report its counters and its state.
+ *	  A worker: load its subscription, deliver, and wait.
  *
  *-------------------------------------------------------------------------
  */
@@ -11,10 +11,8 @@
 #include <fcntl.h>
 #include <unistd.h>
 
-/* The intervals of the periodic work that ruststream_worker lists. */
+/* The interval at which a worker checks for migrations, unless its database reports them. */
 #define COLUMNS_INTERVAL (5 * RS_SECOND)
-#define FLUSH_INTERVAL RS_SECOND
-#define HEARTBEAT_INTERVAL (5 * RS_SECOND)
 
 /* ---------------------------------------------------------------- loading */
 
@@ -62,7 +60,8 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
  * Check every few seconds for the migrations after which a claim still succeeds.  Without the
  * column for outcomes, no task could end.  If a DATETIME of MySQL has become a TIMESTAMP, or back,
  * our statements would be off by the server's offset from UTC.  And an SQL handler should not start
- * if it would fail at a later statement, because it may not be transactional.
+ * if it would fail at a later statement, because it may not be transactional.  Nor should any
+ * handler if its task could not be settled.
  */
 static bool
 still_fits_schema(ruststream_worker *worker)
@@ -78,7 +77,7 @@ still_fits_schema(ruststream_worker *worker)
 			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
 					 sizeof(current.table.is_zoned)) == 0;
 	rs_arena_free(&current.arena);
-	return is_same &&
+	return is_same && rs_check_settlements(session, &worker->plan) &&
 		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));
 }
 
@@ -91,7 +90,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 
 	if (worker->is_loaded && rs_same_settings(plan, &previous) && still_fits_schema(worker))
 		return true;
-	if (!rs_bind_subscription(session, plan))
+	if (!rs_bind_subscription(session, plan) || !rs_check_settlements(session, plan))
 		return false;
 	/* The rows of running requests must be settled in the queue from which they came. */
 	if (worker->slots.count > 0 &&
@@ -155,121 +154,6 @@ load(ruststream_worker *worker)
 		return false;
 	return !rs_is_http(worker->program) ||
 		   rs_check_requests(&worker->plan.subscription, &handle->error);
-}
-
-/* -------------------------------------------------------------- reporting */
-
-/* Run apply in a transaction, and preserve the handle's error.  Callers retry later on failure. */
-static bool
-report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
-{
-	ruststream *handle = worker->handle;
-	rs_error kept = handle->error;
-	bool done = handle->session != NULL && rs_transact(handle->session, 1, apply, worker);
-
-	handle->error = kept;
-	return done;
-}
-
-static void
-flush_counts(ruststream_worker *worker)
-{
-	static const int64_t none[RS_COUNTERS];
-
-	if (memcmp(worker->counts, none, sizeof(none)) != 0 && report(worker, rs_write_counts))
-	{
-		memset(worker->counts, 0, sizeof(worker->counts));
-		worker->recent_count = 0;
-	}
-}
-
-/* Write the worker's state.  A new worker deletes those that have not reported for an hour. */
-static bool
-write_state(rs_session *session, void *arg)
-{
-	ruststream_worker *worker = arg;
-	rs_binding with = rs_binding_of(session, &worker->plan);
-	const rs_value *now = &with.value[RS_PARAM_NOW];
-	rs_value state = rs_text("running");
-	rs_value explanation = RS_VALUE_NULL;
-
-	if (worker->problem[0] != '\0')
-	{
-		state = rs_text("broken");
-		explanation = rs_text(worker->problem);
-	}
-	if (!rs_bind_until(&with, -3600 * RS_SECOND))
-		return false;
-	if (!rs_query(
-			session, NULL,
-			"UPDATE ruststream_worker SET seen_at = ?, state = ?, explanation = ?, task = NULL"
-			" WHERE id = ?",
-			RS_VALUES(*now, state, explanation, rs_text(worker->id))))
-		return false;
-	if (session->found > 0)
-		return true;
-	if (!rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
-				  &with.value[RS_PARAM_UNTIL], 1))
-		return false;
-	return rs_query(
-		session, NULL,
-		"INSERT INTO ruststream_worker"
-		" (started_at, seen_at, state, explanation, subscription, id)"
-		" VALUES (?, ?, ?, ?, ?, ?)",
-		RS_VALUES(*now, *now, state, explanation, rs_text(worker->name), rs_text(worker->id)));
-}
-
-static bool
-unregister(rs_session *session, void *arg)
-{
-	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE id = ?",
-					RS_VALUES(rs_text(((ruststream_worker *) arg)->id)));
-}
-
-/* Write the counters once per second, and report every few seconds that the worker is running. */
-static void
-report_if_due(ruststream_worker *worker, ruststream_work_mode how)
-{
-	int64_t now = rs_monotonic();
-
-	if (now >= worker->next_flush)
-	{
-		flush_counts(worker);
-		rs_log_omitted(worker->log_limit, &worker->handle->notices);
-		worker->next_flush = now + FLUSH_INTERVAL;
-	}
-	if (atomic_exchange(&worker->watch.has_reported, false))
-		worker->next_heartbeat = 0;
-	if (how == RUSTSTREAM_FOREVER && now >= worker->next_heartbeat)
-	{
-		if (report(worker, write_state))
-		{
-			worker->is_registered = true;
-			/* The row of a broken worker already decides the state. */
-			if (worker->problem[0] == '\0')
-				rs_refresh_state(worker->handle->session, worker->name);
-		}
-		worker->next_heartbeat = now + HEARTBEAT_INTERVAL;
-	}
-}
-
-/* Set the worker's state to running, or to broken by the handle's error.  Report changes now. */
-static void
-set_state(ruststream_worker *worker, bool is_broken)
-{
-	const rs_error *error = &worker->handle->error;
-	char problem[sizeof(worker->problem)] = "";
-
-	if (is_broken)
-		(void) snprintf(problem, sizeof(problem), "%.240s", error->message);
-	rs_make_utf8(problem);
-	if (strcmp(problem, worker->problem) == 0)
-		return;
-	if (is_broken)
-		rs_notice(&worker->handle->notices, "subscription \"%s\": %s", worker->name,
-				  rs_format_error(error).text);
-	memcpy(worker->problem, problem, sizeof(problem));
-	worker->next_heartbeat = 0;
 }
 
 /* ---------------------------------------------------- opening and closing */
@@ -371,9 +255,7 @@ ruststream_worker_close(ruststream_worker *worker)
 {
 	if (worker == NULL || rs_in_handler(worker->handle))
 		return;
-	flush_counts(worker);
-	if (worker->is_registered)
-		(void) report(worker, unregister);
+	rs_report_exit(worker);
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->slots.connections);
 	rs_forget_skipped(&worker->skipped);
@@ -500,6 +382,8 @@ deliver_with_pauses(ruststream_worker *worker)
 static bool
 reload_if_due(ruststream_worker *worker, int64_t now)
 {
+	if (worker->is_loaded)
+		(void) rs_notice_migration(worker);
 	/* Reload a schedule before each claim, so that no run starts after it was paused. */
 	if (worker->is_loaded && now < worker->next_reload &&
 		worker->plan.subscription.schedule == NULL)
@@ -573,13 +457,13 @@ refill(ruststream_worker *worker)
 {
 	rs_progress progress;
 
-	report_if_due(worker, worker->drains ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER);
+	rs_report_if_due(worker, worker->drains ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER);
 	if (atomic_load(&worker->stops) || rs_request_limit(worker) == 0)
 		return RS_RELOAD_INTERVAL;
 	progress = step(worker, 0);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		return 0;
-	set_state(worker, progress == RS_PROGRESS_BROKEN);
+	rs_set_state(worker, progress == RS_PROGRESS_BROKEN);
 	if (progress == RS_PROGRESS_DELIVERED)
 		return 0;
 	return idle_time(worker, progress);
@@ -596,7 +480,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 		progress = step(worker, 0);
 	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
 	rs_finish_requests(worker, NULL);
-	report_if_due(worker, RUSTSTREAM_DRAIN);
+	rs_report_if_due(worker, RUSTSTREAM_DRAIN);
 	if (delivered != NULL)
 		*delivered = progress == RS_PROGRESS_DELIVERED;
 	return rs_leave(worker->handle, NULL, progress != RS_PROGRESS_BROKEN);
@@ -613,7 +497,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_work_mode how)
 	worker->drains = how == RUSTSTREAM_DRAIN;
 	if (worker->drains)
 		rs_forget_skipped(&worker->skipped);
-	report_if_due(worker, how);
+	rs_report_if_due(worker, how);
 	while (!atomic_load(&worker->stops))
 	{
 		bool is_idle;
@@ -626,8 +510,8 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_work_mode how)
 		if (is_idle && how == RUSTSTREAM_DRAIN)
 			break;
 		if (progress != RS_PROGRESS_TRANSIENT)
-			set_state(worker, progress == RS_PROGRESS_BROKEN);
-		report_if_due(worker, how);
+			rs_set_state(worker, progress == RS_PROGRESS_BROKEN);
+		rs_report_if_due(worker, how);
 		if (is_idle || progress == RS_PROGRESS_SKIPPED)
 		{
 			int64_t began = rs_monotonic();
@@ -645,7 +529,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_work_mode how)
 	if (worker->drains)
 		rs_prune_all(worker);
 	worker->drains = false;
-	flush_counts(worker);
+	rs_flush_counts(worker);
 	return rs_leave(worker->handle, NULL,
 					how == RUSTSTREAM_FOREVER || progress != RS_PROGRESS_BROKEN);
 }

@@ -128,9 +128,23 @@ bool
 rs_connect(ruststream *handle)
 {
 	rs_session_close(handle->session);
-	handle->session =
-		rs_session_open(handle->driver, &handle->url, handle->is_brief, &handle->error);
+	handle->session = rs_session_open(handle, handle->is_brief, &handle->error);
 	return handle->session != NULL;
+}
+
+ruststream_code
+ruststream_on_connect(ruststream *handle, ruststream_connect_callback callback, void *arg)
+{
+	/* The worker's thread reads the callback without a lock. */
+	if (handle->driver == NULL || handle->worker != NULL)
+		return rs_leave(
+			handle, NULL,
+			rs_error_set(
+				&handle->error, RUSTSTREAM_MISUSE, "",
+				"Call ruststream_on_connect between ruststream_open and ruststream_worker_open.",
+				"the handle is not open, or already has a worker"));
+	handle->preparer = (rs_preparer){callback, arg};
+	return rs_leave(handle, NULL, rs_connect(handle));
 }
 
 static bool

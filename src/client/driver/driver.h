@@ -126,11 +126,19 @@ typedef enum rs_undone
 	RS_UNDONE_PARTLY   /* it could not roll back a table, such as one of MyISAM */
 } rs_undone;
 
+/* The application's function that prepares each connection.  It may be NULL. */
+typedef struct rs_preparer
+{
+	ruststream_connect_callback callback;
+	void *arg;
+} rs_preparer;
+
 /* The first part of each driver's session structure. */
 typedef struct rs_session
 {
 	const struct rs_driver *driver;
 	const rs_url *url;
+	rs_preparer preparer;
 	void *native;    /* the connection of the database's client library */
 	rs_error *error; /* belongs to the caller of rs_session_open */
 
@@ -144,6 +152,7 @@ typedef struct rs_session
 	const rs_skip_list *skipped;
 	rs_rows passed;   /* candidates already tried, which the next search also skips */
 	bool reads_ahead; /* the search finds candidates for the next claims too */
+	bool only_looks;  /* SQLite: it finds one candidate in any form, outside of a transaction */
 
 	bool pauses;         /* SQLite: a worker is delivering, and must leave room for other writers */
 	bool in_handler;     /* a handler is running */
@@ -235,6 +244,8 @@ typedef struct rs_driver
 	bool (*execute)(rs_session *session, void **prepared, rs_sql sql, const rs_value *values,
 					int count, rs_rows *rows);
 	void (*drop)(void *prepared);
+	/* Fail unless the database can prepare a statement now. */
+	bool (*check_prepares)(rs_session *session, const char *text);
 
 	/* Read the database's running clock, in microseconds since 1970 UTC. */
 	bool (*now)(rs_session *session, int64_t *now);
@@ -319,6 +330,9 @@ typedef struct rs_driver
 
 	/* Return true if another session has committed since the last call.  May be NULL. */
 	bool (*has_new_commits)(rs_session *session);
+	/* The same for a change of the schema.  Keep the session's error.  NULL if the database cannot
+	 * tell. */
+	bool (*has_new_schema)(rs_session *session);
 
 	/*
 	 * scripts[0] creates version 1 of our tables, and scripts[n] upgrades version n.  NULL ends the
@@ -337,9 +351,11 @@ extern const rs_driver rs_mysql_driver;
 
 /* -------------------------------------------------------------- session.c */
 
-/* Open a session that reports its errors in *error.  Return NULL on failure. */
-extern rs_session *rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief,
-								   rs_error *error);
+/* Open a session to a handle's database, which reports its errors in *error.  NULL: it has failed.
+ */
+extern rs_session *rs_session_open(const ruststream *handle, bool is_brief, rs_error *error);
+/* Let the application prepare a new or reset connection.  Drivers call this. */
+extern bool rs_prepare_connection(rs_session *session);
 extern void rs_session_close(rs_session *session); /* NULL is allowed */
 /*
  * Fail unless the session's server accepts writes.  A failure closes the session and sets *session
@@ -372,6 +388,12 @@ extern bool rs_find_argument(rs_session *session, const char *name, size_t lengt
 							 rs_argument *argument);
 /* Fail unless the plan's deliveries have a value for this parameter of its SQL handler. */
 extern bool rs_check_parameter(rs_session *session, const struct rs_plan *plan, rs_token parameter);
+/*
+ * Return the text of a stored time for programs and for JSON, which on SQLite is that of RFC 3339.
+ * text may be NULL.  The caller checks the arena for failure.
+ */
+extern const char *rs_time_for_programs(const rs_session *session, rs_arena *arena,
+										const char *text);
 /* Count a row of the running statement's result, and append a copy unless rows is NULL. */
 extern bool rs_receive_row(rs_session *session, rs_rows *rows, const rs_value *values, int count);
 /* Fail if an allocation in the arena has failed. */
@@ -415,7 +437,8 @@ typedef struct rs_plan
 	rs_form form;
 	rs_rows columns;                   /* as rs_driver.read_structure returns them */
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
-	bool payload_is_bytes;             /* its column stores bytes, not text */
+	bool has_replaced_column; /* SQLite: our index for claims tests another column for NULL */
+	bool payload_is_bytes;    /* its column stores bytes, not text */
 
 	/* The subscription (check_subscription.c). */
 	const char *group;
@@ -451,6 +474,8 @@ extern const rs_command *rs_bind(rs_binding *with, rs_operation operation, int i
 /* Execute such a statement, and keep it prepared.  rows may be NULL. */
 extern bool rs_execute_command(rs_session *session, rs_rows *rows, const rs_command *command,
 							   const rs_value *values);
+/* Fail unless the database can prepare the first statement of an operation. */
+extern bool rs_check_operation(rs_binding *with, rs_operation operation);
 /* Execute one statement of an operation, or all of them.  rows may be NULL. */
 extern bool rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows);
 extern bool rs_run(rs_binding *with, rs_operation operation, rs_rows *rows);
@@ -467,6 +492,7 @@ struct ruststream
 	bool starts_broken;  /* a worker opens even if its subscription cannot work yet */
 	rs_error error;      /* shared with the session */
 	rs_listener notices;
+	rs_preparer preparer;
 	ruststream_notice_callback trace;
 	void *trace_arg;
 	ruststream_worker *worker; /* at most one */

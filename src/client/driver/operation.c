@@ -108,6 +108,15 @@ rs_execute_command(rs_session *session, rs_rows *rows, const rs_command *command
 }
 
 bool
+rs_check_operation(rs_binding *with, rs_operation operation)
+{
+	rs_value unused[RS_MAX_PARAMETERS];
+	const rs_command *command = rs_bind(with, operation, 0, unused);
+
+	return command != NULL && with->session->driver->check_prepares(with->session, command->text);
+}
+
+bool
 rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows)
 {
 	rs_value values[RS_MAX_PARAMETERS];

@@ -39,8 +39,10 @@ check_parameter(const rs_driver *driver, const char *name, const char *value, rs
 }
 
 rs_session *
-rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief, rs_error *error)
+rs_session_open(const ruststream *handle, bool is_brief, rs_error *error)
 {
+	const rs_driver *driver = handle->driver;
+	const rs_url *url = &handle->url;
 	rs_session *session;
 
 	assert(driver->session_size >= sizeof(rs_session));
@@ -55,7 +57,8 @@ rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief, rs_er
 		(void) rs_out_of_memory(error);
 		return NULL;
 	}
-	*session = (rs_session){.driver = driver, .url = url, .error = error};
+	*session =
+		(rs_session){.driver = driver, .url = url, .preparer = handle->preparer, .error = error};
 	if (driver->open(session, is_brief))
 		return session;
 	if (error->code != RUSTSTREAM_MISUSE && error->code != RUSTSTREAM_NO_MEMORY)
@@ -63,6 +66,18 @@ rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief, rs_er
 					 url->display, error->message);
 	rs_session_close(session);
 	return NULL;
+}
+
+bool
+rs_prepare_connection(rs_session *session)
+{
+	const rs_preparer *preparer = &session->preparer;
+
+	if (preparer->callback == NULL || preparer->callback(preparer->arg, session->native))
+		return true;
+	return rs_raise(session, RUSTSTREAM_UNAVAILABLE, "",
+					"Check the callback of ruststream_on_connect.",
+					"the application could not prepare the connection");
 }
 
 void
@@ -229,6 +244,19 @@ rs_check_memory(rs_session *session, const rs_arena *arena)
 	if (!arena->is_exhausted)
 		return true;
 	return rs_out_of_memory(session->error);
+}
+
+const char *
+rs_time_for_programs(const rs_session *session, rs_arena *arena, const char *text)
+{
+	char formatted[RS_TIME_SIZE];
+	int64_t time;
+
+	if (session->driver->dialect != RS_DIALECT_SQLITE || text == NULL ||
+		!rs_time_parse(text, strlen(text), &time))
+		return text;
+	rs_time_format(time, formatted);
+	return rs_copy(arena, formatted);
 }
 
 bool

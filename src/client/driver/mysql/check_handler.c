@@ -169,23 +169,12 @@ check_call(rs_session *base, rs_arena *arena, const char *text)
 	return !rs_mysql_refuses_call(code);
 }
 
-static bool
-check_prepares(rs_session *base, const char *text)
-{
-	void *prepared = NULL;
-
-	if (!rs_mysql_prepare(base, &prepared, text))
-		return rs_mysql_of(base)->code == ER_UNSUPPORTED_PS;
-	rs_mysql_drop(prepared);
-	return true;
-}
-
 /* Check statement number n of those with placeholders.  The session has the handler's settings. */
 bool
 rs_mysql_check_statement(rs_session *base, rs_arena *arena, const rs_mysql_statements *statements,
 						 int n)
 {
-	if (n == 0 && !check_prepares(base, statements->text[n]))
+	if (n == 0 && !rs_mysql_check_prepares(base, statements->text[n]))
 		return false;
 	return !rs_mysql_is_call(statements->text[n]) || check_call(base, arena, statements->text[n]);
 }

@@ -137,7 +137,7 @@ rs_mysql_open(rs_session *base, bool is_brief)
 		return rs_refuse(base, "Use MariaDB 10.6 or later, or MySQL 8.0.1 or later.",
 						 "the server is %s %.60s, which cannot skip locked rows",
 						 session->product->name, mysql_get_server_info(session->db));
-	if (!rs_mysql_first_settings(base))
+	if (!rs_prepare_connection(base) || !rs_mysql_first_settings(base))
 		return false;
 	if (!is_brief)
 		return true;

@@ -262,6 +262,7 @@ const rs_driver rs_mysql_driver = {
 	.rollback_to = rs_mysql_rollback_to,
 	.execute = rs_mysql_execute_in_zone,
 	.drop = rs_mysql_drop,
+	.check_prepares = rs_mysql_check_prepares,
 	.now = rs_mysql_now,
 	.format_time = rs_mysql_format_time,
 	.to_local_time = rs_mysql_to_local_time,

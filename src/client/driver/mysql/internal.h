@@ -98,7 +98,7 @@ extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
 extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
-extern bool rs_mysql_prepare(rs_session *base, void **prepared, const char *text);
+extern bool rs_mysql_check_prepares(rs_session *base, const char *text);
 extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text,
 							 const rs_value *values, int count, rs_rows *rows);
 extern void rs_mysql_drop(void *prepared);

@@ -175,7 +175,7 @@ rs_mysql_reset(rs_session *base)
 	rs_forget_statements(base);
 	session->is_used = false;
 	session->own_commits = 0;
-	is_same = rs_mysql_read(base, session->find_defaults, &found) &&
+	is_same = rs_prepare_connection(base) && rs_mysql_read(base, session->find_defaults, &found) &&
 			  strcmp(found.row[0][0].text, session->defaults) == 0;
 	rs_arena_free(&arena);
 	return is_same && use_autocommit(base) && rs_mysql_set_up(base);

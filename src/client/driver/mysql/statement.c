@@ -229,8 +229,8 @@ drop_failed(void **prepared)
 }
 
 /* Prepare a text, unless *prepared is set. */
-bool
-rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
+static bool
+prepare(rs_session *base, void **prepared, const char *text)
 {
 	if (!check_usable(base))
 		return false;
@@ -241,6 +241,18 @@ rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
 		return true;
 	(void) rs_mysql_fail(base, *prepared);
 	return drop_failed(prepared);
+}
+
+/* Accept a statement that the server can run only as text. */
+bool
+rs_mysql_check_prepares(rs_session *base, const char *text)
+{
+	void *prepared = NULL;
+
+	if (!prepare(base, &prepared, text))
+		return rs_mysql_of(base)->code == ER_UNSUPPORTED_PS;
+	rs_mysql_drop(prepared);
+	return true;
 }
 
 /* Execute a prepared statement.  The caller reads its results. */
@@ -414,7 +426,7 @@ rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_v
 	{
 		unsigned code;
 
-		if (rs_mysql_prepare(base, prepared, text) && start(base, *prepared, values, count))
+		if (prepare(base, prepared, text) && start(base, *prepared, values, count))
 			break;
 		code = rs_mysql_of(base)->code;
 		if (tries == 2 || (code != ER_NEED_REPREPARE && code != ER_UNKNOWN_STMT_HANDLER))

@@ -292,6 +292,8 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 {
 	bool leases = with->plan->form == RS_FORM_LEASE && !with->plan->table.coalescing;
 
+	if (with->session->only_looks)
+		return rs_sqlite_check_file_if_due(with->session) && rs_run(with, RS_OP_CANDIDATES, rows);
 	do
 	{
 		if (!leases)

@@ -50,6 +50,22 @@ authorize(void *arg, int action, const char *first, const char *second, const ch
 	return SQLITE_OK;
 }
 
+/*
+ * After some errors, SQLite rolls our transaction back.  If a callback goes on, each of its writes
+ * would commit separately, so refuse these commits.  rs_sqlite_check_writes then fails the handler.
+ */
+static int
+refuses_commit(void *arg)
+{
+	return ((const rs_session *) arg)->forbids_commit;
+}
+
+static void
+note_rollback(void *arg)
+{
+	((rs_sqlite_session *) arg)->has_rolled_back = true;
+}
+
 /* Return the flags of sqlite3_open_v2 for the URL's parameter "mode". */
 static int
 flags_of_mode(const char *mode)
@@ -89,6 +105,14 @@ open_session(rs_session *base, bool is_brief)
 	rs_sqlite_register_waits(base);
 	(void) sqlite3_set_authorizer(db, authorize, base);
 	(void) sqlite3_db_config(db, SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys, (int *) NULL);
+	/* Otherwise, a renamed column in double quotes would silently become a string. */
+	rs_sqlite_of(base)->has_dqs = strcmp(rs_url_parameter(base->url, "dqs", "off"), "on") == 0;
+	(void) sqlite3_db_config(db, SQLITE_DBCONFIG_DQS_DML, (int) rs_sqlite_of(base)->has_dqs,
+							 (int *) NULL);
+	(void) sqlite3_commit_hook(db, refuses_commit, base);
+	(void) sqlite3_rollback_hook(db, note_rollback, base);
+	if (!rs_prepare_connection(base))
+		return false;
 	/* This reads the start of the file, so it fails if the file is not a database. */
 	return run_script(base, "SELECT 1 FROM sqlite_schema LIMIT 1");
 }
@@ -119,6 +143,26 @@ check_file(rs_session *base)
 	return rs_fail_as(base, RS_LOST);
 }
 
+/* Check the file only a few times per second, because a check costs 5% of a delivery's time. */
+bool
+rs_sqlite_check_file_if_due(rs_session *base)
+{
+	return rs_monotonic() < rs_sqlite_of(base)->next_file_check || check_file(base);
+}
+
+/* A failure to read the version counts as no change, because the next statement reports it. */
+static bool
+has_new_schema(rs_session *base)
+{
+	rs_error error = *base->error;
+	int64_t before = rs_sqlite_of(base)->schema_version;
+
+	if (rs_execute(base, NULL, "PRAGMA schema_version", NULL, 0))
+		rs_sqlite_of(base)->schema_version = base->number;
+	*base->error = error;
+	return rs_sqlite_of(base)->schema_version != before;
+}
+
 /* Return true if another connection has committed.  data_version ignores our own commits. */
 static bool
 has_new_commits(rs_session *base)
@@ -144,14 +188,13 @@ begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 	const char *text = "BEGIN";
 
 	assert(purpose == RS_FOR_US || table != NULL);
-	/* Check the file only a few times per second, because a check costs 5% of a delivery's time. */
-	if (purpose == RS_FOR_US && rs_monotonic() >= rs_sqlite_of(base)->next_file_check &&
-		!check_file(base))
+	if (purpose == RS_FOR_US && !rs_sqlite_check_file_if_due(base))
 		return false;
 	if (purpose != RS_FOR_US && table->mode == RS_MODE_EXCLUSIVE)
 		text = "BEGIN EXCLUSIVE";
 	else if (purpose != RS_FOR_DELIVERY || table->mode == RS_MODE_IMMEDIATE)
 		text = "BEGIN IMMEDIATE";
+	rs_sqlite_of(base)->has_rolled_back = false;
 	return rs_execute(base, NULL, text, NULL, 0);
 }
 
@@ -191,13 +234,23 @@ now(rs_session *base, int64_t *result)
 	return true;
 }
 
+/*
+ * Write "YYYY-MM-DD HH:MM:SS[.ffffff]", which compares correctly with SQLite's own times.  We count
+ * milliseconds like SQLite, but write six digits, because ORMs look for their own text of a time.
+ * A token keeps the form of RFC 3339, because the crate compares its text.
+ */
 static rs_time_text
 format_time(int64_t time, bool is_token)
 {
 	rs_time_text result = {""};
+	char *offset;
 
-	(void) is_token;
 	rs_time_format(time, result.text);
+	if (is_token)
+		return result;
+	result.text[strlen("YYYY-MM-DD")] = ' ';
+	offset = result.text + strlen(result.text) - strlen("+00:00");
+	strcpy(offset, strchr(result.text, '.') != NULL ? "000" : "");
 	return result;
 }
 
@@ -287,8 +340,10 @@ const rs_driver rs_sqlite_driver = {
 	.session_size = sizeof(rs_sqlite_session),
 	.url_rules = {{"mode", .words = "ro rw rwc"},
 				  {"busy_timeout", .most = INT_MAX},
-				  {"foreign_keys", .words = "on off"}},
-	.url_hint = "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS and foreign_keys=on|off.",
+				  {"foreign_keys", .words = "on off"},
+				  {"dqs", .words = "on off"}},
+	.url_hint = "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS, foreign_keys=on|off and "
+				"dqs=on|off.",
 	.open = open_session,
 	.close = close_session,
 	.begin = begin,
@@ -296,6 +351,7 @@ const rs_driver rs_sqlite_driver = {
 	.rollback = rollback,
 	.execute = rs_sqlite_execute,
 	.drop = rs_sqlite_drop,
+	.check_prepares = rs_sqlite_check_prepares,
 	.now = now,
 	.format_time = format_time,
 	.search = rs_sqlite_search,
@@ -313,6 +369,7 @@ const rs_driver rs_sqlite_driver = {
 	.left_open = left_open,
 	.interrupt = interrupt,
 	.has_new_commits = has_new_commits,
+	.has_new_schema = has_new_schema,
 	.scripts = (const char *const[]){rs_schema_sql, NULL},
 	.install = install,
 	.find_version = find_version,

@@ -140,8 +140,8 @@ check_statements(rs_session *base, const char *handler)
 	{
 		sqlite3_stmt *statement;
 
-		if (sqlite3_prepare_v2(base->native, handler, -1, &statement, &handler) != SQLITE_OK)
-			return !is_empty || rs_sqlite_fail(base);
+		if (!rs_sqlite_prepare(base, &handler, &statement))
+			return !is_empty;
 		is_empty &= statement == NULL;
 		done = bind_arguments(base, statement, none);
 		(void) sqlite3_finalize(statement);
@@ -174,9 +174,8 @@ prepare_next(rs_sqlite_session *session, const char *handler)
 	if (all == NULL)
 		return rs_out_of_memory(session->base.error);
 	session->statements = all;
-	if (sqlite3_prepare_v3(session->base.native, rest, -1, SQLITE_PREPARE_PERSISTENT,
-						   &all[session->statement_count], &rest) != SQLITE_OK)
-		return rs_sqlite_fail(&session->base);
+	if (!rs_sqlite_prepare(&session->base, &rest, &all[session->statement_count]))
+		return false;
 	session->statement_count++;
 	session->prepared_length = (size_t) (rest - handler);
 	return true;
@@ -198,12 +197,32 @@ run_statement(rs_session *base, sqlite3_stmt *statement, const rs_value *argumen
 	return done;
 }
 
+/*
+ * Decide what to blame for the ordinary error of a statement that was prepared earlier.  SQLite
+ * prepares it again after a migration, but does not say whether that or its execution has failed.
+ * So prepare it once more.  If that fails, its error is the same, but may have a hint.
+ */
+static rs_blame
+find_blame(rs_session *base, sqlite3_stmt *statement)
+{
+	if (strcmp(base->error->state, "SQLITE_ERROR") != 0)
+		return RS_BLAME_TASK;
+	if (!rs_sqlite_check_prepares(base, sqlite3_sql(statement)))
+		return RS_BLAME_HANDLER;
+	/* Another migration may already have repaired it. */
+	if (base->driver->has_new_schema(base))
+		return RS_BLAME_UNCLEAR;
+	return RS_BLAME_TASK;
+}
+
 /* Execute the handler's statements, and prepare each one at its first use. */
 bool
 rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 					   rs_answer *answer)
 {
 	rs_sqlite_session *session = rs_sqlite_of(base);
+	rs_blame blame = RS_BLAME_HANDLER;
+	int finished = 0; /* statements that are not empty */
 	bool done = true;
 
 	session->answer = answer;
@@ -215,10 +234,18 @@ rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *ar
 				break;
 			done = prepare_next(session, handler);
 		}
-		if (done && session->statements[n] != NULL)
-			done = run_statement(base, session->statements[n], arguments);
+		if (!done || session->statements[n] == NULL)
+			continue;
+		done = run_statement(base, session->statements[n], arguments);
+		if (done)
+			finished++;
+		else
+			blame = find_blame(base, session->statements[n]);
 	}
 	session->answer = NULL;
+	/* A later statement may depend on the effects of earlier ones, so its error is the task's. */
+	if (!done && finished == 0)
+		base->blame = blame;
 	return done;
 }
 
@@ -228,9 +255,11 @@ rs_sqlite_check_writes(rs_session *base)
 	int unresolved = 0;
 	int unused = 0;
 
-	if (sqlite3_get_autocommit(base->native) != 0)
+	/* A savepoint may have begun another transaction since. */
+	if (rs_sqlite_of(base)->has_rolled_back)
 		return rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_AUTH",
-						"A handler must not end its delivery's transaction.",
+						"Let the handler fail after an error that rolls the transaction back, such "
+						"as that of INSERT OR ROLLBACK.",
 						"the handler has ended its delivery's transaction");
 	(void) sqlite3_db_status(base->native, SQLITE_DBSTATUS_DEFERRED_FKS, &unresolved, &unused, 0);
 	if (unresolved == 0)

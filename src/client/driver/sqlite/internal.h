@@ -28,7 +28,10 @@ typedef struct rs_sqlite_session
 	int64_t writes_since; /* when a worker asked for the write lock; 0: it has not */
 	int64_t next_file_check;
 	int64_t data_version;
-	bool denied_setting; /* the authorizer has refused a PRAGMA */
+	int64_t schema_version;
+	bool has_dqs;         /* an unknown name in double quotes is a string */
+	bool has_rolled_back; /* SQLite has rolled back since we began a transaction */
+	bool denied_setting;  /* the authorizer has refused a PRAGMA */
 
 	/* An SQL handler: the statements that have run, the length of their text, and its answer. */
 	sqlite3_stmt **statements;
@@ -49,7 +52,12 @@ typedef struct rs_sqlite_session
 
 #define rs_sqlite_of(base) ((rs_sqlite_session *) (base))
 
+/* driver.c */
+extern bool rs_sqlite_check_file_if_due(rs_session *base);
+
 /* statement.c */
+extern bool rs_sqlite_prepare(rs_session *base, const char **text, sqlite3_stmt **statement);
+extern bool rs_sqlite_check_prepares(rs_session *base, const char *text);
 extern bool rs_sqlite_check_failure(rs_session *base);
 extern bool rs_sqlite_execute(rs_session *base, void **prepared, rs_sql sql, const rs_value *values,
 							  int count, rs_rows *rows);

@@ -1,8 +1,8 @@
 -- The tables that `ruststream install` creates in SQLite, in one transaction.
 --
 -- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
--- does.  Times are text in UTC: YYYY-MM-DDTHH:MM:SS[.fff]+00:00.  Flags are 0 and 1, and delays are
--- milliseconds.
+-- does.  Times are text in UTC: YYYY-MM-DD HH:MM:SS[.ffffff].  Only a lease has the form of RFC 3339.  Flags are 0
+-- and 1, and delays are milliseconds.
 
 CREATE TABLE ruststream_version (
 	version INTEGER NOT NULL
@@ -181,5 +181,5 @@ FROM ruststream_subscription AS s
 	LEFT JOIN (
 		SELECT subscription, count(*) AS workers, max(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
-		WHERE seen_at >= strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '-30 seconds')
+		WHERE seen_at >= datetime('now', '-30 seconds')
 		GROUP BY subscription) AS w ON w.subscription = s.name;

@@ -64,6 +64,55 @@ rs_sqlite_check_failure(rs_session *base)
 
 /* ------------------------------------------------------------- statements */
 
+/* Return true if a statement could be prepared if unknown names in double quotes were strings. */
+static bool
+needs_dqs(rs_session *base, const char *text)
+{
+	sqlite3_stmt *statement = NULL;
+	int code;
+
+	if (rs_sqlite_of(base)->has_dqs)
+		return false;
+	(void) sqlite3_db_config(base->native, SQLITE_DBCONFIG_DQS_DML, 1, (int *) NULL);
+	code = sqlite3_prepare_v2(base->native, text, -1, &statement, NULL);
+	(void) sqlite3_finalize(statement);
+	(void) sqlite3_db_config(base->native, SQLITE_DBCONFIG_DQS_DML, 0, (int *) NULL);
+	return code == SQLITE_OK;
+}
+
+/* Prepare the first statement of a text, and advance *text past it.  An empty one is NULL. */
+bool
+rs_sqlite_prepare(rs_session *base, const char **text, sqlite3_stmt **statement)
+{
+	const char *rest;
+	int code =
+		sqlite3_prepare_v3(base->native, *text, -1, SQLITE_PREPARE_PERSISTENT, statement, &rest);
+
+	if (code == SQLITE_OK)
+	{
+		*text = rest;
+		return true;
+	}
+	(void) rs_sqlite_fail(base);
+	if (code == SQLITE_ERROR && needs_dqs(base, *text))
+		(void) snprintf(
+			base->error->hint, sizeof(base->error->hint),
+			"Correct the name in double quotes, or put a string in single quotes. If an old "
+			"trigger or view has a string in double quotes, add dqs=on to the URL.");
+	return false;
+}
+
+bool
+rs_sqlite_check_prepares(rs_session *base, const char *text)
+{
+	sqlite3_stmt *statement;
+
+	if (!rs_sqlite_prepare(base, &text, &statement))
+		return false;
+	(void) sqlite3_finalize(statement);
+	return true;
+}
+
 /* Bind parameter number n.  The value must exist until the bindings are cleared. */
 bool
 rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value)
@@ -135,10 +184,8 @@ rs_sqlite_execute(rs_session *base, void **prepared, rs_sql sql, const rs_value 
 	sqlite3_stmt *statement = *prepared;
 	bool done = true;
 
-	if (statement == NULL &&
-		sqlite3_prepare_v3(base->native, sql.text, -1, SQLITE_PREPARE_PERSISTENT, &statement,
-						   NULL) != SQLITE_OK)
-		return rs_sqlite_fail(base);
+	if (statement == NULL && !rs_sqlite_prepare(base, &sql.text, &statement))
+		return false;
 	*prepared = statement;
 	for (int i = 0; i < count && done; i++)
 		done = rs_sqlite_bind(base, statement, i + 1, &values[i]);

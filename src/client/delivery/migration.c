@@ -1,0 +1,68 @@
+/*-------------------------------------------------------------------------
+ *
+ * migration.c
+ *	  Notice a migration that happens between a claim and its settlement, and wait for its end.
+ *
+ * A worker checks its statements before it claims (worker.c).  But with leases and advisory locks,
+ * the claim has committed, so a migration can rename the queue while the task is running.  The
+ * worker cannot even hand that task back.  If it gave up, the task would lose an attempt, and a
+ * program would run again.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <poll.h>
+
+#define RETRY_MS 100
+
+/*
+ * Return true if the database reports a change of its schema since the last call.  The worker then
+ * checks its subscription before the next claim.
+ */
+bool
+rs_notice_migration(ruststream_worker *worker)
+{
+	rs_session *session = worker->handle->session;
+
+	if (session->driver->has_new_schema == NULL || !session->driver->has_new_schema(session))
+		return false;
+	worker->next_reload = worker->next_columns = 0;
+	return true;
+}
+
+/* Return true if a migration may have caused the ordinary error of a settlement.  Keep that error.
+ */
+bool
+rs_has_met_migration(ruststream_worker *worker)
+{
+	ruststream *handle = worker->handle;
+	rs_error error = handle->error;
+	bool has_met =
+		rs_notice_migration(worker) || !rs_check_settlements(handle->session, &worker->plan);
+
+	handle->error = error;
+	return has_met;
+}
+
+/*
+ * Wait a moment after the ordinary error of a settlement, and return true, if a migration may have
+ * caused that error.  The worker is broken meanwhile.  All waits between two claims last at most as
+ * long as a lease, because other workers may take the tasks after that.
+ */
+bool
+rs_await_migration(ruststream_worker *worker)
+{
+	if (worker->migration_deadline == 0)
+		worker->migration_deadline = rs_monotonic() + worker->plan.lease;
+	if (rs_monotonic() >= worker->migration_deadline || atomic_load(&worker->interrupts) ||
+		!rs_has_met_migration(worker))
+		return false;
+	if (worker->is_registered)
+	{
+		rs_set_state(worker, /* is_broken */ true);
+		rs_report_if_due(worker, RUSTSTREAM_FOREVER);
+	}
+	(void) poll(NULL, 0, RETRY_MS);
+	return true;
+}

@@ -1,0 +1,144 @@
+/*-------------------------------------------------------------------------
+ *
+ * report.c
+ *	  Write a worker's counters, its heartbeat and its state.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* The intervals of the periodic work that ruststream_worker lists. */
+#define FLUSH_INTERVAL RS_SECOND
+#define INSPECTION_INTERVAL (5 * RS_SECOND)
+
+/*
+ * A worker counts as gone after 30 seconds without a heartbeat, so one heartbeat may fail.  More of
+ * them would do harm on SQLite, where each commit can make a transaction of the application fail.
+ */
+#define HEARTBEAT_INTERVAL (10 * RS_SECOND)
+
+/* Run apply in a transaction, and preserve the handle's error.  Callers retry later on failure. */
+static bool
+report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
+{
+	ruststream *handle = worker->handle;
+	rs_error kept = handle->error;
+	bool done = handle->session != NULL && rs_transact(handle->session, 1, apply, worker);
+
+	handle->error = kept;
+	return done;
+}
+
+void
+rs_flush_counts(ruststream_worker *worker)
+{
+	static const int64_t none[RS_COUNTERS];
+
+	if (memcmp(worker->counts, none, sizeof(none)) != 0 && report(worker, rs_write_counts))
+	{
+		memset(worker->counts, 0, sizeof(worker->counts));
+		worker->recent_count = 0;
+	}
+}
+
+/* Write the worker's state.  A new worker deletes those that have not reported for an hour. */
+static bool
+write_state(rs_session *session, void *arg)
+{
+	ruststream_worker *worker = arg;
+	rs_binding with = rs_binding_of(session, &worker->plan);
+	const rs_value *now = &with.value[RS_PARAM_NOW];
+	rs_value state = rs_text("running");
+	rs_value explanation = RS_VALUE_NULL;
+
+	if (worker->problem[0] != '\0')
+	{
+		state = rs_text("broken");
+		explanation = rs_text(worker->problem);
+	}
+	if (!rs_bind_until(&with, -3600 * RS_SECOND))
+		return false;
+	if (!rs_query(
+			session, NULL,
+			"UPDATE ruststream_worker SET seen_at = ?, state = ?, explanation = ?, task = NULL"
+			" WHERE id = ?",
+			RS_VALUES(*now, state, explanation, rs_text(worker->id))))
+		return false;
+	if (session->found > 0)
+		return true;
+	if (!rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
+				  &with.value[RS_PARAM_UNTIL], 1))
+		return false;
+	return rs_query(
+		session, NULL,
+		"INSERT INTO ruststream_worker"
+		" (started_at, seen_at, state, explanation, subscription, id)"
+		" VALUES (?, ?, ?, ?, ?, ?)",
+		RS_VALUES(*now, *now, state, explanation, rs_text(worker->name), rs_text(worker->id)));
+}
+
+static bool
+unregister(rs_session *session, void *arg)
+{
+	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE id = ?",
+					RS_VALUES(rs_text(((ruststream_worker *) arg)->id)));
+}
+
+/* Write the counters once per second, and report every few seconds that the worker is running. */
+void
+rs_report_if_due(ruststream_worker *worker, ruststream_work_mode how)
+{
+	int64_t now = rs_monotonic();
+
+	if (now >= worker->next_flush)
+	{
+		rs_flush_counts(worker);
+		rs_log_omitted(worker->log_limit, &worker->handle->notices);
+		worker->next_flush = now + FLUSH_INTERVAL;
+	}
+	if (atomic_exchange(&worker->watch.has_reported, false))
+		worker->next_heartbeat = 0;
+	if (how == RUSTSTREAM_FOREVER && now >= worker->next_heartbeat)
+	{
+		bool is_written = report(worker, write_state);
+
+		worker->is_registered |= is_written;
+		worker->next_heartbeat = now + (is_written ? HEARTBEAT_INTERVAL : HEARTBEAT_INTERVAL / 2);
+		worker->next_inspection = now;
+	}
+	/* The row of a broken worker already decides the state. */
+	if (how == RUSTSTREAM_FOREVER && now >= worker->next_inspection && worker->is_registered &&
+		worker->problem[0] == '\0' && worker->handle->session != NULL)
+	{
+		rs_refresh_state(worker->handle->session, worker->name);
+		worker->next_inspection = now + INSPECTION_INTERVAL;
+	}
+}
+
+/* Set the worker's state to running, or to broken by the handle's error.  Report changes now. */
+void
+rs_set_state(ruststream_worker *worker, bool is_broken)
+{
+	const rs_error *error = &worker->handle->error;
+	char problem[sizeof(worker->problem)] = "";
+
+	if (is_broken)
+		(void) snprintf(problem, sizeof(problem), "%.240s", error->message);
+	rs_make_utf8(problem);
+	if (strcmp(problem, worker->problem) == 0)
+		return;
+	if (is_broken)
+		rs_notice(&worker->handle->notices, "subscription \"%s\": %s", worker->name,
+				  rs_format_error(error).text);
+	memcpy(worker->problem, problem, sizeof(problem));
+	worker->next_heartbeat = 0;
+}
+
+/* Write the last counters, and remove the worker from ruststream_worker. */
+void
+rs_report_exit(ruststream_worker *worker)
+{
+	rs_flush_counts(worker);
+	if (worker->is_registered)
+		(void) report(worker, unregister);
+}
