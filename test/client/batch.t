@@ -372,10 +372,10 @@ sub busy
 my %SQL = (
 	sqlite =>
 	  "INSERT INTO noted (payload) SELECT json_extract(value, '\$.payload') || ' ' || json_extract(value, '\$.attempt')"
-	  . ' FROM json_each(:payload) WHERE :id IS NULL AND :attempt IS NULL; %s',
+	  . ' FROM json_each(:payload); %s',
 	mariadb =>
 	  "INSERT INTO noted (payload) SELECT CONCAT(job.payload, ' ', job.attempt) FROM JSON_TABLE(:payload, '\$[*]' COLUMNS"
-	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job WHERE :id IS NULL AND :attempt IS NULL; %s"
+	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job; %s"
 );
 # For each engine, a statement that answers retry_after and a statement that fails.
 my %SAY = (

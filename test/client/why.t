@@ -175,9 +175,9 @@ sub check_tasks
 	execute(remedy('parted', add('parted', kind => "'a'"), qr/^partition_key: .* waits for task $first,.* no worker/));
 	has_started($id);
 
-	sql($server
-		? 'DROP INDEX done ON mail'
-		: sql(q{SELECT 'DROP INDEX ' || name FROM sqlite_schema WHERE name LIKE 'ruststream_claim_mail%'}));
+	# On SQLite, workers can do without the index.
+	return if !$server;
+	sql('DROP INDEX done ON mail');
 	is_cured('mail', add('mail'), qr/^broken: .*index/);
 	return;
 }

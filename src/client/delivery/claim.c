@@ -70,7 +70,8 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 		worker->slow_searches = 0;
 	else if (worker->slow_searches < SLOW_SEARCHES)
 		worker->slow_searches++;
-	if (done && !session->only_looks)
+	/* If a look has found a row, the claim that follows is the step. */
+	if (done && (!session->only_looks || found->count == 0))
 		trace_claim(worker, found->count - before);
 	return done;
 }

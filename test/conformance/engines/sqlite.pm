@@ -150,7 +150,7 @@ sub tick
 {
 	return $HANDLER =~ s/:payload/'$_[1]'/gr =~ s/VALUES \('\w+'/VALUES (strftime('%Y', :payload) - strftime('%Y')/r;
 }
-sub new_year { return "$_[1]-01-01T00:00:00+00:00"; }
+sub new_year { return "$_[1]-01-01 00:00:00"; }
 
 # Return a value as a literal.  Times are given in seconds from now.
 sub value
