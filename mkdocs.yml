@@ -73,6 +73,7 @@ nav:
       - Differences between the editions: docs/editions/editions.md
   - SQLite and MySQL:
       - SQLite and MySQL: docs/editions/client.md
+      - SQLite: docs/editions/sqlite.md
       - MySQL and MariaDB: docs/editions/mysql.md
       - Client reference: docs/editions/client-reference.md
   - Operations:
