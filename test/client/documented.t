@@ -1,11 +1,13 @@
 # The examples of the README, and of the client's guides and reference, on each engine.
-# second_job.t runs the reference's trigger, order.t its columns, and http.t its webhooks.
+# second_job.t runs the reference's trigger, order.t its columns, programs.t its script, and http.t its webhooks.
+# orms.t runs the Python in the guide for SQLite.
 use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use File::Temp qw(tempdir);
+use POSIX qw(strftime);
 use Test::More;
 
 my $REFERENCE = 'editions/client-reference.md';
@@ -51,6 +53,102 @@ sub follow_guide
 	return $shell;
 }
 
+# Return the output of a shell's commands, and die if they fail.
+sub output_of
+{
+	my ($shell, $commands) = @_;
+	my ($status, $output) = $shell->($commands);
+
+	die "$commands: $output" if $status != 0;
+	return $output =~ s/\n\z//r;
+}
+
+# Return a function that formats a Unix time as a literal, in a zone that is some hours ahead of UTC.
+sub form
+{
+	my ($format, $hours) = @_;
+	return sub { strftime("'$format'", gmtime($_[0] + 3600 * ($hours // 0))) };
+}
+
+# Check that the latest run of a guide's schedule deletes only the rows that expired before it.  Each of the forms gives
+# a row that expires a second before the run, one that expires with it, and one that expires a second later.
+sub cleans_up
+{
+	my ($shell, $name, $table, $what, @forms) = @_;
+	my ($run, $left);
+	my $latest = sub { time() - (time() - 3 * 3600) % 86400 };
+
+	# Repeat the check if the clock passes 03:00 meanwhile.
+	do
+	{
+		$run = $latest->();
+		my $id = 0;
+		my $rows = join ', ', map {
+			my $form = $_;
+			map { '(' . $id++ . ', ' . $form->($run + $_) . ')' } -1, 0, 1
+		} @forms;
+		my $time = form('%F %T')->($run);
+
+		output_of($shell, <<"SHELL");
+\$sql "DELETE FROM $table; INSERT INTO $table VALUES $rows;
+	UPDATE ruststream_schedule SET run_at = $time, due = $time WHERE name = '$name'"
+ruststream work \$url $name --drain
+SHELL
+		$left = output_of($shell, qq{\$sql "SELECT id FROM $table ORDER BY id"});
+	} until $run == $latest->();
+	return is($left, join("\n", grep { $_ % 3 } 0 .. 3 * @forms - 1), $what);
+}
+
+sub follow_sqlite_guide
+{
+	my $shell = follow_guide('sqlite');
+
+	is( output_of($shell, '$sql "SELECT recipient FROM sent ORDER BY 1; SELECT message FROM ruststream_failure"'),
+		"ada\@example.org\nbob\@example.org\ncy\@example.org\nno address",
+		'sqlite.md: each task has its effect once');
+	cleans_up(
+		$shell,
+		'cleanup',
+		'session',
+		'sqlite.md: the schedule reads each form of a time',
+		(map { form($_) } '%F %T', '%F %T.000000', '%FT%TZ', '%FT%T.000+00:00'),
+		form('%FT%T+09:00', 9),
+		form('%F %T-08:00', -8),
+		sub { "julianday($_[0], 'unixepoch')" });
+	cleans_up($shell, 'seconds', 'token', '.. the second one reads Unix times', sub { $_[0] });
+	cleans_up($shell, 'milliseconds', 'cache', '.. and the third one milliseconds', sub { $_[0] * 1000 });
+	is(output_of($shell, <<'SHELL'), 2, '.. the first one keeps valid Unix times');
+$sql "DELETE FROM session; INSERT INTO session (expires) VALUES (unixepoch() + 3600), (unixepoch() * 1000 + 3600000);
+	UPDATE ruststream_schedule SET run_at = '2020-01-01 03:00:00', due = '2020-01-01 03:00:00'"
+ruststream work $url cleanup --drain 2>/dev/null
+$sql "SELECT count(*) FROM session"
+SHELL
+	return;
+}
+
+sub follow_mysql_guide
+{
+	my ($server) = @_;
+	my $shell = follow_guide('mysql', $server);
+	my %zones = ('+00:00' => 0, '+09:00' => 9, '-08:00' => -8);
+	my $in_utc = documented('editions/mysql.md', qr/`(CONVERT_TZ.*?)`/);
+
+	is( output_of($shell, '$sql "SELECT address FROM sent ORDER BY 1"'),
+		"ada\@example.org\nbob\@example.org\ncy\@example.org",
+		'mysql.md: each task has its effect once');
+	output_of($shell,
+		qq{ruststream subscribe \$url utc --schedule '0 3 * * *' --handler "DELETE FROM session WHERE expires < $in_utc"}
+	);
+	for my $zone (sort keys %zones)
+	{
+		$server->sql("SET GLOBAL time_zone = '$zone'");
+		cleans_up($shell, 'cleanup', 'session', "mysql.md: the schedule at $zone", form('%F %T', $zones{$zone}));
+		cleans_up($shell, 'utc', 'session', '.. and its variant for UTC', form('%F %T'));
+	}
+	$server->sql('SET GLOBAL time_zone = DEFAULT');
+	return;
+}
+
 on_each_engine
 {
 	my ($url, $sql, $server) = @_;
@@ -62,16 +160,17 @@ on_each_engine
 		"the README's commands deliver a task");
 
 	my $shell = follow_guide('client', $server);
-	follow_guide('mysql', $server) if $server;
-
-	# The reference's commands.  Its workers would not end, so http.t and schedule.t test the deliveries.
-	$shell->('ruststream create-queue $url outbox --form lease; $sql "CREATE TABLE session (expires DATETIME)"');
-	for my $name (qw(webhook cleanup))
-	{
-		my $command = documented($REFERENCE, qr/^(ruststream subscribe sqlite:app.db $name .*?[^\\])$/ms);
-		my ($status, $output) = $shell->($command =~ s/sqlite:app.db/\$url/r);
-		is($status, 0, "the reference subscribes $name") or diag($output);
-	}
+	is(output_of($shell, 'cat reports.txt'), '{}', 'client.md: the program gets its payload once');
+	is(output_of($shell, '$sql "SELECT outcome FROM email ORDER BY id"'),
+		"completed\ncancelled", '.. cancel ends its task');
+	is(output_of($shell, <<'SHELL'), "1\n2", '.. and the attached table keeps its rows, and delivers only new ones');
+$sql "INSERT INTO orders (id, invoiced_at) VALUES (1, NULL), (2, '2020-01-01 00:00:00')"
+ruststream subscribe $url invoice orders --exec 'echo $RUSTSTREAM_ID >>invoices' 2>/dev/null
+ruststream work $url invoice --drain 2>/dev/null
+cat invoices
+$sql "SELECT COUNT(invoiced_at) FROM orders"
+SHELL
+	$server ? follow_mysql_guide($server) : follow_sqlite_guide();
 
 	like((run('publish', $url, 'hooks'))[2], qr/hint: Run create-queue/, 'the hint for a missing queue');
 	if ($server)
@@ -97,7 +196,26 @@ on_each_engine
 		return pack 'H*', $sql->('SELECT HEX(value) FROM sent; DELETE FROM sent');
 	};
 	my $batch = documented($REFERENCE, $server ? qr/^(INSERT .* JSON_TABLE.*)/m : qr/^(INSERT .* json_each.*)/m);
-	is($deliver->(7, $batch, qw(--batch-size 2 --transactional off)), 7, "the reference's batch handler");
+	my @options = split ' ', documented($REFERENCE, qr/`(--batch-size 100 --transactional .*?)`/);
+	must('create-queue', $url, qw(bytes --payload-type), $server ? 'LONGBLOB' : 'BLOB');
+	must('subscribe', $url, qw(batch bytes --handler), $batch, @options);
+	$sql->("INSERT INTO bytes (payload) VALUES (x'37'), (x'FF'), (x'C3A9225C')");
+	must('work', $url, qw(batch --drain));
+	is($sql->("SELECT COALESCE(HEX(value), 'NULL') FROM sent ORDER BY 1; DELETE FROM sent"),
+		"37\nC3A9225C", "the reference's batch handler stores each text, and no NULL");
+	is($sql->('SELECT outcome FROM bytes ORDER BY id'),
+		"completed\ndead\ncompleted", '.. and a payload that is not UTF-8 stays as a dead task');
+
+	must('subscribe', $url, qw(batch bytes --batch-size 2 --exec cat));
+	$sql->(q{INSERT INTO bytes (id, headers, payload) VALUES (17, '{"trace":"a"}', '...')});
+	my $line = documented($REFERENCE, qr/^(\{"id".*)/m);
+	# MySQL adds spaces to stored JSON.
+	like((run('work', $url, qw(batch --drain)))[2] =~ s/": /":/gr,
+		qr/\Q$line\E$/m, "a batch's program gets the reference's line");
+
+	must('publish', $url, qw(bytes 1), split ' ', documented($REFERENCE, qr/`publish (--run-at .*?)`/));
+	like($sql->('SELECT retry_after FROM bytes WHERE id > 17'), qr/^2030-01-31 11:00:00/, '--run-at converts to UTC');
+	must('unsubscribe', $url, 'batch');
 
 	my $text = "\xc3\xa9\xf0\x9f\x98\x80";
 	my $payload = qq({"to": "ada", "items": [4], "a-b": {"c": "$text"}, "none": null, "word": "null"});
