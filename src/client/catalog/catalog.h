@@ -17,7 +17,7 @@
 /* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
 #define RS_MYSQL_CLOCK                                                                             \
 	"(UTC_TIMESTAMP(6) + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) MICROSECOND)"
-#define RS_SQLITE_CLOCK "(strftime('%Y-%m-%d %H:%M:%f', 'now'))"
+#define RS_SQLITE_CLOCK "(strftime('%Y-%m-%d %H:%M:%f000', 'now'))"
 
 /* settings.c: read or write the rows of ruststream_queue and ruststream_subscription. */
 extern bool rs_load_queue(rs_session *session, rs_plan *plan, const char *name);
