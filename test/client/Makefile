@@ -19,4 +19,6 @@ $(BUILD)/%: %.c tap.h $(BUILD)/libruststream.a
 # Redirect the library's allocations to the wrappers in memory_test.c.
 $(BUILD)/memory_test: LIBRARIES += -Wl,--wrap=malloc,--wrap=calloc,--wrap=realloc,--wrap=strdup
 
+$(BUILD)/connect_call: COMPILE += $(if $(filter mysql,$(engines)),-DWITH_MYSQL)
+
 .PHONY: all

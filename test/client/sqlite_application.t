@@ -1,0 +1,265 @@
+# A queue shares its SQLite file with an application, which migrates its tables and has transactions of its own.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use JSON::PP;
+use Test::More;
+
+my $file = url() =~ s/^sqlite://r;
+my $EFFECT = 'INSERT INTO effect (id, attempt) VALUES (:id, :attempt)';
+my $INDEXES = q{SELECT name FROM sqlite_schema WHERE type = 'index' AND tbl_name = 'jobs' AND sql IS NOT NULL};
+my $worker;
+
+sub new_queue
+{
+	new_database();
+	unlink "$file-runs";
+	must('create-queue', url(), 'jobs', @_);
+	return;
+}
+sub subscribe { return must('subscribe', url(), qw(s jobs --poll-interval 20ms --max-attempts 1), @_); }
+sub publish { return sql('INSERT INTO jobs (payload) VALUES (1)'); }
+sub status { return decode_json(must('status', url(), qw(s --json)))->[0]; }
+sub view { return sql("SELECT $_[0] FROM ruststream_status WHERE subscription = 's'"); }
+sub all_end { return wait_for('SELECT count(*) FROM jobs WHERE outcome IS NULL', 0); }
+sub outcomes { return sql('SELECT group_concat(DISTINCT outcome) FROM jobs'); }
+
+sub start_worker { return $worker = start({}, 'work', url()); }
+
+sub stop_worker
+{
+	kill 'TERM', $worker->{pid};
+	finish($worker);
+	undef $worker;
+	return;
+}
+
+# Wait until the command and the view show a state, with explanations that match.
+sub both_show
+{
+	my ($state, $pattern) = @_;
+	my $shown;
+
+	ok( eval {
+			eventually
+			{
+				$shown = view('state') . ': ' . view('explanation');
+				$shown =~ /\A$state: /
+				  && $shown =~ ($pattern // qr/^/)
+				  && $shown eq join ': ',
+				  map { $_ // '' }
+				  @{ status() }{qw(state explanation)}
+			};
+		},
+		"the command and the view show $state") or diag explain $shown, status();
+	return;
+}
+
+# A wait that fails ends only its own subtest.
+sub scenario
+{
+	my ($name, $body) = @_;
+	return subtest $name => sub {
+		eval { $body->(); 1 } or do { fail('it ends'); diag $@ };
+		stop_worker() if $worker;
+	};
+}
+
+for my $options ([], [qw(--form advisory_lock --lock-key key-{id})], ['--partition-key'], [qw(--groups --fifo)])
+{
+	scenario "a migration drops the indexes of a queue (@$options)" => sub {
+		my $insert = grep({ /groups/ } @$options) ? sub { must('publish', url(), qw(jobs 1 --group s)) } : \&publish;
+
+		new_queue(@$options);
+		subscribe('--handler', $EFFECT);
+		start_worker();
+		both_show('running');
+		sql(join ';', map { qq{DROP INDEX "$_"} } split /\n/, sql($INDEXES));
+		$insert->();
+		ok(all_end(), 'the worker delivers');
+		both_show(degraded => qr/CREATE INDEX/);
+		stop_worker();
+
+		$insert->();
+		start_worker();
+		ok(all_end(), '.. also after its restart');
+		both_show(degraded => qr/CREATE INDEX/);
+		is(sql($INDEXES), '', 'it creates no index');
+		is((run('subscribe', url(), qw(s jobs --exec true)))[0], 4, 'subscribe refuses the queue');
+
+		# An explanation may name one index at a time.
+		for (1 .. 5)
+		{
+			my @cures = (status()->{explanation} // '') =~ /(CREATE INDEX .*?)(?:;|\.?\z|\. )/gs or last;
+			sql(join ';', @cures);
+			eventually { index(status()->{explanation} // '', $cures[0]) < 0 };
+		}
+		both_show('running');
+		is(outcomes(), 'completed', 'no task has failed');
+	};
+}
+
+my $PROGRAM = "echo run >>$file-runs";
+my $trigger = sub {
+	return ("CREATE TRIGGER audit AFTER $_[0] ON jobs BEGIN SELECT app_uuid(); END", 'DROP TRIGGER audit',
+		qr/app_uuid/);
+};
+
+# Each case has a name, the options of subscribe, SQL that breaks it, SQL that repairs it, and the explanation.
+for my $case (
+	[
+		"the handler's table is missing",
+		[ '--handler', $EFFECT ],
+		'ALTER TABLE effect RENAME TO away',
+		'ALTER TABLE away RENAME TO effect',
+		qr/no such table.*effect/
+	],
+	[
+		"a column of a batch's handler is missing",
+		[
+			qw(--batch-size 2 --transactional off --handler),
+			q{INSERT INTO effect (attempt) SELECT 1 FROM json_each(:payload)}
+		],
+		'ALTER TABLE effect RENAME attempt TO away',
+		'ALTER TABLE effect RENAME away TO attempt',
+		qr/attempt/
+	],
+	[
+		'a column in double quotes is missing',
+		[ '--handler', qq{DELETE FROM keyed WHERE "payload" IS NOT NULL; $EFFECT} ],
+		'ALTER TABLE keyed RENAME payload TO away',
+		'ALTER TABLE keyed RENAME away TO payload',
+		qr/no such column.*payload/
+	],
+	[ 'no task of a program can end', [ '--exec', $PROGRAM ], $trigger->('UPDATE OF outcome') ],
+	[ 'no task of a program can be delayed', [ '--exec', $PROGRAM ], $trigger->('UPDATE OF retry_after') ],
+	[
+		"the queue's table is missing",
+		[ '--exec', $PROGRAM ],
+		'ALTER TABLE jobs RENAME TO away',
+		'ALTER TABLE away RENAME TO jobs',
+		qr/jobs/
+	])
+{
+	my ($name, $options, $break, $repair, $explanation) = @$case;
+	my $runs = sub { sql('SELECT count(*) FROM effect') + ClientTest::contents("$file-runs") =~ tr/\n// };
+
+	for my $start (qw(before after))
+	{
+		scenario "$name, and the worker has started $start" => sub {
+			new_queue();
+			subscribe(@$options);
+			sql(q{INSERT INTO keyed (id) VALUES (1)});
+			if ($start eq 'before')
+			{
+				start_worker();
+				wait_for('SELECT count(*) FROM ruststream_worker', 1);
+			}
+			sql("BEGIN IMMEDIATE; INSERT INTO jobs (payload) VALUES (1), (2); $break; COMMIT");
+			start_worker() if $start eq 'after';
+			both_show(broken => $explanation);
+			ok(!-e "$file-runs", 'no program has started');
+			sql($repair);
+			all_end();
+			is(outcomes() . ' ' . $runs->(), 'completed 2',
+				'after the repair, each task completes in its only attempt');
+			is(sql('SELECT count(*) FROM keyed'), 1, 'other rows remain');
+			wait_for(q{SELECT state FROM ruststream_status}, 'running');
+		};
+	}
+}
+
+for my $form ([], [qw(--form advisory_lock --lock-key key-{id})])
+{
+	scenario "tables are renamed beside busy workers (@$form)" => sub {
+		new_queue(@$form);
+		# Each task adds its successor, so the workers stay busy.
+		subscribe(qw(--workers 2 --handler), "$EFFECT; INSERT INTO jobs (payload) SELECT 1 FROM keyed");
+		sql('INSERT INTO keyed (id) VALUES (1); INSERT INTO jobs (payload) VALUES (1), (2), (3)');
+		start_worker();
+		for my $table (qw(effect jobs))
+		{
+			my $before = sql('SELECT count(*) FROM effect');
+			wait_for("SELECT count(*) > $before FROM effect", 1);
+			sql("ALTER TABLE $table RENAME TO away");
+			both_show(broken => qr/$table/);
+			sql("ALTER TABLE away RENAME TO $table");
+		}
+		sql('DELETE FROM keyed');
+		all_end();
+		stop_worker();
+		is(outcomes(), 'completed', 'no task is dead');
+		is( sql('SELECT count(*) = count(DISTINCT id), count(*) - (SELECT count(*) FROM jobs), max(attempt) FROM effect'
+			),
+			'1|0|1',
+			'each has one effect, from its first attempt');
+	};
+}
+
+scenario 'a lock key is only a column of integers' => sub {
+	new_queue(qw(--form advisory_lock --lock-key {id}));
+	subscribe('--handler', $EFFECT);
+	publish();
+	must('work', url(), '--drain');
+	is(outcomes(), 'completed', 'the task is delivered');
+};
+
+scenario 'a string in double quotes' => sub {
+	my $old = url() . '?dqs=on';
+
+	new_queue();
+	subscribe('--handler', "SELECT 1; $EFFECT");
+	sql(q{CREATE TRIGGER old AFTER INSERT ON effect BEGIN INSERT INTO keyed (payload) VALUES ("word"); END});
+	publish();
+	run('work', url(), '--drain');
+	like(
+		sql('SELECT message, hint FROM ruststream_failure'),
+		qr/no such column.*word.*\|.*dqs=on/,
+		'it fails in a trigger, with a hint');
+	publish();
+	must('work', $old, '--drain');
+	is(sql('SELECT payload FROM keyed'), 'word', 'dqs=on restores it');
+
+	my @subscribe = (qw(s jobs --handler), 'SELECT "word"');
+	like((run('subscribe', url(), @subscribe))[2], qr/no such column.*hint: .*dqs=on/s, 'subscribe gives the hint too');
+	is((run('subscribe', $old, @subscribe))[0], 0, '.. and accepts the string with dqs=on');
+	is((run('status', url() . '?dqs=maybe'))[0], 2, 'another value is wrong usage');
+};
+
+scenario 'an idle worker' => sub {
+	my %queue = (
+		lease => [],
+		advisory_lock => [qw(--form advisory_lock --lock-key key-{id})],
+		keys => ['--partition-key'],
+		coalescing => ['--partition-key'],
+		fifo => [qw(--groups --fifo)],
+		batches => []);
+	my %options =
+	  (coalescing => [qw(--coalescing --create-index)], batches => [qw(--batch-size 5 --transactional off)]);
+	my $later = q{strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '+1 hour')};
+
+	new_database();
+	for my $name (keys %queue)
+	{
+		my $table = "jobs_$name";
+		my ($key) = map { /partition/ ? 'partition_key' : /fifo/ ? 'group_name' : () } @{ $queue{$name} };
+
+		must('create-queue', url(), $table, @{ $queue{$name} });
+		must('subscribe', url(), $name, $table, '--handler', 'SELECT 1', @{ $options{$name} // [] });
+		# The tasks are too young for pruning, not due, or behind another worker's lease.
+		sql(    "INSERT INTO $table (payload, outcome, processed_at) VALUES (1, 'completed', datetime('now'));"
+			  . "INSERT INTO $table (payload, retry_after) VALUES (1, $later)")
+		  if $name ne 'fifo';
+		sql("INSERT INTO $table (payload, $key, locked_until) VALUES (1, '$name', $later), (1, '$name', NULL)") if $key;
+	}
+	must('subscribe', url(), qw(schedule --schedule @yearly --handler), 'SELECT 1');
+
+	my @names = (sort(keys %queue), 'schedule');
+	open(my $lines, '-|', program('idle_call'), url(), @names) or die "idle_call: $!";
+	is(scalar readline $lines, "$_: 0 0\n", "takes the write lock only for its heartbeat: $_") for @names;
+	ok(close $lines, 'and delivers nothing');
+};
+
+done_testing();
