@@ -165,13 +165,20 @@ is_uncommitted(inquiry *why)
 		"COMMIT");
 }
 
-/* Return the prefix followed by the row's JSON member "name", or "" if that member is missing. */
+/* Return the time in a row's JSON member, or NULL.  --json prints the sentences that it is for. */
 static const char *
-if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
+time_of(inquiry *why, const json_t *row, const char *name)
 {
-	if (text_of(row, name) == NULL)
+	return rs_time_for_programs(why->me->db->session, &why->me->arena, text_of(row, name));
+}
+
+/* Return the prefix followed by the text, or "" if the text is NULL. */
+static const char *
+if_known(inquiry *why, const char *prefix, const char *text)
+{
+	if (text == NULL)
 		return "";
-	return PRINT("%s%s", prefix, text_of(row, name));
+	return PRINT("%s%s", prefix, text);
 }
 
 static bool
@@ -220,11 +227,12 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 		!is_equal(text_of(task, "reason"), text_of(failure, "message")))
 		reason = PRINT(" Reason: %s.", text_of(task, "reason"));
 	if (failure != NULL)
-		error =
-			PRINT(" Last error, at %s: %s.", text_of(failure, "at"), text_of(failure, "message"));
+		error = PRINT(" Last error, at %s: %s.", time_of(why, failure, "at"),
+					  text_of(failure, "message"));
 	(void) answer(why,
 				  PRINT("Task %s %s%s%s.%s%s%s", why->id, verb,
-						if_known(why, " at ", task, "ended"), attempts, reason, error, advice),
+						if_known(why, " at ", time_of(why, task, "ended")), attempts, reason, error,
+						advice),
 				  remedy);
 	json_decref(task);
 	return true;
@@ -484,7 +492,7 @@ is_locked(inquiry *why)
 static bool
 is_leased(inquiry *why)
 {
-	const char *time = text_of(why->task, "lease");
+	const char *time = time_of(why, why->task, "lease");
 
 	if (time == NULL)
 		return false;
@@ -600,7 +608,7 @@ last_failure(inquiry *why)
 
 	if (row == NULL)
 		return NULL;
-	return PRINT(" It failed at %s: %s", text_of(row, "at"), text_of(row, "message"));
+	return PRINT(" It failed at %s: %s", time_of(why, row, "at"), text_of(row, "message"));
 }
 
 static bool
@@ -626,7 +634,7 @@ has_unreadable_time(inquiry *why)
 static bool
 is_not_due(inquiry *why)
 {
-	const char *time = text_of(why->task, "due");
+	const char *time = time_of(why, why->task, "due");
 	const char *failure;
 
 	if (time == NULL)
