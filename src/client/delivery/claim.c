@@ -170,6 +170,23 @@ check_lost_attempt(rs_row *row, bool has_expired)
 	return true;
 }
 
+/*
+ * Begin the transaction that takes rows.  On SQLite, it may have waited for a migration.  Then fail
+ * as transient, so that the worker checks its subscription before any handler starts.
+ */
+static bool
+begin_claim(ruststream_worker *worker, rs_purpose purpose)
+{
+	rs_session *session = worker->handle->session;
+
+	if (!rs_begin(worker, purpose))
+		return false;
+	if (!rs_notice_migration(worker))
+		return true;
+	rs_raise(session, RUSTSTREAM_BUSY, "", NULL, "the database's schema keeps changing");
+	return rs_fail_as(session, RS_TRANSIENT);
+}
+
 /* --------------------------------------------------- row locks and leases */
 
 /* Create the token of a lease that begins now. */
@@ -244,7 +261,7 @@ claim_directly(rs_claim *claim)
 	bool leases = !claim->one_transaction;
 	rs_time_text token = {""};
 
-	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY))
+	if (!begin_claim(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY))
 		return false;
 	if (leases && !rs_make_token(&with, &token))
 		return false;
@@ -476,7 +493,7 @@ take_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *ne
 	if (locked == 0)
 		return done;
 	RS_FAILPOINT("after_lock");
-	done = done && rs_begin(worker, RS_FOR_US);
+	done = done && begin_claim(worker, RS_FOR_US);
 	for (int i = first; done && i < *next; i++)
 	{
 		if (tried[i].is_locked)

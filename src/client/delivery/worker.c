@@ -142,6 +142,9 @@ load(ruststream_worker *worker)
 	/* The next handler must also find the server's current settings after a long wait. */
 	else if (!rs_reset_session(worker))
 		return false;
+	/* A new session reports its first schema as new, so take note of that before the checks. */
+	if (!worker->is_loaded)
+		(void) rs_notice_migration(worker);
 	worker->is_loaded =
 		rs_load_subscription(handle->session, &plan, worker->name) && switch_plan(worker, &plan);
 	rs_arena_free(&plan.arena);
