@@ -113,10 +113,14 @@
 /* NULL and 0 count as the first attempt. */
 #define COUNT_ATTEMPT "{attempt} = min(max(ifnull({attempt}, 1), 1), {last_counted}) + 1"
 
+/* RETURNING turns a REAL without a fraction into an integer, as of SQLite 3.40. */
+#define KEEPING_TYPE(column)                                                                       \
+	"iif(typeof(" column ") = 'real', CAST(" column " AS REAL), " column ")"
+
 /* In RETURNING, "row" must be the name of the table, because its alias is unknown there. */
 #define CLAIMED(row)                                                                               \
 	"{id}, [attempt:{attempt} - 1][!attempt:1], [headers:" row ".{headers}][!headers:NULL],"       \
-	" [payload:" row ".{payload}][!payload:NULL]"
+	" [payload:" KEEPING_TYPE(row ".{payload}") "][!payload:NULL]"
 #define CANDIDATE                                                                                  \
 	"ruststream_row.{id},[advisory_lock: {key},]"                                                  \
 	" [partition_key:ruststream_row.{partition_key}][!partition_key:NULL]"

@@ -125,7 +125,8 @@ static const key_words key_words_of[RS_DIALECT_COUNT] = {
 							   .after_column = "",
 							   .before_text = "E'",
 							   .end = ") COLLATE pg_catalog.\"C\")"},
-	[RS_DIALECT_SQLITE] = {.begin = "(",
+	/* The empty text turns a key that is only a column of integers into text. */
+	[RS_DIALECT_SQLITE] = {.begin = "('' || ",
 						   .between = " || ",
 						   .before_column = "ifnull(ruststream_row.",
 						   .after_column = ", '')",
