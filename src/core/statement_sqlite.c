@@ -161,7 +161,8 @@
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
  * other rows of its partition key.  With coalescing, rows that are newer than the skipped row are
- * not excluded.
+ * not excluded.  Use no join with the skipped ids, because after ANALYZE, SQLite would read the
+ * whole table to build a Bloom filter for it.
  */
 #define NOT_SKIPPED                                                                                \
 	ABOVE_LOWER_BOUND WHERE                                                                        \
@@ -171,8 +172,9 @@
 		"WITH RECURSIVE ruststream_number (n) AS (SELECT 0 UNION ALL"                              \
 		" SELECT n + 1 FROM ruststream_number WHERE ruststream_skipped_id(n + 1) IS NOT NULL)"     \
 		" SELECT ruststream_skipped.{partition_key}"                                               \
-		" FROM ruststream_number CROSS JOIN {table} AS ruststream_skipped"                         \
-		" WHERE ruststream_skipped.{id} = ruststream_skipped_id(ruststream_number.n)"              \
+		" FROM {table} AS ruststream_skipped"                                                      \
+		" WHERE ruststream_skipped.{id} IN (SELECT ruststream_skipped_id(n) FROM "                 \
+		"ruststream_number)"                                                                       \
 		"[coalescing: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                         \
 		"[group: AND ruststream_skipped.{group} = :group]"                                         \
 		"[processed_at: AND ruststream_skipped.{processed_at} IS NULL]"                            \

@@ -213,6 +213,37 @@ test_takes(void)
 	ok(takes(&table, 1) && !takes(&table, 5), "a row that has become due goes first");
 }
 
+/* With statistics, SQLite may read a whole table to build a Bloom filter for a join. */
+static void
+test_statistics(void)
+{
+	rs_table table = {.schema = "main",
+					  .name = "history",
+					  .column = {[RS_ROLE_ID] = "id",
+								 [RS_ROLE_PARTITION_KEY] = "partition",
+								 [RS_ROLE_PROCESSED_AT] = "done",
+								 [RS_ROLE_LOCKED_UNTIL] = "lease"}};
+	char text[12288] = "EXPLAIN QUERY PLAN ";
+	size_t length = strlen(text);
+	sqlite3_stmt *plan = NULL;
+	bool has_filter = false;
+	int steps = 0;
+
+	run("CREATE TABLE history (id INTEGER PRIMARY KEY, partition TEXT, done TEXT, lease TEXT);"
+		"CREATE INDEX tasks ON history (id) WHERE done IS NULL;"
+		"CREATE INDEX leases ON history (lease) WHERE lease IS NOT NULL;"
+		"WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000)"
+		" INSERT INTO history SELECT i, i % 50, iif(i > 10, '2025-01-01', NULL), NULL FROM n;"
+		"ANALYZE history");
+	(void) rs_statement_render(RS_DIALECT_SQLITE, RS_OP_CLAIM_ROW, 0, &table, text + length,
+							   sizeof(text) - length);
+	(void) sqlite3_prepare_v2(db, text, -1, &plan, NULL);
+	for (; sqlite3_step(plan) == SQLITE_ROW; steps++)
+		has_filter |= strstr((const char *) sqlite3_column_text(plan, 3), "BLOOM FILTER") != NULL;
+	(void) sqlite3_finalize(plan);
+	ok(steps > 0 && !has_filter, "after ANALYZE, a claim with partition keys builds no filter");
+}
+
 int
 main(void)
 {
@@ -256,6 +287,7 @@ main(void)
 		}
 	}
 	test_takes();
+	test_statistics();
 	(void) sqlite3_close(db);
 	(void) snprintf(name, sizeof(name), "%d statements of %d tables neither sort nor scan a queue",
 					statements, tables);
