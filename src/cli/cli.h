@@ -5,7 +5,7 @@
  *
  * Its files use only the library's public header, with three exceptions.  The files of
  * session_postgres.h call programs and URLs through client/handler, serve/ reads queues through
- * client/catalog, and work.c checks the server's limit on connections through client/driver.
+ * client/catalog, and work.c uses that too, to check the limits on connections and to start broken.
  *
  *-------------------------------------------------------------------------
  */

@@ -375,8 +375,7 @@ my %SQL = (
 	  . ' FROM json_each(:payload); %s',
 	mariadb =>
 	  "INSERT INTO noted (payload) SELECT CONCAT(job.payload, ' ', job.attempt) FROM JSON_TABLE(:payload, '\$[*]' COLUMNS"
-	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job; %s"
-);
+	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job; %s");
 # For each engine, a statement that answers retry_after and a statement that fails.
 my %SAY = (
 	sqlite => [ 'SELECT ruststream_retry_after(3600)', 'SELECT abs(-9223372036854775808)' ],

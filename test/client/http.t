@@ -165,7 +165,7 @@ sub responses
 		'.. and only 2xx ends a task');
 	# The backoff is about one hour, and max_retry_delay is five.
 	my ($early, $late) =
-	  map { POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + $_ * 3600)) } 4, 5.5;
+	  map { POSIX::strftime($name eq 'postgres' ? '%FT%T+00:00' : '%F %T', gmtime(time + $_ * 3600)) } 4, 5.5;
 	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"),
 		'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
 	is(ask($count_failed) - $failed_before, 8, '.. and count as failures');
@@ -178,7 +178,7 @@ sub responses
 
 	# The backoff after the fourth attempt is max_retry_delay, less a jitter of up to a quarter.
 	ask(q{DELETE FROM jobs; INSERT INTO jobs (id, attempt) VALUES ('soon', 4)});
-	my $earliest = POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + 3.5 * 3600));
+	my $earliest = POSIX::strftime($name eq 'postgres' ? '%FT%T+00:00' : '%F %T', gmtime(time + 3.5 * 3600));
 	$worker = start({}, 'work', $engine->{url}, qw(s --drain), $name eq 'postgres' ? ('--url', $target) : ());
 	answer(receive(), 429, 'Retry-After: 600');
 	finish($worker);

@@ -102,6 +102,46 @@ for my $options ([], [qw(--form advisory_lock --lock-key key-{id})], ['--partiti
 }
 
 my $PROGRAM = "echo run >>$file-runs";
+# Rename the queue while its program runs, and return when the worker waits for the table.
+sub rename_during_program
+{
+	new_queue();
+	unlink "$file-go";
+	subscribe('--exec', "$PROGRAM; until [ -e $file-go ]; do sleep 0.02; done", @_);
+	publish();
+	start_worker();
+	appears("$file-runs");
+	sql('ALTER TABLE jobs RENAME TO away');
+	mkdir "$file-go" or die "mkdir: $!";
+	eventually { view('state') eq 'broken' };
+	rmdir "$file-go";
+	return;
+}
+
+scenario 'a migration outlasts the lease of a program' => sub {
+	rename_during_program(qw(--lease 1s));
+	wait_for(q{SELECT julianday(locked_until, '+2 seconds') < julianday() FROM away}, 1);
+	sql('ALTER TABLE away RENAME TO jobs');
+	all_end();
+	is(outcomes() . ' ' . ClientTest::contents("$file-runs"), "completed run\n", 'its task completes, after one run');
+};
+
+scenario 'a queue is renamed for good during a program' => sub {
+	rename_during_program(qw(--lease 1h));
+	must('unsubscribe', url(), 's');
+	must('create-queue', url(), 'other');
+	must('subscribe', url(), qw(s other --handler), $EFFECT);
+	must('publish', url(), 'other');
+	ok(wait_for('SELECT count(*) FROM effect', 1), 'the worker follows its new subscription');
+};
+
+scenario 'only the worker has dqs=on' => sub {
+	new_queue();
+	must('subscribe', url() . '?dqs=on', qw(s jobs --handler), 'SELECT "text"');
+	$worker = start({}, 'work', url() . '?dqs=on');
+	both_show('running');
+};
+
 my $trigger = sub {
 	return ("CREATE TRIGGER audit AFTER $_[0] ON jobs BEGIN SELECT app_uuid(); END", 'DROP TRIGGER audit',
 		qr/app_uuid/);

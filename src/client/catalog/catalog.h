@@ -30,6 +30,8 @@ extern const char *rs_queue_as_insert(rs_dialect dialect, rs_plan *plan);
 extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);
 /* Return true if two loaded subscriptions and their descriptions are equal. */
 extern bool rs_same_settings(const rs_plan *a, const rs_plan *b);
+/* The same for only the descriptions. */
+extern bool rs_same_queue(const rs_plan *a, const rs_plan *b);
 /* Return true if two bound subscriptions read the same group of an unchanged queue. */
 extern bool rs_same_rows(const rs_plan *a, const rs_plan *b);
 

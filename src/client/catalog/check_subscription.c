@@ -95,7 +95,8 @@ bind_handler(rs_session *session, rs_plan *plan)
 			plan->table.fifo ? "FIFO groups" : "partition keys", plan->table.name);
 	if (from->handler != NULL && rs_is_empty_sql(session->driver->dialect, from->handler))
 		return rs_refuse(session, "Write at least one statement.", "the handler is empty");
-	if (from->handler == NULL || session->driver->check_handler(session, plan))
+	if (from->handler == NULL || plan->trusts_handler ||
+		session->driver->check_handler(session, plan))
 		return true;
 	return refuse_if_lasting(session);
 }

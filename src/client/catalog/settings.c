@@ -171,6 +171,12 @@ are_equal(const setting *list, const rs_plan *a, const rs_plan *b)
 }
 
 bool
+rs_same_queue(const rs_plan *a, const rs_plan *b)
+{
+	return are_equal(of_queue, a, b);
+}
+
+bool
 rs_same_rows(const rs_plan *a, const rs_plan *b)
 {
 	return are_equal(of_queue, a, b) && strcmp(a->table.name, b->table.name) == 0 &&

@@ -472,7 +472,9 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 								.waiting = -1,
 								.running = -1,
 								.dead = -1};
-	rs_plan plan = {0};
+	/* Running workers report on the handler.  Their sessions may have more privileges or functions.
+	 */
+	rs_plan plan = {.trusts_handler = status.workers > 0};
 	bool done;
 
 	status.last_error_at = rs_time_for_programs(session, &plan.arena, row[8].text);

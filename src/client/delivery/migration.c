@@ -45,18 +45,41 @@ rs_has_met_migration(ruststream_worker *worker)
 	return has_met;
 }
 
+/* Return true if a user has deleted the subscription, or has described its queue anew. */
+static bool
+is_superseded(const ruststream_worker *worker)
+{
+	ruststream *handle = worker->handle;
+	rs_error error = handle->error;
+	rs_plan stored = {0};
+	bool result;
+
+	if (rs_load_subscription(handle->session, &stored, worker->name))
+		result = !rs_same_queue(&stored, &worker->plan) ||
+				 strcmp(stored.subscription.queue, worker->plan.subscription.queue) != 0;
+	else
+		result = handle->error.code == RUSTSTREAM_NOT_FOUND;
+	rs_arena_free(&stored.arena);
+	handle->error = error;
+	return result;
+}
+
 /*
  * Wait a moment after the ordinary error of a settlement, and return true, if a migration may have
- * caused that error.  The worker is broken meanwhile.  All waits between two claims last at most as
- * long as a lease, because other workers may take the tasks after that.
+ * caused that error.  The worker is broken meanwhile, so it could deliver nothing else anyway.  If
+ * its lease expires, the token still decides who may settle.  But a drain or a step must return, so
+ * all their waits between two claims last at most as long as a lease.
  */
 bool
 rs_await_migration(ruststream_worker *worker)
 {
+	bool runs_forever = worker->is_registered && !worker->drains && !atomic_load(&worker->stops);
+
 	if (worker->migration_deadline == 0)
 		worker->migration_deadline = rs_monotonic() + worker->plan.lease;
-	if (rs_monotonic() >= worker->migration_deadline || atomic_load(&worker->interrupts) ||
-		!rs_has_met_migration(worker))
+	if (!runs_forever && rs_monotonic() >= worker->migration_deadline)
+		return false;
+	if (atomic_load(&worker->interrupts) || !rs_has_met_migration(worker) || is_superseded(worker))
 		return false;
 	if (worker->is_registered)
 	{

@@ -441,6 +441,7 @@ typedef struct rs_plan
 	bool payload_is_bytes;    /* its column stores bytes, not text */
 
 	/* The subscription (check_subscription.c). */
+	bool trusts_handler; /* set by the caller: do not check an SQL handler */
 	const char *group;
 	rs_policy policy;
 	int64_t lease;                                               /* microseconds; whole seconds */

@@ -124,32 +124,6 @@ close_session(rs_session *base)
 	rs_sqlite_close_keys(base);
 }
 
-/*
- * Do not serve a file that was renamed or removed while it is open.  Publishers would use another
- * file with its name, and the journals of the two files would be mixed up.
- */
-static bool
-check_file(rs_session *base)
-{
-	int has_moved = 0;
-
-	rs_sqlite_of(base)->next_file_check = rs_monotonic() + 100 * RS_MILLISECOND;
-	(void) sqlite3_file_control(base->native, "main", SQLITE_FCNTL_HAS_MOVED, &has_moved);
-	if (has_moved == 0)
-		return true;
-	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "SQLITE_READONLY",
-			 "Stop all programs that use a database before you replace its file.",
-			 "the database's file was renamed or removed");
-	return rs_fail_as(base, RS_LOST);
-}
-
-/* Check the file only a few times per second, because a check costs 5% of a delivery's time. */
-bool
-rs_sqlite_check_file_if_due(rs_session *base)
-{
-	return rs_monotonic() < rs_sqlite_of(base)->next_file_check || check_file(base);
-}
-
 /* A failure to read the version counts as no change, because the next statement reports it. */
 static bool
 has_new_schema(rs_session *base)
@@ -304,7 +278,7 @@ find_version(rs_session *base)
 	static const char exists[] =
 		"SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'ruststream_version'";
 
-	if (!check_file(base) || !rs_query(base, NULL, exists, NULL, 0))
+	if (!rs_sqlite_check_file(base) || !rs_query(base, NULL, exists, NULL, 0))
 		return false;
 	if (base->found == 0)
 		return true;

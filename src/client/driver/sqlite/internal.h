@@ -52,7 +52,8 @@ typedef struct rs_sqlite_session
 
 #define rs_sqlite_of(base) ((rs_sqlite_session *) (base))
 
-/* driver.c */
+/* file.c */
+extern bool rs_sqlite_check_file(rs_session *base);
 extern bool rs_sqlite_check_file_if_due(rs_session *base);
 
 /* statement.c */
