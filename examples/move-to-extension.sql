@@ -20,8 +20,11 @@ BEGIN
     IF to_regclass('ruststream_internal.spare') IS NULL THEN
         RAISE undefined_object USING MESSAGE = 'this database does not have the plain SQL edition of ruststream';
     END IF;
-    -- The owner can replace the edition's functions, so no other role may call them here.
-    IF session_user <> owner OR current_user <> owner THEN
+    -- The owner can replace the edition's functions, so no other role may call them here.  Check the role that has
+    -- logged in too, because those functions could run RESET SESSION AUTHORIZATION.
+    IF session_user <> owner OR current_user <> owner
+        OR (SELECT pg_get_userbyid(usesysid) FROM pg_stat_get_activity(pg_backend_pid())) IS DISTINCT FROM owner
+    THEN
         RAISE insufficient_privilege USING
             MESSAGE = 'only the owner of the plain SQL edition can run this file',
             HINT = format('Log in as %I.', owner);
@@ -122,7 +125,10 @@ BEGIN
         SELECT class, id, 0, 'is tied to an extension'
         FROM saved JOIN dependency AS d USING (class, id) WHERE d.on_class = 'pg_extension'::regclass
         UNION ALL
-        SELECT class, id, 0, 'belongs to another role' FROM saved WHERE NOT pg_has_role(owner, 'USAGE')
+        -- Creating an object can run its owner's code, such as the CHECK of a domain in a constant.  So that role
+        -- must already have our privileges.
+        SELECT class, id, 0, 'belongs to another role'
+        FROM saved WHERE NOT (pg_has_role(owner, 'USAGE') AND pg_has_role(owner, current_user, 'USAGE'))
         UNION ALL
         SELECT c.tableoid, c.oid, 0, 'is a queue of another role'
         FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation

@@ -21,9 +21,9 @@ CREATE TABLE orders (order_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, c
 
 -- With SECURITY DEFINER, the writers of orders need no privilege on the queue.
 CREATE FUNCTION announce_order() RETURNS trigger LANGUAGE plpgsql
-SECURITY DEFINER SET search_path = public, pg_temp AS $$
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    PERFORM ruststream.publish('outbox', to_jsonb(NEW));
+    PERFORM ruststream.publish('public.outbox', to_jsonb(NEW));
     RETURN NULL;
 END $$;
 -- Otherwise any role could forge calls with a trigger on its own table.

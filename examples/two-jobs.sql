@@ -26,11 +26,14 @@ END $$;
 SELECT ruststream.subscribe('mailing', 'order_mail', 'mail');
 
 -- With SECURITY DEFINER, the writers of orders need no privilege on the queue.
-CREATE FUNCTION enqueue_mail() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = public, pg_temp AS $$
+CREATE FUNCTION enqueue_mail() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    INSERT INTO order_mail (payload) VALUES (new.order_id);
+    INSERT INTO public.order_mail (payload) VALUES (new.order_id);
     RETURN NULL;
 END $$;
+-- Otherwise any role could forge tasks with a trigger on its own table.
+REVOKE EXECUTE ON FUNCTION enqueue_mail() FROM PUBLIC;
 
 BEGIN;
 CREATE TRIGGER enqueue_mail AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION enqueue_mail();

@@ -36,7 +36,7 @@ CALL ruststream.drain('keys');
 SELECT told('locks', id) FROM locks ORDER BY id;
 -- With leases, the remedy of the plain edition also renews the due time.
 SELECT q, bool_and(told('locks', id) = replace(replace(told(q::regclass, id), q, 'locks'),
-    ', retry_after = greatest(retry_after, clock_timestamp())', ''))
+    ', retry_after = greatest(retry_after, pg_catalog.clock_timestamp())', ''))
 FROM locks, unnest('{leases,keys}'::text[]) AS q GROUP BY q ORDER BY q;
 
 -- The remedy of a dead task reopens only that task.

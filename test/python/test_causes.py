@@ -80,7 +80,7 @@ def test_tasks_wait_for_a_lock(app, db, url, monitor):
         app.work("--concurrency", "2")
         assert f"a lock that process {pid} holds" in until_status(db, "locked: ")
         assert monitor().startswith("locked: ")
-        answer = "locked", f"SELECT pg_terminate_backend({pid})"
+        answer = "locked", f"SELECT pg_catalog.pg_terminate_backend({pid})"
         db.until(lambda: all(why(db, id) == answer for id in (1, 2, 3)), pause=0.3)
     until_status(db, "external: ")
 

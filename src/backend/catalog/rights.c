@@ -99,8 +99,8 @@ rs_check_superuser(Oid owner, Oid relid)
 			errdetail("Table %s is owned by %s, whose triggers and policies would run as %s%s.",
 					  rs_relation_label(table), of_table, GetUserNameFromId(owner, false),
 					  superuser_arg(owner) ? "" : ", who may SET ROLE to a superuser"),
-			table == relid ? errhint("Unsubscribe if a subscription exists, and subscribe as the "
-									 "table's owner: SET ROLE %s.",
+			table == relid ? errhint("Unsubscribe if a subscription exists. Then log in as the "
+									 "table's owner %s, and subscribe.",
 									 quote_identifier(of_table))
 						   : errhint("Subscribe as a role that cannot become a superuser, or "
 									 "change the partition's owner to the table's owner."));

@@ -27,7 +27,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ARRAY[cause,
 	format('Process %s has locked %s (it is a session%s).', holder, what, ruststream_internal.session_details(holder)),
-	format('SELECT pg_terminate_backend(%s)', holder)];
+	format('SELECT pg_catalog.pg_terminate_backend(%s)', holder)];
 $$;
 
 -- Return true if a session is running handlers, or has claimed rows in its transaction.
@@ -283,8 +283,8 @@ BEGIN
 				format('Process %s still runs the handler of task %s, which was cancelled. '
 					'The remedy interrupts that handler.', w.pid, w.delivery)),
 			-- By the time of the remedy, the session may be running another task.
-			format('SELECT pg_cancel_backend(pid) FROM ruststream.stat_worker WHERE pid = %s AND state = %L',
-				w.pid, w.state)]
+			format('SELECT pg_catalog.pg_cancel_backend(pid) FROM ruststream.stat_worker '
+				'WHERE pid OPERATOR(pg_catalog.=) %s AND state OPERATOR(pg_catalog.=) %L', w.pid, w.state)]
 		FROM ruststream.stat_worker AS w
 		WHERE w.subscription = s.name AND w.state = 'cancelled' AND w.node IS NULL
 			AND (task.processed_at IS NULL OR w.delivery = task.id)
@@ -312,7 +312,7 @@ DECLARE
 	this_row pg_catalog.text := format(' WHERE %I OPERATOR(pg_catalog.=) %L', queue.id_column, task.id);
 	-- Beside an old snapshot, the floor would hide a task that joins a subscription with a due time in the past.
 	new_due pg_catalog.text := CASE WHEN queue.locked_until_column IS NOT NULL AND queue.retry_after_column IS NOT NULL
-		THEN format(', %I = greatest(%1$I, clock_timestamp())', queue.retry_after_column) ELSE '' END;
+		THEN format(', %I = greatest(%1$I, pg_catalog.clock_timestamp())', queue.retry_after_column) ELSE '' END;
 	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
 	failure pg_catalog.text;
 	left_by_work pg_catalog.jsonb;
@@ -425,7 +425,8 @@ BEGIN
 					CASE WHEN s.queue <> 'ruststream.schedule'::regclass
 						THEN ' A delay, a snooze or a retry has set that time.' END)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
-				ELSE change || quote_ident(queue.retry_after_column) || ' = clock_timestamp()' || this_row END];
+				ELSE change || quote_ident(queue.retry_after_column) || ' = pg_catalog.clock_timestamp()' || this_row
+			END];
 	ELSIF key_cause IS NOT NULL THEN
 		RETURN key_cause;
 	ELSIF ruststream_internal.is_delivering(task.ordering_group_holder) THEN

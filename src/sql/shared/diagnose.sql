@@ -197,7 +197,7 @@ SELECT ARRAY[t.cause,
 		-- A worker releases its locks when its task ends.
 		WHEN t.blocker NOT IN (SELECT w.pid FROM ruststream_internal.workers() AS w WHERE w.pid IS NOT NULL)
 			AND t.blocker NOT IN (SELECT unnest(h.session_pids) FROM ruststream_internal.heartbeats() AS h)
-		THEN 'SELECT pg_terminate_backend(' || t.blocker || ')' END]
+		THEN 'SELECT pg_catalog.pg_terminate_backend(' || t.blocker || ')' END]
 FROM ruststream_internal.stalls() AS t
 WHERE t.subscription_id = $1 AND (NOT is_claimed OR t.pid = holder OR id = ANY (t.row_ids))
 LIMIT 1;

@@ -177,7 +177,8 @@ FROM coalesce((
 	WHERE a.attrelid = relation AND a.attname = priority), '0') AS usual
 WHERE priority IS NOT NULL
 UNION ALL
-SELECT 'retry_after', retry_after, 'timestamptz', 'clock_timestamp()', 'now()' WHERE retry_after IS NOT NULL;
+SELECT 'retry_after', retry_after, 'timestamptz', 'pg_catalog.clock_timestamp()', 'pg_catalog.now()'
+WHERE retry_after IS NOT NULL;
 $$;
 
 /*

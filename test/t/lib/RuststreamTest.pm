@@ -18,7 +18,7 @@ use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty work_until
   plain_script poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle
-  age_plain_score need_failpoints);
+  age_plain_score need_failpoints plant_traps);
 
 # Return the top directory of the source tree.
 sub source_dir
@@ -40,6 +40,25 @@ sub age_plain_score
 
 	return "UPDATE ruststream_internal.counter SET since = since - interval '1 min', $times;
 		UPDATE ruststream_internal.memo SET value = value::numeric - 60 WHERE kind = 'resumed';";
+}
+
+# Return the SQL with which the owner of a database hides built-in functions, operators and views for later sessions.
+# Each of these objects raises an error.
+sub plant_traps
+{
+	my ($database) = @_;
+	my $sql = q{CREATE FUNCTION trap() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE 'trapped'; END $$;};
+
+	$sql .= "CREATE FUNCTION public.$_ RETURNS boolean RETURN trap();"
+	  for qw[now() clock_timestamp() current_database() pg_reload_conf() pg_cancel_backend(int)
+	  pg_terminate_backend(int)], 'pg_terminate_backend(int, int)', 'concat(jsonb)';
+	for my $type (qw(name text int))
+	{
+		$sql .= "CREATE FUNCTION trap($type, $type) RETURNS boolean RETURN trap();";
+		$sql .= "CREATE OPERATOR public.$_ (FUNCTION = trap, LEFTARG = $type, RIGHTARG = $type);" for qw(= <>);
+	}
+	return "$sql CREATE VIEW public.pg_stat_activity AS SELECT * FROM pg_catalog.pg_stat_activity WHERE trap();
+		ALTER DATABASE $database SET search_path = public, pg_catalog;";
 }
 
 # Return true in "script/test long" and "script/test release".

@@ -87,7 +87,7 @@ sub test_locked
 	}
 	for my $name (@names)
 	{
-		my $end = qr/process $pid holds .*UPDATE stock.*\|SELECT pg_terminate_backend\($pid\)$/s;
+		my $end = qr/process $pid holds .*UPDATE stock.*\|SELECT pg_catalog\.pg_terminate_backend\($pid\)$/s;
 
 		like(why($name, 1), qr/^locked\|Task 1 is stuck.*$end/, "$edition, $name: why names it too");
 		like(why($name, 2), qr/^locked\|Task 2 is due.*$end/, "$edition, $name: also for the next task");

@@ -201,6 +201,20 @@ is_deeply(
 	[ [ 'CALL p(); SELECT 1', 'Asia/Tokyo', 'true' ], [ $text, 'Asia/Tokyo', 'false' ] ],
 	'jobs keep their text and time zone, and an inactive job is paused');
 
+# The owner of a database sets traps for the jobs of a superuser.
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+for my $database (qw(shop plain))
+{
+	sql(plant_traps($database) . 'CREATE SCHEMA cron; CREATE VIEW cron.job AS SELECT trap()', database => $database);
+	add_job($database, $superuser, "strong $database", 'SELECT 1');
+}
+like(paste('shop', $superuser, $recipe), qr/does not have pg_cron/, "the recipe refuses another role's cron.job");
+is(paste('shop', $superuser, section('shop', $superuser)), '', 'a section calls no planted function or operator');
+like(
+	paste('plain', $superuser, section('plain', $superuser, '--set=plain=on')),
+	qr/belongs to a role that lacks/,
+	"a section does not call a weaker role's plain SQL edition");
+
 $cron->do(qq{ALTER ROLE other RENAME TO "a\\""\nb"});
 $cron->do(q{UPDATE cron.job SET username = ? WHERE username = 'other'}, undef, qq{a\\"\nb});
 my ($grant) = $node->safe_psql('postgres', $recipe) =~ /^-- (GRANT .* TO U&.*)$/m;

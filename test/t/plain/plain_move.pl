@@ -129,11 +129,12 @@ check_move('new_shop');
 
 # --------------------------------------------------------------------- in place
 
-sql('GRANT CREATE ON SCHEMA public TO team; ALTER PROCEDURE hold OWNER TO team', database => 'shop');
-$original = contents('shop');
-
 like(shell($create_extension), qr/HINT: .*Move to the extension/, 'the extension does not replace the edition');
 like(shell($remove_edition =~ s/-U app/-U postgres/r), qr/Log in as app/, "a superuser cannot take the owner's step");
+like(
+	shell($remove_edition =~ s/-U app/-U postgres -c 'SET SESSION AUTHORIZATION app'/r),
+	qr/Log in as app/,
+	'.. not even after SET SESSION AUTHORIZATION');
 
 $node->safe_psql('shop', <<'SQL');
 SET search_path = pg_catalog;
@@ -144,6 +145,7 @@ CREATE POLICY own ON extra.log USING (ruststream.attempt() = 1);
 CREATE MATERIALIZED VIEW extra.stored AS TABLE public.a_total WITH NO DATA;
 CREATE VIEW extra.internal AS SELECT FROM ruststream_internal.memo;
 CREATE VIEW extra.given AS TABLE public.a_total;
+CREATE VIEW extra.of_team AS TABLE public.a_total;
 CREATE TRIGGER instead INSTEAD OF INSERT ON extra.given FOR EACH ROW EXECUTE FUNCTION public.trap();
 CREATE TABLE ruststream.invoice ();
 CREATE TABLE ruststream_internal.note ();
@@ -152,6 +154,7 @@ SET ROLE guest;
 GRANT SELECT ON public.a_total TO team;
 RESET ROLE;
 ALTER VIEW extra.given OWNER TO guest;
+ALTER VIEW extra.of_team OWNER TO team;
 ALTER TABLE public.jobs OWNER TO guest;
 SQL
 my ($detail) = shell($remove_edition) =~ /DETAIL: +(.*)^HINT/ms;
@@ -170,6 +173,7 @@ trigger instead on view extra.given would be dropped with the edition
 trigger trap on table ruststream_internal.subscription was added to the edition
 view extra.given belongs to another role
 view extra.internal uses an internal object, which the extension may lack
+view extra.of_team belongs to another role
 view public.a_total has a privilege that another role has granted
 END
 $node->safe_psql('shop', <<'SQL');
@@ -183,9 +187,9 @@ SET ROLE guest;
 REVOKE SELECT ON a_total FROM team;
 SQL
 
-sql('REVOKE CREATE ON SCHEMA public FROM team', database => 'shop');
+sql('REVOKE CREATE ON SCHEMA public FROM pg_database_owner', database => 'shop');
 like(shell($remove_edition), qr/permission denied for schema public/, 'the move stops if the saved file would fail');
-sql('GRANT CREATE ON SCHEMA public TO team', database => 'shop');
+sql('GRANT CREATE ON SCHEMA public TO pg_database_owner', database => 'shop');
 is_deeply(contents('shop'), $original, 'the refused moves have dropped nothing');
 
 is(shell($remove_edition), 'ok', 'the owner removes the edition');

@@ -79,7 +79,7 @@ answer_locked(RsWhy *why, const RsHolder *holder, const char *what)
 	return answer(why,
 				  psprintf("Process %s has locked %s (it is a session%s).", holder->pid, what,
 						   holder->details),
-				  psprintf("SELECT pg_terminate_backend(%s)", holder->pid));
+				  psprintf("SELECT pg_catalog.pg_terminate_backend(%s)", holder->pid));
 }
 
 static NullableDatum
@@ -592,7 +592,7 @@ is_not_due(RsWhy *why)
 	if (why->relid == rs_objects()->schedule)
 		remedy = psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name));
 	else
-		remedy = set_column(why, RS_ROLE_RETRY_AFTER, "now()");
+		remedy = set_column(why, RS_ROLE_RETRY_AFTER, "pg_catalog.now()");
 	return answer(why,
 				  psprintf("Task %s is not due until %s.%s%s", why->task.id_text,
 						   time_text(why->task.retry_after), note, failure),

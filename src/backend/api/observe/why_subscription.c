@@ -279,7 +279,7 @@ rs_why_has_no_workers(RsWhy *why)
 	if (rs_workers_enabled)
 		return false;
 	return answer(why, "The setting ruststream.workers is off.",
-				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()");
+				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_catalog.pg_reload_conf()");
 }
 
 bool
