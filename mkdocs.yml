@@ -82,6 +82,7 @@ nav:
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md
       - Privileges: docs/operations/privileges.md
+      - Moving a database: docs/operations/moving.md
       - More than one server: docs/operations/more-than-one-server.md
       - Stability and updates: docs/operations/updating.md
       - What ruststream does to the server: docs/operations/footprint.md

@@ -262,6 +262,40 @@ BEGIN
 	END IF;
 END $$;
 
+/*
+ * Move our sequences past the ids that are in use, because logical replication copies no sequence.  A deleted
+ * subscription keeps its id in a memo until sweep() has run.
+ *
+ * Each claim can use a number of a memo, so there are too many for a loop of nextval.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.advance_sequences()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	ids pg_catalog.regclass;
+	used bigint;
+BEGIN
+	FOR ids, used IN VALUES
+		('ruststream_internal.subscription_id', greatest(
+			(SELECT max(s.id) FROM ruststream_internal.subscription AS s),
+			(SELECT max(m.subscription_id) FROM ruststream_internal.memo AS m))),
+		(pg_get_serial_sequence('ruststream_internal.failure_history', 'id'),
+			(SELECT max(f.id) FROM ruststream_internal.failure_history AS f)),
+		(pg_get_serial_sequence('ruststream_internal.memo', 'number'),
+			(SELECT max(m.number) FROM ruststream_internal.memo AS m))
+	LOOP
+		IF used > coalesce(pg_sequence_last_value(ids), 0) THEN
+			-- Check again under a lock, so that we do not set back a sequence that another session has just advanced.
+			PERFORM pg_advisory_xact_lock(hashtext('ruststream'), hashtext('sequences'));
+			IF used > coalesce(pg_sequence_last_value(ids), 0) THEN
+				PERFORM setval(ids, used);
+			END IF;
+		END IF;
+	END LOOP;
+END $$;
+
 -- Insert or replace a subscription, and return it with its id.
 CREATE OR REPLACE FUNCTION ruststream_internal.store_subscription(subscription ruststream_internal.subscription)
 RETURNS ruststream_internal.subscription
@@ -272,6 +306,8 @@ DECLARE
 	columns pg_catalog.text := (SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) FROM pg_attribute AS a
 		WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped);
 BEGIN
+	-- Each call that starts a copied subscription comes here.
+	PERFORM ruststream_internal.advance_sequences();
 	SELECT s.id INTO subscription.id FROM ruststream_internal.subscription AS s
 		WHERE s.name = subscription.name FOR NO KEY UPDATE;
 	IF NOT FOUND THEN

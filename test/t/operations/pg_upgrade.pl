@@ -1,4 +1,4 @@
-# Run pg_upgrade on a server with both extensions and the plain SQL edition, as docs/operations/updating.md says.
+# Run pg_upgrade on a server with both extensions and the plain SQL edition, as docs/operations/moving.md says.
 #
 # By default, the new server has the same version.  "test/matrix pg_upgrade" names another installation in
 # RUSTSTREAM_NEW_PREFIX, and the file with the settings that find its extension in RUSTSTREAM_NEW_CONFIG.
@@ -60,8 +60,8 @@ BEGIN
 	END IF;
 	INSERT INTO done VALUES ((ruststream.delivery()).subscription, payload ->> 0);
 END $$;
-CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS $$ INSERT INTO done VALUES ('tick') $$;
-SELECT ruststream.schedule('tick', '1 second', 'tick');
+CREATE FUNCTION "Tick"() RETURNS void LANGUAGE sql AS $$ INSERT INTO done VALUES ('tick') $$;
+SELECT ruststream.schedule('tick', '1 second', '"Tick"');
 SELECT ruststream.subscribe('held', ruststream.create_queue('held'), 'handle'), ruststream.pause('held');
 SQL
 	as_app($edition, <<"SQL") for @forms;
