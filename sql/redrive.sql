@@ -171,6 +171,30 @@ SELECT id, payload FROM single WHERE processed_at IS NULL;
 SELECT payload FROM jobs WHERE group_name = 'some';
 SELECT payload FROM ruststream.dead_letters('some');
 
+----------------------------------------------------------------- published_at
+-- The column keeps its value, whether the task has died in its row or in a dead-letter group.
+SET client_min_messages = error;
+UPDATE mood SET fails = true;
+SELECT ruststream.create_queue('aged', groups => true, partition_key => true);
+SELECT ruststream.subscribe('in_row', 'aged', 'serve', workers => 0, max_attempts => 1);
+SELECT ruststream.subscribe('in_group', 'aged', 'serve', workers => 0, max_attempts => 1, dead_letter => 'dead');
+INSERT INTO aged (group_name, partition_key, published_at, payload)
+SELECT g, k, '2020-01-01', '{}' FROM unnest('{in_row,in_group}'::text[]) AS g, unnest('{a,b}'::text[]) AS k ORDER BY g DESC, k;
+CALL ruststream.drain('in_row');
+CALL ruststream.drain('in_group');
+SELECT ruststream.redrive('aged');
+SELECT id, group_name, published_at = '2020-01-01' AS is_kept FROM aged ORDER BY id;
+-- The wait and the attempts count from the redrive.
+SELECT subscription, ready, oldest < '1 day' AS is_young FROM ruststream.status WHERE subscription IN ('in_row', 'in_group') ORDER BY 1;
+SELECT ruststream.cancel('aged', 1);
+SELECT substring(explanation FROM 'after \d+ attempts?') FROM ruststream.why('aged', 1);
+-- The delay index takes these tasks for delayed ones whose time has come.
+UPDATE mood SET fails = false;
+CALL ruststream.drain('in_row');
+CALL ruststream.drain('in_group');
+SELECT id, outcome FROM aged ORDER BY id;
+RESET client_min_messages;
+
 ----------------------------------------------------------------------- errors
 \set VERBOSITY default
 \set SHOW_CONTEXT never

@@ -327,8 +327,8 @@ BEGIN
 	IF cause IS NOT NULL THEN
 		RETURN cause;
 	ELSIF task.processed_at IS NOT NULL THEN
-		RETURN ruststream_internal.story(queue.relation, task.id, task.outcome, task.published_at, task.processed_at,
-			task.attempt, task.headers::text,
+		RETURN ruststream_internal.story(queue.relation, task.id, task.outcome, task.published_at, task.retry_after,
+			task.processed_at, task.attempt, task.headers::text,
 			locks_rows => queue.locked_until_column IS NULL AND queue.lock_key IS NULL,
 			reopening => change || concat_ws(', ', quote_ident(queue.processed_at_column) || ' = NULL',
 				quote_ident(queue.outcome_column) || ' = NULL', quote_ident(queue.attempt_column) || ' = 1')

@@ -40,7 +40,10 @@ SELECT format('CASE WHEN %1$s OPERATOR(pg_catalog.<>) q.%2$I THEN %1$s
 FROM (VALUES ('ruststream-origin-group')) AS h (name);
 $$;
 
--- Return the assignments that make row "q" due at $1 like a new task, without these headers.  Each starts with a comma.
+/*
+ * Return the assignments that make row "q" due at $1 like a new task, without these headers.  Each starts with a comma.
+ * published_at stays, because it can be a column of the application, such as the time of an order.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.as_new_task(
 	queue ruststream_internal.queue, has_jsonb boolean, removed text[])
 RETURNS text
@@ -48,8 +51,7 @@ LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT string_agg(format(', %1$I = ' || a.value, a.name, removed), '')
-FROM (VALUES (queue.attempt_column, '1'), (queue.retry_after_column, '$1'), (queue.published_at_column, '$1'),
-	(queue.locked_until_column, 'NULL'),
+FROM (VALUES (queue.attempt_column, '1'), (queue.retry_after_column, '$1'), (queue.locked_until_column, 'NULL'),
 	(queue.headers_column, CASE WHEN has_jsonb
 		THEN 'CASE WHEN pg_catalog.jsonb_typeof(q.%1$I) OPERATOR(pg_catalog.=) ''object''
 			THEN q.%1$I OPERATOR(pg_catalog.-) %2$L::pg_catalog.text[] ELSE q.%1$I END'

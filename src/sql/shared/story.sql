@@ -9,8 +9,8 @@
  * "headers" are its columns, or NULL.  "reopening" is the statement that makes the row a task again.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.story(
-	queue regclass, id text, outcome text, published_at timestamptz, processed_at timestamptz, attempt bigint,
-	headers text, locks_rows boolean, reopening text)
+	queue regclass, id text, outcome text, published_at timestamptz, retry_after timestamptz, processed_at timestamptz,
+	attempt bigint, headers text, locks_rows boolean, reopening text)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -34,8 +34,8 @@ BEGIN
 	END IF;
 	SELECT f.at, f.message, f.attempt INTO failure
 	FROM ruststream.failure AS f WHERE f.queue = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
-	-- Such a delivery may have left the task dead before its cancel.  A redrive sets published_at, and counts anew.
-	IF locks_rows AND failure.at >= published_at AND failure.attempt = attempt THEN
+	-- Such a delivery may have left the task dead before its cancel.  A redrive sets retry_after, and counts anew.
+	IF locks_rows AND failure.at >= greatest(published_at, retry_after) AND failure.attempt = attempt THEN
 		attempts := attempt;
 	END IF;
 

@@ -259,6 +259,7 @@ answer_story(RsWhy *why)
 		text_argument(task->id_text),
 		text_argument(task->outcome),
 		{TimestampTzGetDatum(task->published_at), task->published_at == 0},
+		{TimestampTzGetDatum(task->retry_after), task->retry_after == 0},
 		{TimestampTzGetDatum(task->processed_at)},
 		{Int64GetDatum(attempt), task->attempt == NULL},
 		text_argument(task->headers),
@@ -266,7 +267,7 @@ answer_story(RsWhy *why)
 		text_argument(reopening(why)),
 	};
 
-	return answer_with(why, rs_call_own("story", 9, arguments));
+	return answer_with(why, rs_call_own("story", lengthof(arguments), arguments));
 }
 
 static bool
