@@ -21,9 +21,12 @@ on_each_engine
 	);
 	like(
 		$attach->('--delete-finished'),
-		qr/^0 .*existing rows of "orders" become tasks, and are deleted/s,
-		'attach says that old rows become tasks');
-	unlike($attach->(qw(--processed-at shipped)), qr/become tasks/, '.. unless they are finished');
+		qr/^0 .*existing rows of "orders" become tasks, and are deleted.*must not write .* "orders": lease;/s,
+		"attach says that old rows become tasks, and names the queue's columns");
+	unlike(
+		$attach->(qw(--processed-at shipped)),
+		qr/become tasks|must not write/,
+		'.. unless they are finished, and only once');
 	like(
 		$attach->(qw(--processed-at billed)),
 		qr/become tasks; to skip a row, set its "billed"/,

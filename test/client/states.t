@@ -158,7 +158,8 @@ on_each_engine
 	$worker = start({}, 'work', $url, 'late');
 	eventually { $sql->('SELECT COUNT(lease) FROM jobs WHERE id = 5') };
 	$add->('grave', 10);
-	ok(eventually { $status->('late') =~ /^degraded: task 10 is dead/ }, 'degraded names a dead task');
+	ok(eventually { $status->('late') =~ /^degraded: task 10 is dead .* redrive URL \w+,/ },
+		'degraded names a dead task and its queue');
 	$add->('late', 6, 7);
 	$sql->(q{UPDATE jobs SET due = '2001-01-01 00:00:00' WHERE id IN (5, 7)});
 	like($status->('late'), qr/^behind: task 7 .*whole subscribe/, 'behind names an old task that is not running');

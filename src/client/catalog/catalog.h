@@ -69,8 +69,11 @@ extern bool rs_warn_about_order(ruststream *handle, rs_plan *plan);
 /* Return true if new tasks get a constant as their time, which hides their age. */
 extern bool rs_has_constant_time(const rs_plan *plan);
 
-/* manage.c: check plan->queue against its table, and store it. */
-extern bool rs_attach(ruststream *handle, rs_plan *plan);
+/*
+ * manage.c: check plan->queue against its table, and store it.  is_users_table is false for a table
+ * of create_queue.
+ */
+extern bool rs_attach(ruststream *handle, rs_plan *plan, bool is_users_table);
 /* Give the isolation level of a checked description the spelling that our table requires. */
 extern void rs_normalize_isolation(rs_plan *plan);
 

@@ -289,10 +289,11 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 	plan->table.claim_index = plan->index[RS_INDEX_CLAIM];
 	if (is_unique)
 		return true;
-	return rs_refuse(session,
-					 "The id must be the only column of a primary key, or of a unique index "
-					 "without a condition.",
-					 "column \"%s\" of table \"%s\" is not a unique key", id, plan->table.name);
+	return rs_refuse(
+		session,
+		"The id must be the only column of a primary key, or of a unique index "
+		"without a condition. If the key has several columns, add a column for the id.",
+		"column \"%s\" of table \"%s\" is not a unique key", id, plan->table.name);
 }
 
 const char *

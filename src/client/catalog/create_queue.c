@@ -239,7 +239,8 @@ create_queue(ruststream *handle, rs_plan *plan, const ruststream_new_queue *give
 
 	if (needs_key && !session->driver->wait_for_key(session, CREATION_KEY))
 		return false;
-	done = rs_transact(session, RS_TRIES, find_or_create_table, &wanted) && rs_attach(handle, plan);
+	done = rs_transact(session, RS_TRIES, find_or_create_table, &wanted) &&
+		   rs_attach(handle, plan, false);
 	if (needs_key)
 		session->driver->unlock_key(session, CREATION_KEY);
 	return done;

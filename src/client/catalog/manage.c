@@ -144,6 +144,36 @@ report_old_rows(ruststream *handle, rs_plan *plan)
 	return true;
 }
 
+/* Name the columns that hold the state of a task, unless the table is attached already. */
+static bool
+report_state_columns(ruststream *handle, rs_plan *plan)
+{
+	static const rs_role roles[] = {RS_ROLE_RETRY_AFTER, RS_ROLE_ATTEMPT, RS_ROLE_LOCKED_UNTIL,
+									RS_ROLE_PROCESSED_AT, RS_ROLE_OUTCOME};
+	const char *names = NULL;
+
+	if (!rs_query(handle->session, NULL, "SELECT 1 FROM ruststream_queue WHERE name = ?",
+				  RS_VALUES(rs_text(plan->table.name))))
+		return false;
+	if (handle->session->found > 0)
+		return true;
+	for (size_t i = 0; i < sizeof(roles) / sizeof(roles[0]); i++)
+	{
+		const char *column = plan->table.column[roles[i]];
+
+		if (column != NULL)
+			names = names == NULL ? column : rs_print(&plan->arena, "%s, %s", names, column);
+	}
+	if (!rs_check_memory(handle->session, &plan->arena))
+		return false;
+	if (names != NULL)
+		rs_notice(&handle->notices,
+				  "the application must not write the queue's columns of \"%s\": %s; "
+				  "map them as read-only in an ORM, or a finished task can run again",
+				  plan->table.name, names);
+	return true;
+}
+
 static bool
 warn_about_cascade(ruststream *handle, rs_plan *plan)
 {
@@ -164,7 +194,7 @@ rs_normalize_isolation(rs_plan *plan)
 }
 
 bool
-rs_attach(ruststream *handle, rs_plan *plan)
+rs_attach(ruststream *handle, rs_plan *plan, bool is_users_table)
 {
 	rs_session *session = handle->session;
 
@@ -181,7 +211,7 @@ rs_attach(ruststream *handle, rs_plan *plan)
 		return false;
 	if (!create_or_suggest_indexes(handle, plan, plan->queue.create_index))
 		return false;
-	if (!report_old_rows(handle, plan))
+	if (!report_old_rows(handle, plan) || (is_users_table && !report_state_columns(handle, plan)))
 		return false;
 	return rs_transact(session, RS_TRIES, rs_store_queue, plan);
 }
@@ -191,7 +221,7 @@ ruststream_attach_sized(ruststream *handle, const ruststream_queue *queue, size_
 {
 	rs_plan plan = {0};
 	bool done = rs_read_options(handle, &plan.queue, sizeof(plan.queue), queue, queue_size) &&
-				rs_enter(handle, RS_NEEDS_ALL) && rs_attach(handle, &plan);
+				rs_enter(handle, RS_NEEDS_ALL) && rs_attach(handle, &plan, true);
 
 	return rs_leave(handle, &plan.arena, done);
 }

@@ -172,9 +172,10 @@ find_bad_task(rs_binding *with, const ruststream_status *status, const char *dea
 	*problem = NULL;
 	if (status->dead > 0)
 	{
-		*problem = rs_print(&plan->arena,
-							"%s is dead (fix the cause and run ruststream redrive, or cancel it)",
-							task_label(&plan->arena, dead_id));
+		*problem =
+			rs_print(&plan->arena,
+					 "%s is dead (fix the cause and run ruststream redrive URL %s, or cancel it)",
+					 task_label(&plan->arena, dead_id), plan->table.name);
 		return true;
 	}
 	if (!rs_run(with, RS_OP_LIST_ATTEMPTS, &found))

@@ -332,6 +332,15 @@ BEGIN
 	IF indexes.is_unique THEN
 		RETURN;
 	ELSIF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND c.relkind = 'p') THEN
+		-- A column of a composite key usually has duplicates, so a unique index on it would fail.
+		IF indexes.is_in_key THEN
+			RAISE object_not_in_prerequisite_state USING
+				MESSAGE = subject || ' is not unique on its own',
+				DETAIL = 'It is only a part of a composite key.',
+				HINT = format('Add a column for the id, as in ALTER TABLE %s ADD task_id bigint GENERATED ALWAYS AS '
+					'IDENTITY UNIQUE. If the values of %I never repeat, create a unique index on it alone instead.',
+					queue.relation, queue.id_column);
+		END IF;
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = subject || ' is not unique on its own',
 			DETAIL = 'It must be the only column of a valid unique index. '
@@ -819,6 +828,8 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	is_new boolean := (ruststream_internal.queue_of(queue)).relation IS NULL;
 BEGIN
 	IF queue IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'argument "queue" must not be null';
@@ -835,6 +846,9 @@ BEGIN
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
 		published_at_column, outcome_column, unique_key_column, retention, cascade,
 		/* attached_as */ NULL, /* column_numbers */ NULL));
+	IF is_new THEN
+		PERFORM ruststream_internal.report_state_columns(ruststream_internal.queue_of(queue));
+	END IF;
 END $$;
 
 /*
