@@ -42,6 +42,7 @@ nav:
   - Installing: docs/installing.md
   - Queues:
       - Concepts: docs/queues/concepts.md
+      - Your own table as a queue: docs/queues/own-table.md
       - Retries and dead tasks: docs/queues/retries.md
       - Priorities and delays: docs/queues/priorities.md
       - Unique tasks: docs/queues/unique.md
@@ -78,6 +79,7 @@ nav:
       - Client reference: docs/editions/client-reference.md
   - Operations:
       - Operations: docs/operations/operations.md
+      - Deploying a change: docs/operations/deploying.md
       - An incident: docs/queues/incident.md
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md

@@ -16,6 +16,7 @@ guide = {"models": models, "Now": Now, "__name__": "shop.models"}
 exec(Path("settings.txt").read_text(), guide)
 settings.configure(DATABASES=guide["DATABASES"], INSTALLED_APPS=["shop"], USE_TZ=True)
 django.setup()
+exec(Path("fields.txt").read_text(), guide)
 exec(Path("model.txt").read_text(), guide)
 Order = guide["Order"]
 
@@ -27,8 +28,9 @@ def create():
 
 def publish():
     """Add an order that is due, and one that is not."""
-    Order.objects.create(due=timezone.now() - timedelta(minutes=1))
-    Order.objects.create(due=timezone.now() + timedelta(hours=1))
+    for delay in timedelta(minutes=-1), timedelta(hours=1):
+        order = Order.objects.create()
+        Order.objects.filter(id=order.id).update(due=timezone.now() + delay)
 
 
 def look_up():
