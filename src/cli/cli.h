@@ -3,9 +3,10 @@
  * cli.h
  *	  The command line.  main.c lists the commands, their options and their help.
  *
- * Its files use only the library's public header, with three exceptions.  The files of
+ * Its files use only the library's public header, with four exceptions.  The files of
  * session_postgres.h call programs and URLs through client/handler, serve/ reads queues through
  * client/catalog, and work.c uses that too, to check the limits on connections and to start broken.
+ * url_file.c passes new credentials to client/driver.
  *
  *-------------------------------------------------------------------------
  */
@@ -13,6 +14,7 @@
 #define RUSTSTREAM_CLI_H
 
 #include <assert.h>
+#include <limits.h>
 #include <pthread.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -43,13 +45,15 @@ typedef struct option_text
 } option_text;
 
 #define MAX_OPTIONS 32
+#define URL_SIZE (2 * PATH_MAX)
 
 /* The parsed command line. */
 typedef struct request
 {
 	const struct command *command;
-	const char *url;
-	char *const *words; /* the arguments after the URL */
+	const char *url;      /* at the start; a new connection uses current_url */
+	const char *url_file; /* the FILE of @FILE, or NULL */
+	char *const *words;   /* the arguments after the URL */
 	int word_count;
 	const char *values[MAX_OPTIONS]; /* indexed like command->options; NULL: not given */
 	bool json;
@@ -89,6 +93,12 @@ extern void set_option(request *asked, int n, const char *value);
 /* Return the payload of publish, or NULL.  For "-", read standard input, or exit. */
 extern const char *read_payload(const request *asked, size_t *length);
 extern bool is_postgres(const request *asked);
+
+/* url_file.c */
+/* Write the URL with the latest usable credentials to a buffer of URL_SIZE. */
+extern void current_url(const request *asked, char *url);
+/* Like rs_open, but each connection of the handle uses current_url. */
+extern ruststream_code open_with_current_url(const request *asked, bool is_brief, ruststream **db);
 
 /* output.c */
 /* Print an error as text or as JSON.  hint and state may be empty. */
@@ -183,7 +193,9 @@ extern pthread_mutex_t running_tasks_mutex; /* guards tasks and task_count of al
 extern void set_running_tasks(work_thread *me, ruststream_delivery **tasks, int count);
 /* Store a problem in "last", of PROBLEM_SIZE.  Return true if it differs from the previous one. */
 extern bool is_new_problem(char *last, const char *message);
-/* Pause after a full server has refused the first connection.  Print each new refusal. */
+/* The same, but if the database is unavailable, also return true once per minute and process. */
+extern bool must_report(char *last, ruststream_code code, const char *message);
+/* Pause after a full server has refused the first connection, and report the refusal. */
 extern void await_free_connection(const char *refusal);
 extern void init_condition(pthread_cond_t *condition); /* its waits use the monotonic clock */
 
@@ -200,6 +212,8 @@ extern int run_poller(work_thread *thread);
 /* session_postgres.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
  */
 extern struct pg_conn *connect_postgres(const request *asked);
+/* Return true if both URLs are valid, and differ only in their credentials. */
+extern bool has_same_postgres_target(const char *old_url, const char *new_url);
 
 /* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */
 extern void start_heartbeats(work_thread *threads);

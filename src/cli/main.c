@@ -12,7 +12,6 @@
 #include <fcntl.h>
 #include <getopt.h>
 #include <jansson.h>
-#include <limits.h>
 #include <unistd.h>
 
 /* --------------------------------------------------------------- commands */
@@ -491,7 +490,7 @@ hide_password(char *url)
 static const char *
 resolve_url(const request *asked, char *given)
 {
-	static char url[2 * PATH_MAX];
+	static char url[URL_SIZE];
 	const char *text = given;
 
 	if (strcmp(given, "-") == 0)
@@ -505,10 +504,11 @@ resolve_url(const request *asked, char *given)
 					 file != NULL && feof(file) ? "it is empty" : strerror(errno));
 		(void) fclose(file);
 		url[strcspn(url, "\r\n")] = '\0';
+		return url;
 	}
-	else if (text == NULL)
+	if (text == NULL)
 		complain(asked, "RUSTSTREAM_URL is not set");
-	else if (snprintf(url, sizeof(url), "%s", text) >= (int) sizeof(url))
+	if (snprintf(url, sizeof(url), "%s", text) >= (int) sizeof(url))
 		complain(asked, "the URL is too long");
 	hide_password(given);
 	return url;
@@ -564,6 +564,8 @@ parse(request *asked, int argc, char **argv)
 		complain(asked, "%s needs %s", asked->command->name, asked->command->words);
 	if (asked->word_count > asked->command->most_words)
 		complain(asked, "unexpected argument \"%s\"", asked->words[asked->command->most_words]);
+	if (argv[optind][0] == '@')
+		asked->url_file = argv[optind] + 1;
 	asked->url = resolve_url(asked, argv[optind]);
 	return true;
 }

@@ -152,10 +152,10 @@ claim_more(void *arg)
 		return false;
 	if (fill_slots(self))
 		return me->count > 0;
-	if (is_new_problem(me->thread->problem, me->error.message))
+	if (must_report(me->thread->problem, me->error.code, me->error.message))
 		show_notice(NULL, rs_format_error(&me->error).text);
 	if (me->error.code == RUSTSTREAM_UNAVAILABLE)
-		PQreset(me->connection);
+		reconnect_session(me);
 	else if (PQtransactionStatus(me->connection) != PQTRANS_IDLE)
 		(void) run_sql(me, "ROLLBACK", NULL);
 	return false;

@@ -70,6 +70,9 @@ send_sql(const worker *me, const char *sql, const char *const *parameters)
 		count++;
 	if (option_flag(me->thread->asked, "trace"))
 		dprintf(STDOUT_FILENO, "%s\n", sql);
+	/* libpq would replace the reason why the connection has failed. */
+	if (PQstatus(me->connection) != CONNECTION_OK)
+		return false;
 	if (count == 0 && PQpipelineStatus(me->connection) == PQ_PIPELINE_OFF)
 		return PQsendQuery(me->connection, sql);
 	return PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0);
@@ -135,7 +138,8 @@ run_pipeline(worker *me, const statement *statements)
 	return true;
 }
 
-/* Print the last error if it is new, and return its exit code.  Our own cancel is no error. */
+/* Print the last error if must_report says so, and return its exit code.  Our cancel is no error.
+ */
 int
 report_error(const worker *me, char *last_problem)
 {
@@ -143,7 +147,7 @@ report_error(const worker *me, char *last_problem)
 
 	if (stage == STAGE_INTERRUPTED && has_state(me, QUERY_CANCELED))
 		return EXIT_DONE;
-	if (is_new_problem(last_problem, me->error.message))
+	if (must_report(last_problem, me->error.code, me->error.message))
 		print_error(me->thread->asked, code, me->error.message, me->error.hint, me->error.state);
 	return code;
 }
@@ -175,32 +179,110 @@ print_notice(void *arg, const PGresult *notice)
 		show_notice(NULL, message);
 }
 
-PGconn *
-connect_postgres(const request *asked)
+bool
+has_same_postgres_target(const char *old_url, const char *new_url)
+{
+	PQconninfoOption *old = PQconninfoParse(old_url, NULL);
+	PQconninfoOption *new = PQconninfoParse(new_url, NULL);
+	bool is_same = old != NULL && new != NULL;
+	bool names_database = false;
+	bool has_same_user = false;
+
+	/* libpq lists all options, always in the same order. */
+	for (int i = 0; is_same && old[i].keyword != NULL; i++)
+	{
+		if (strcmp(old[i].keyword, "dbname") == 0)
+			names_database = old[i].val != NULL && old[i].val[0] != '\0';
+		if (strcmp(old[i].keyword, "user") == 0)
+			has_same_user = rs_same_text(old[i].val, new[i].val);
+		else if (strcmp(old[i].keyword, "password") != 0)
+			is_same = rs_same_text(old[i].val, new[i].val);
+	}
+	PQconninfoFree(old);
+	PQconninfoFree(new);
+	/* By default, the database has the name of the user. */
+	return is_same && (names_database || has_same_user);
+}
+
+static PGconn *
+connect_with(const char *url, const char *default_password)
 {
 	/*
 	 * Later values override earlier ones.  libpq ignores NULL values.  The TCP settings detect an
 	 * unreachable server within a minute.
 	 */
-	PGconn *connection =
-		PQconnectdbParams(PARAMETERS("keepalives_idle", "keepalives_interval", "keepalives_count",
-									 "tcp_user_timeout", "fallback_application_name",
-									 "connect_timeout", "password", "dbname", "client_encoding"),
-						  PARAMETERS("30", "10", "3", "60000", "ruststream", "10",
-									 getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"),
-						  1);
+	return PQconnectdbParams(
+		PARAMETERS("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout",
+				   "fallback_application_name", "connect_timeout", "password", "dbname",
+				   "client_encoding"),
+		PARAMETERS("30", "10", "3", "60000", "ruststream", "10", default_password, url, "UTF8"), 1);
+}
 
+/*
+ * Store the password of an open connection.  For a failed one, return a copy of the stored password
+ * if it is for the same server and user, and otherwise NULL.
+ */
+static char *
+exchange_password(const PGconn *connection)
+{
+	static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
+	static char last_login[URL_SIZE];
+	static char *last_password;
+	char login[URL_SIZE];
+	char *copy = NULL;
+
+	(void) snprintf(login, sizeof(login), "%s\n%s\n%s", PQhost(connection), PQport(connection),
+					PQuser(connection));
+	pthread_mutex_lock(&mutex);
+	if (PQstatus(connection) == CONNECTION_OK)
+	{
+		strcpy(last_login, login);
+		free(last_password);
+		last_password = strdup(PQpass(connection));
+	}
+	else if (last_password != NULL && strcmp(login, last_login) == 0)
+		copy = strdup(last_password);
+	pthread_mutex_unlock(&mutex);
+	return copy;
+}
+
+PGconn *
+connect_postgres(const request *asked)
+{
+	char url[URL_SIZE];
+	char *last_password = NULL;
+	PGconn *connection;
+
+	current_url(asked, url);
+	connection = connect_with(url, getenv("RUSTSTREAM_PASSWORD"));
+	if (PQstatus(connection) == CONNECTION_OK || PQconnectionNeedsPassword(connection))
+		last_password = exchange_password(connection);
+	/* libpq's password file may be empty or missing while it is being replaced. */
+	if (last_password != NULL)
+	{
+		PQfinish(connection);
+		connection = connect_with(url, last_password);
+		free(last_password);
+	}
 	(void) PQsetNoticeReceiver(connection, print_notice, NULL);
 	return connection;
+}
+
+/* Replace the connection, if there is one.  PQreset would use the old credentials again. */
+void
+reconnect_session(worker *me)
+{
+	PQfinish(me->connection);
+	me->connection = connect_postgres(me->thread->asked);
+	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 }
 
 bool
 open_session(worker *me)
 {
-	me->connection = connect_postgres(me->thread->asked);
+	reconnect_session(me);
 	if (PQstatus(me->connection) != CONNECTION_OK)
 		return store_error(me);
-	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 	if (run_sql(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
 		return true;
 	if (has_state(me, UNDEFINED_TABLE))

@@ -95,6 +95,7 @@ extern bool run_pipeline(worker *me, const statement *statements);
 extern int report_error(const worker *me, char *last_problem);
 extern PGresult *keep_result(worker *me);
 extern bool open_session(worker *me);
+extern void reconnect_session(worker *me);
 extern void close_session(worker *me);
 extern bool load_settings(worker *me, const char *name);
 

@@ -155,7 +155,7 @@ run_for_task(worker *me, const task *one, const char *sql, const char *const *pa
 		commit = "COMMIT";
 		rollback = "ROLLBACK";
 		if (PQstatus(me->connection) != CONNECTION_OK)
-			PQreset(me->connection);
+			reconnect_session(me);
 		/* A locked row must not hold up the other requests to a URL. */
 		if (rs_is_http(me->program))
 			is_done = run_sql(
@@ -171,7 +171,7 @@ run_for_task(worker *me, const task *one, const char *sql, const char *const *pa
 	if (is_done)
 		is_done = run_sql(me, commit, NULL);
 	else if (is_leased(one) && has_state(me, READ_ONLY))
-		PQreset(me->connection);
+		reconnect_session(me);
 	else if (PQstatus(me->connection) == CONNECTION_OK)
 		(void) run_sql(me, rollback, NULL);
 	PQclear(me->result);

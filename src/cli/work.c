@@ -88,7 +88,7 @@ work_once(work_thread *me)
 	if (is_postgres(me->asked))
 		return work_postgres(me, me->name, false);
 #endif
-	code = ruststream_open(me->asked->url, &db);
+	code = open_with_current_url(me->asked, false, &db);
 	if (db == NULL)
 		return show_error(me->asked, NULL);
 	db->starts_broken = how == RUSTSTREAM_FOREVER;
@@ -100,7 +100,7 @@ work_once(work_thread *me)
 	set_worker(me, worker);
 	if (code == RUSTSTREAM_OK && stage == STAGE_RUNNING)
 		code = ruststream_worker_run(worker, how);
-	if (code != RUSTSTREAM_OK && is_new_problem(me->problem, ruststream_message(db)))
+	if (code != RUSTSTREAM_OK && must_report(me->problem, code, ruststream_message(db)))
 		(void) show_error(me->asked, db);
 	set_worker(me, NULL);
 	ruststream_worker_close(worker);
@@ -172,7 +172,7 @@ add_subscription(void *arg, const char *name, int workers)
 static bool
 open_database(const request *asked, ruststream **db)
 {
-	while (ruststream_open(asked->url, db) != RUSTSTREAM_OK)
+	while (open_with_current_url(asked, false, db) != RUSTSTREAM_OK)
 	{
 		if (*db == NULL || option_flag(asked, "drain") ||
 			strcmp(ruststream_state(*db), RS_STATE_SERVER_FULL) != 0)

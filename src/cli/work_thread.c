@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/cli.h"
+#include "client/base/base.h"
 
 #include <unistd.h>
 
@@ -30,12 +31,25 @@ is_new_problem(char *last, const char *message)
 	return is_new;
 }
 
+bool
+must_report(char *last, ruststream_code code, const char *message)
+{
+	static _Atomic int64_t reminds_at;
+	int64_t due = reminds_at;
+	int64_t now = rs_monotonic();
+	bool is_new = is_new_problem(last, message);
+
+	if (code != RUSTSTREAM_UNAVAILABLE || (!is_new && now < due))
+		return is_new;
+	return atomic_compare_exchange_strong(&reminds_at, &due, now + RS_REMINDER_INTERVAL) || is_new;
+}
+
 void
 await_free_connection(const char *refusal)
 {
 	static char last[PROBLEM_SIZE]; /* no other thread runs yet */
 
-	if (is_new_problem(last, refusal))
+	if (must_report(last, RUSTSTREAM_UNAVAILABLE, refusal))
 	{
 		show_notice(NULL, refusal);
 		show_notice(NULL, "waiting for a free connection");

@@ -46,6 +46,7 @@
 typedef struct postgres
 {
 	source base;
+	const request *asked;
 	PGconn *connection;
 	int timeout;     /* connect_timeout, in seconds; 0: none */
 	bool is_silent;  /* the server did not answer in time */
@@ -185,6 +186,20 @@ is_read_only(const postgres *me)
 		   is_equal(PQparameterStatus(me->connection, "default_transaction_read_only"), "on");
 }
 
+/* Keep the newest notices, because those of verify come after any of the view's functions. */
+static void
+keep_notice(void *arg, const PGresult *notice)
+{
+	const postgres *me = arg;
+
+	if (me->notices == NULL)
+		return;
+	if (json_array_size(me->notices) == MAX_NOTICES)
+		json_array_remove(me->notices, 0);
+	json_array_append_new(me->notices,
+						  json_string(PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY)));
+}
+
 /*
  * Begin a transaction.  Only actions may write.  Use a new connection if the old one is lost, or if
  * an action cannot write in it.
@@ -206,7 +221,10 @@ begin(postgres *me, question asked)
 		strcat(sql, "; SET LOCAL search_path = pg_catalog, pg_temp");
 	if (run(me, sql, 0) && !(writes && is_read_only(me)))
 		return true;
-	PQreset(me->connection);
+	/* PQreset would use the old credentials again. */
+	PQfinish(me->connection);
+	me->connection = connect_postgres(me->asked);
+	(void) PQsetNoticeReceiver(me->connection, keep_notice, me);
 	me->is_silent = false;
 	return run(me, sql, 0);
 }
@@ -455,20 +473,6 @@ connect_timeout(PGconn *connection)
 	return MIN(result, 3600);
 }
 
-/* Keep the newest notices, because those of verify come after any of the view's functions. */
-static void
-keep_notice(void *arg, const PGresult *notice)
-{
-	const postgres *me = arg;
-
-	if (me->notices == NULL)
-		return;
-	if (json_array_size(me->notices) == MAX_NOTICES)
-		json_array_remove(me->notices, 0);
-	json_array_append_new(me->notices,
-						  json_string(PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY)));
-}
-
 static void
 close_source(source *base)
 {
@@ -483,6 +487,7 @@ source_open_postgres(const request *asked)
 
 	if (me == NULL)
 		return NULL;
+	me->asked = asked;
 	me->base.ask = ask;
 	me->base.close = close_source;
 	me->connection = connect_postgres(asked);

@@ -314,7 +314,7 @@ source_open_sqlite_mysql(const request *asked)
 	if (me == NULL)
 		return NULL;
 	*me = (sqlite_mysql){.base = {ask, close_source}, .url = asked->url, .files = {-1, -1}};
-	if (rs_open(asked->url, true, &me->db) == RUSTSTREAM_OK)
+	if (open_with_current_url(asked, true, &me->db) == RUSTSTREAM_OK)
 		return &me->base;
 	(void) show_error(asked, me->db);
 	close_source(&me->base);

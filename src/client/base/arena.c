@@ -159,6 +159,12 @@ rs_arena_free(rs_arena *arena)
 
 /* ----------------------------------------------------------------- values */
 
+bool
+rs_same_text(const char *a, const char *b)
+{
+	return a == NULL || b == NULL ? a == b : strcmp(a, b) == 0;
+}
+
 rs_value
 rs_integer(int64_t integer)
 {

@@ -149,6 +149,7 @@ extern void *rs_grow(rs_arena *arena, void *items, int count, int *room, size_t 
 extern void rs_arena_reset(rs_arena *arena);
 extern void rs_arena_free(rs_arena *arena);
 
+extern bool rs_same_text(const char *a, const char *b); /* NULL equals only NULL */
 extern rs_value rs_integer(int64_t integer);
 extern rs_value rs_text(const char *text); /* NULL gives RS_NULL */
 /* Compare for a binary search.  The order is not that of a database. */
@@ -172,6 +173,9 @@ typedef struct rs_url
 	char **parameter_values;
 	int parameter_count;
 	char *display; /* the URL without the password, for messages */
+	/* If set, any thread may call it for the URL with the current credentials.  NULL: no memory. */
+	const char *(*reread)(const void *arg, rs_arena *arena);
+	const void *reread_arg;
 } rs_url;
 
 /* Read a URL. The result is allocated in the arena. */
@@ -218,6 +222,13 @@ extern void rs_failpoint(const char *name);
 #define RS_FAILPOINT(name) rs_failpoint(name)
 #else
 #define RS_FAILPOINT(name) ((void) 0)
+#endif
+
+/* A worker that cannot connect repeats the reason at this interval.  A test can shorten it. */
+#ifdef RUSTSTREAM_FAILPOINTS
+#define RS_REMINDER_INTERVAL (getenv("RUSTSTREAM_REMINDS_SOON") != NULL ? 0 : 60 * RS_SECOND)
+#else
+#define RS_REMINDER_INTERVAL (60 * RS_SECOND)
 #endif
 
 #endif /* RUSTSTREAM_BASE_H */

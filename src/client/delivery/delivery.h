@@ -195,8 +195,9 @@ struct ruststream_worker
 	int64_t counts[RS_COUNTERS]; /* not yet written to our tables */
 	_Atomic int64_t delivered;   /* read by all threads, like the next one */
 	_Atomic int64_t failed;
-	char id[96];       /* host, pid and number */
-	char problem[256]; /* the reason why the worker is broken, or empty */
+	char id[96];           /* host, pid and number */
+	char problem[256];     /* the reason why the worker is broken, or empty */
+	int64_t next_reminder; /* when to repeat the problem, if the database is unavailable */
 	bool is_registered;
 
 	/* How each delivery counts for the score, since the counters were written. */

@@ -125,8 +125,11 @@ rs_set_state(ruststream_worker *worker, bool is_broken)
 	if (is_broken)
 		(void) snprintf(problem, sizeof(problem), "%.240s", error->message);
 	rs_make_utf8(problem);
-	if (strcmp(problem, worker->problem) == 0)
+	if (strcmp(problem, worker->problem) == 0 &&
+		(error->code != RUSTSTREAM_UNAVAILABLE || !is_broken ||
+		 rs_monotonic() < worker->next_reminder))
 		return;
+	worker->next_reminder = rs_monotonic() + RS_REMINDER_INTERVAL;
 	if (is_broken)
 		rs_notice(&worker->handle->notices, "subscription \"%s\": %s", worker->name,
 				  rs_format_error(error).text);

@@ -147,17 +147,23 @@ ruststream_on_connect(ruststream *handle, ruststream_connect_callback callback, 
 	return rs_leave(handle, NULL, rs_connect(handle));
 }
 
+bool
+rs_read_url(const char *text, rs_arena *arena, rs_url *url, rs_error *error)
+{
+	if (!rs_url_parse(text, arena, url, error))
+		return false;
+	if (url->password == NULL && url->dialect != RS_DIALECT_SQLITE)
+		url->password = rs_copy(arena, getenv("RUSTSTREAM_PASSWORD"));
+	return !arena->is_exhausted || rs_out_of_memory(error);
+}
+
 static bool
 open_handle(ruststream *handle, const char *text)
 {
 	rs_url *url = &handle->url;
 
-	if (!rs_url_parse(text, &handle->arena, url, &handle->error))
+	if (!rs_read_url(text, &handle->arena, url, &handle->error))
 		return false;
-	if (url->password == NULL && url->dialect != RS_DIALECT_SQLITE)
-		url->password = rs_copy(&handle->arena, getenv("RUSTSTREAM_PASSWORD"));
-	if (handle->arena.is_exhausted)
-		return rs_out_of_memory(&handle->error);
 	handle->driver = drivers[url->dialect];
 	if (handle->driver == NULL)
 		return rs_error_set(&handle->error, RUSTSTREAM_UNAVAILABLE, "",

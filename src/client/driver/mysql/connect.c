@@ -59,12 +59,26 @@ fail_to_connect(rs_session *base)
 	return false;
 }
 
-/* Connect as the session's URL says.  The caller closes the connection, also after a failure. */
+/* Get the session's URL with the current credentials.  Return false on error. */
 static bool
-connect_session(rs_session *base, bool is_brief)
+read_login(rs_session *base, rs_arena *arena, rs_url *login)
+{
+	const char *text;
+
+	*login = *base->url;
+	if (login->reread == NULL)
+		return true;
+	text = login->reread(login->reread_arg, arena);
+	if (text == NULL)
+		return rs_out_of_memory(base->error);
+	return rs_read_url(text, arena, login, base->error);
+}
+
+/* Connect as the URL says.  The caller closes the connection, also after a failure. */
+static bool
+connect_session(rs_session *base, const rs_url *url, bool is_brief)
 {
 	static pthread_once_t once = PTHREAD_ONCE_INIT;
-	const rs_url *url = base->url;
 	const char *tls = rs_url_parameter(url, "tls", "off");
 	unsigned timeout = (unsigned) atoi(rs_url_parameter(url, "connect_timeout", "10"));
 	my_bool wants_tls = strcmp(tls, "off") != 0;
@@ -128,7 +142,8 @@ rs_mysql_open(rs_session *base, bool is_brief)
 	if (base->url->database == NULL || base->url->database[0] == '\0')
 		return rs_raise(base, RUSTSTREAM_MISUSE, "", "Write mysql://user@host/database.",
 						"the URL names no database");
-	if (!connect_session(base, is_brief))
+	if (!read_login(base, &session->login_arena, &session->login) ||
+		!connect_session(base, &session->login, is_brief))
 		return false;
 	session->thread_id = mysql_thread_id(session->db);
 	session->is_mariadb = mariadb_connection(session->db) != 0;
@@ -153,6 +168,7 @@ rs_mysql_close(rs_session *base)
 	mysql_close(session->db);
 	free(session->group_lock);
 	rs_arena_free(&session->arena);
+	rs_arena_free(&session->login_arena);
 }
 
 /*
@@ -175,6 +191,21 @@ rs_mysql_check_primary(rs_session *base)
 	return rs_fail_as(base, RS_LOST);
 }
 
+/* Connect as the user of a session, because other users may not interrupt its statement. */
+static bool
+connect_killer(rs_session *killer, const rs_mysql_session *session)
+{
+	rs_arena arena = {0};
+	rs_url login;
+	bool is_connected;
+
+	if (!read_login(killer, &arena, &login) || !rs_same_text(login.user, session->login.user))
+		login = session->login;
+	is_connected = connect_session(killer, &login, true);
+	rs_arena_free(&arena);
+	return is_connected;
+}
+
 /* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
 void
 rs_mysql_interrupt(rs_session *base)
@@ -186,7 +217,7 @@ rs_mysql_interrupt(rs_session *base)
 
 	(void) snprintf(text, sizeof(text), "KILL QUERY %lu", session->thread_id);
 	session->killer = NULL;
-	if ((other.db != NULL || connect_session(&other.base, true)) &&
+	if ((other.db != NULL || connect_killer(&other.base, session)) &&
 		mysql_query(other.db, text) == 0)
 		session->killer = other.db;
 	else

@@ -31,6 +31,8 @@ typedef struct rs_mysql_session
 	const rs_mysql_product *product;
 	unsigned long thread_id;
 	MYSQL *killer; /* the connection of rs_driver.interrupt, opened when it is first needed */
+	rs_url login;  /* the URL with the credentials of this connection */
+	rs_arena login_arena;
 
 	/* The session as the server has made it (settings.c). */
 	rs_arena arena;               /* the following texts */
