@@ -142,6 +142,42 @@ def work(db, url):
         assert not thread.is_alive()
 
 
+class Rotating:
+    """The role rotating, which is a member of app and needs a password."""
+
+    def __init__(self, admin):
+        self.admin = admin
+
+    def change(self, password):
+        self.admin.execute(f"ALTER ROLE rotating PASSWORD '{password}'")
+
+    def disconnect(self):
+        self.admin.execute(
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity"
+            " WHERE usename = 'rotating'"
+        )
+
+
+@pytest.fixture
+def rotating(db):
+    """Provide a Rotating with the password "first"."""
+
+    def needs_password():
+        try:
+            psycopg.connect(dbname="postgres", user="rotating", passfile="none").close()
+        except psycopg.OperationalError:
+            return True
+
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute("DROP ROLE IF EXISTS rotating")
+        admin.execute("CREATE ROLE rotating LOGIN PASSWORD 'first' IN ROLE app")
+        rules = Path(admin.execute("SHOW hba_file").fetchone()[0])
+        rules.write_text("local all rotating scram-sha-256\n" + rules.read_text())
+        admin.execute("SELECT pg_reload_conf()")
+        db.until(needs_password)
+        yield Rotating(admin)
+
+
 @pytest.fixture
 def pooler(db):
     """Provide the URL of a PgBouncer in transaction mode, with three connections."""

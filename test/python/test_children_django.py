@@ -145,6 +145,54 @@ def test_a_worker_waits_for_the_database_and_hands_tasks_back(db, project):
     )
 
 
+ROTATING_BACKEND = """
+from pathlib import Path
+from django.db.backends.postgresql import base
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    def get_new_connection(self, parameters):
+        password = Path("secret").read_text()
+        return super().get_new_connection(parameters | {"password": password})
+"""
+
+ROTATING_SETTINGS = """
+import sys
+if "ruststream_worker" in sys.argv:
+    options = {"options": "-crole=app", "pool": True}
+    DATABASES["default"].update(
+        ENGINE="rotating", USER="rotating", PASSWORD="first", OPTIONS=options
+    )
+"""
+
+
+def test_a_backend_rotates_the_password(db, project, rotating):
+    project.define("def body(n): query(f'INSERT INTO done VALUES ({n})')")
+    (project.directory / "rotating").mkdir()
+    (project.directory / "rotating/base.py").write_text(ROTATING_BACKEND)
+    with open(project.directory / "settings.py", "a") as settings:
+        settings.write(ROTATING_SETTINGS)
+    secret = project.directory / "secret"
+    secret.write_text("first")
+    project.work()
+    project.until_log("serving")
+
+    # The dispatcher still has its session, but the tasks get none.
+    rotating.change("second")
+    project.shell(BOTH)
+    project.until_log("password authentication failed")
+    secret.write_text("second")
+    db.until(EMPTY)
+    assert (db.done(), db.failures()) == ([1, 2], [])
+
+    secret.unlink()
+    rotating.change("third")
+    rotating.disconnect()
+    project.until_log("No such file")
+    secret.write_text("third")
+    project.shell("blocking.enqueue(3)")
+    db.until(lambda: db.done() == [1, 2, 3])
+
+
 def test_a_result_has_the_crash(db, project):
     project.define(
         """

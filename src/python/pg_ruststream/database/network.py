@@ -3,6 +3,7 @@
 import os
 import re
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -32,6 +33,7 @@ _LASTING = re.compile(
     "|not permitted to log in|permission denied for database|no such (database|user)"
     r"|invalid \S+ value|certificate verify failed|server does not support SSL"
 )
+_WRONG_PASSWORD = re.compile("authentication failed|no password supplied")
 
 
 def is_outage(error: BaseException | None) -> bool:
@@ -42,10 +44,13 @@ def is_outage(error: BaseException | None) -> bool:
 
 
 def may_connect_later(error: Exception) -> bool:
-    """Like is_outage, for an error of connecting, which may also come from asyncpg."""
+    """Like is_outage, for an error of connecting, which may also come from asyncpg.
+
+    The worker has connected before, so a refused password is probably being rotated.
+    """
     if isinstance(error, OSError) or sqlstate(error) in _FULL_OR_STARTING:
         return True
-    return is_outage(error)
+    return is_outage(error) or bool(_WRONG_PASSWORD.search(str(error)))
 
 
 def check_client_statement(backend_pid: int) -> str:
@@ -79,6 +84,38 @@ def keep_alive(fileno: int) -> None:
             if option := getattr(socket, name, None):
                 old = duplicate.getsockopt(socket.IPPROTO_TCP, option) or limit
                 duplicate.setsockopt(socket.IPPROTO_TCP, option, min(old, limit))
+
+
+class LastPassword:
+    """Stands in for libpq's password file while that is empty, missing or unreadable."""
+
+    def __init__(self) -> None:
+        self.known: dict[tuple[bytes, ...], str] = {}
+
+    def connect(self, connect: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+        """Call connect with the parameters.  Repeat that if it has found no password."""
+        try:
+            connection = connect(parameters)
+        except psycopg.OperationalError as error:
+            failed = error.pgconn
+            if (
+                not failed
+                or not failed.needs_password
+                or _login(failed) not in self.known
+            ):
+                raise
+            return connect(parameters | {"password": self.known[_login(failed)]})
+        # Django's adapter refuses the connections of other drivers later, with a hint.
+        if (
+            isinstance(connection, psycopg.Connection)
+            and connection.pgconn.used_password
+        ):
+            self.known[_login(connection.pgconn)] = connection.info.password
+        return connection
+
+
+def _login(pgconn: Any) -> tuple[bytes, ...]:
+    return pgconn.host, pgconn.port, pgconn.user
 
 
 def with_connect_timeout(parameters: dict[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from psycopg_pool import ConnectionPool, PoolTimeout
 
 from ..logs import ErrorLog
 from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking, check_url
-from .network import keep_alive, with_connect_timeout
+from .network import LastPassword, keep_alive, with_connect_timeout
 
 # A task waits for an unreachable server in short tries, because the pool's own backoff
 # would grow to minutes.
@@ -155,14 +155,25 @@ class Pooled(Adapter):
         self.url = make_conninfo(**with_connect_timeout(conninfo_to_dict(url)))
         self.interrupted: set[Any] = set()
         self.pool: Any = None  # from open to close
+        last_password = LastPassword()
+
+        class Connection(psycopg.Connection[Any]):
+            @classmethod
+            def connect(cls, conninfo: str = "", **options: Any) -> Any:
+                return last_password.connect(
+                    lambda given: psycopg.connect(conninfo, **given), options
+                )
+
+        self.connection_class = Connection
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
-        return psycopg.connect(self.url, **options)
+        return self.connection_class.connect(self.url, **options)
 
     def open(self, pool_size: int) -> None:
         logging.getLogger("psycopg.pool").addFilter(_limit_warnings)
         self.pool = ConnectionPool(
             self.url,
+            connection_class=self.connection_class,
             name=_POOL_NAME,
             kwargs=OPTIONS,
             configure=lambda connection: keep_alive(connection.fileno()),

@@ -19,7 +19,12 @@ from .. import testing
 from ..api import hooks
 from ..api.tasks import Function
 from ..database.adapters import Adapter, execute
-from ..database.network import check_client_statement, keep_alive, with_connect_timeout
+from ..database.network import (
+    LastPassword,
+    check_client_statement,
+    keep_alive,
+    with_connect_timeout,
+)
 from ..execution import attempts
 from ..logs import log
 from . import cleanup, immediate, stray_writes
@@ -37,18 +42,29 @@ class Django(Adapter):
     def __init__(self) -> None:
         self.depth = len(wrapper.atomic_blocks)  # A TestCase has some.
         self.pool: Pool | None = None
+        self.last_password = LastPassword()
         options = settings.TASKS.get("default", {}).get("OPTIONS", {})
         self.atomic = options.get("atomic", False)
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
-        parameters = with_connect_timeout(wrapper.get_connection_params())
-        connection = psycopg.connect(**parameters | options)
+        """Connect through the project's backend, which may fetch a rotated password."""
+        own = connections.create_connection(DEFAULT_DB_ALIAS)
+        # Django's pool could be exhausted, and would never get the connection back.
+        without_pool = {**own.settings_dict["OPTIONS"]}
+        without_pool.pop("pool", None)
+        own.settings_dict = own.settings_dict | {"OPTIONS": without_pool}
+        parameters = with_connect_timeout(own.get_connection_params())
+        connection = self.last_password.connect(own.get_new_connection, parameters)
+        connection.commit()  # The backend may have begun a transaction.
+        connection.isolation_level = None
+        for name, value in options.items():
+            setattr(connection, name, value)
         if role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
             execute(connection, "SET ROLE %s", [role])
         return connection
 
     def open(self, pool_size: int) -> None:
-        self.pool = Pool(pool_size, super().interrupt)
+        self.pool = Pool(pool_size, super().interrupt, self.last_password)
         connection_created.connect(_watch)
         connection_created.connect(cleanup.note_other)
         if cleanup.checking_others not in hooks.registered:

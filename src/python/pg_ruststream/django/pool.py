@@ -17,7 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
 from ..database.adapters import command
-from ..database.network import with_connect_timeout
+from ..database.network import LastPassword, with_connect_timeout
 from ..database.pool import Permits
 from ..execution import attempts
 
@@ -25,7 +25,10 @@ from ..execution import attempts
 class Pool:
     """At most `size` connections.  interrupt ends the session of another thread."""
 
-    def __init__(self, size: int, interrupt: Callable[[Any], None]) -> None:
+    def __init__(
+        self, size: int, interrupt: Callable[[Any], None], last_password: LastPassword
+    ) -> None:
+        self.last_password = last_password
         self.permits = Permits(size)
         self.interrupt = interrupt
         self.idle: list[Any] = []
@@ -104,7 +107,9 @@ class Borrower(BaseDatabaseWrapper):
                 attempt.call_on_stop(lambda: self.lender.permits.release(permit))
             permit.result()
             idle = self.lender.take_idle(self.checks_loan)
-            loan = idle or connect(with_connect_timeout(parameters))
+            loan = idle or self.lender.last_password.connect(
+                connect, with_connect_timeout(parameters)
+            )
             if attempt:
                 attempt.backend_pid = loan.info.backend_pid
             with self.loan_lock:

@@ -1,0 +1,65 @@
+"""A worker survives a rotated password.  test_children_django.py has Django's case."""
+
+import pytest
+
+import pg_ruststream
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.parametrize("edition", ["extension"], indirect=True),
+]
+
+
+@pytest.fixture
+def deliver(db):
+    """Provide a function that enqueues a task, and waits for the task's commit."""
+
+    @pg_ruststream.task
+    def nothing(connection):
+        pass
+
+    def deliver():
+        nothing.enqueue(db.connection)
+        db.until(lambda: not db.groups())
+        assert db.failures() == []
+
+    return deliver
+
+
+def test_the_password_file(url, work, rotating, deliver, tmp_path):
+    file = tmp_path / "pgpass"
+    file.touch(0o600)
+    file.write_text("*:*:*:*:first")
+    work(f"{url} user=rotating options=-crole=app passfile={file}")
+    deliver()
+
+    rotating.change("second")
+    file.write_text("*:*:*:*:second")
+    rotating.disconnect()
+    deliver()
+
+    file.write_text("")
+    rotating.disconnect()
+    deliver()
+
+
+def test_the_event_of_an_engine(db, work, rotating, deliver):
+    from sqlalchemy import create_engine, event
+
+    name = db.connection.info.dbname
+    engine = create_engine(
+        f"postgresql+psycopg://rotating@/{name}?options=-crole%3Dapp"
+    )
+    secret = {"password": "first"}
+
+    @event.listens_for(engine, "do_connect")
+    def add_password(dialect, record, arguments, parameters):
+        parameters.update(secret)
+
+    work(engine)
+    deliver()
+
+    rotating.change("second")
+    secret["password"] = "second"
+    rotating.disconnect()
+    deliver()
