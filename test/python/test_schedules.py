@@ -313,6 +313,19 @@ def test_other_roles_schedule_for_the_owner(db, url, report):
 
 
 @pytest.mark.long
+def test_apply_warns_of_the_due_runs_of_a_copy(db, url, caplog):
+    cron("0 3 1 6 *", name="yearly")(print)
+    apply(url)
+    with psycopg.connect(dbname=db.connection.info.dbname) as admin:
+        admin.execute("UPDATE ruststream_internal.subscription SET database = 0")
+    reach_time(db, "yearly")
+    apply(url)
+    assert [line.split(".")[0] for line in caplog.messages] == [
+        'copied schedule "yearly" has runs that are due'
+    ]
+
+
+@pytest.mark.long
 def test_only_prune_deletes_and_only_crons(db, url, report, caplog, tmp_path):
     for name in "gone", "kept", "sql":
         cron("0 3 1 6 *", name=name)(print)

@@ -193,11 +193,10 @@ wait_for(
 	"SELECT EXISTS (SELECT FROM run WHERE at > '$resumed')",
 	'after resume, the schedule runs in the copy',
 	't', 'restored');
-is( sql("SELECT count(*) FROM run AS r WHERE schedule = 'copied' AND begun > (SELECT begun FROM run WHERE at > '$resumed' ORDER BY begun LIMIT 1)"
-		  . " AND at < '$resumed'::timestamptz - interval '1 s'",
+is( sql("SELECT count(*) - extract(epoch FROM max(at) - min(at))::integer FROM run WHERE schedule = 'copied'",
 		database => 'restored'),
-	'0',
-	'the copy does not run times from before the resume');
+	'1',
+	'the copy also runs the times from before the resume');
 
 $gate->quit;
 $node->stop;

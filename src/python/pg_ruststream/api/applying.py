@@ -231,6 +231,7 @@ def apply(
                 [name, bool(settings.get("coalescing"))],
             )
         if with_steps:
-            for step in steps.values():
-                step(connection)
+            with schedules.logging_due_runs(connection):
+                for step in steps.values():
+                    step(connection)
             _review_crons(connection, prune)

@@ -12,9 +12,12 @@ A snooze must keep the handler's writes, so the schedule is not transactional.  
 last_run keeps a repeated call from enqueueing the task again.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from ..database.adapters import execute
+from ..logs import log
 
 # is_cron is false for a schedule that was made at run time.
 _TABLE = """
@@ -232,6 +235,22 @@ def install(connection: Any) -> None:
     signature = "ruststream_tasks.enqueue_scheduled(timestamptz, ruststream.delivery)"
     if execute(connection, query, [signature]) != [(_HANDLER_BODY,)]:
         execute(connection, _HANDLER)
+
+
+@contextmanager
+def logging_due_runs(connection: Any) -> Iterator[None]:
+    """Log the warning that a copied schedule has due runs, which psycopg would discard."""
+
+    def log_notice(notice: Any) -> None:
+        if (notice.schema_name, notice.table_name) == ("ruststream", "schedule"):
+            parts = notice.message_primary, notice.message_detail, notice.message_hint
+            log.warning("%s. %s %s", *parts)
+
+    connection.add_notice_handler(log_notice)
+    try:
+        yield
+    finally:
+        connection.remove_notice_handler(log_notice)
 
 
 def names(connection: Any, *, is_cron: bool) -> set[str]:

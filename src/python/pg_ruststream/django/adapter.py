@@ -16,7 +16,7 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 
 from .. import testing
-from ..api import hooks
+from ..api import hooks, schedules
 from ..api.tasks import Function
 from ..database.adapters import Adapter, execute
 from ..database.network import (
@@ -181,6 +181,12 @@ def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     return function(*args, **kwargs)
 
 
+def resume_copies() -> None:
+    """Start the copied subscriptions, and log the schedules that have due runs."""
+    with wrapper.cursor() as cursor, schedules.logging_due_runs(wrapper.connection):
+        cursor.execute("SELECT ruststream.resume()")
+
+
 def run_pending(*, delayed: bool = False, raise_errors: bool = True) -> int:
     """Run the due tasks, their retries and the waiting changes in a test.
 
@@ -195,9 +201,8 @@ def run_pending(*, delayed: bool = False, raise_errors: bool = True) -> int:
     """
     succeeded = 0
     if not immediate.replaces_postgresql():
-        with wrapper.cursor() as cursor:
-            # The databases of "test --parallel" are copies, which deliver nothing until then.
-            cursor.execute("SELECT ruststream.resume()")
+        # The databases of "test --parallel" are copies, which deliver nothing until then.
+        resume_copies()
         succeeded = testing.run_pending(
             Django(), delayed=delayed, raise_errors=raise_errors
         )

@@ -14,7 +14,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from ..api import applying, definitions, schedules
 from . import backend, databases, immediate, notices, rederive, stray_writes
-from .adapter import Django
+from .adapter import Django, resume_copies
 
 
 class Config(AppConfig):
@@ -46,8 +46,7 @@ def before_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
         if verbosity:
             notices.print_during(plan, kwargs.get("stdout") or sys.stdout)
         # A copied subscription would not follow the migrations.
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT ruststream.resume()")
+        resume_copies()
 
 
 def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
@@ -84,8 +83,8 @@ def flush() -> None:
 
     Schedules that were made at run time are data too.
     """
+    resume_copies()
     with connection.cursor() as cursor:
-        cursor.execute("SELECT ruststream.resume()")
         databases.handle_changes()
         for name in schedules.names(connection.connection, is_cron=False):
             schedules.delete(connection.connection, name, is_cron=False)
