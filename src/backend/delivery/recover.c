@@ -22,7 +22,7 @@
 /* Let a deadlock's winner or a cancel lock the row first, because a claim does not queue. */
 #define YIELD_MSEC 20
 
-/* How long, and at which interval, a worker tries to lock its own leased row. */
+/* How long, and at which interval, a worker tries to lock the leased rows of one claim. */
 #define RECLAIM_WAIT_MSEC 1000
 #define RECLAIM_POLL_MSEC 5
 
@@ -44,16 +44,20 @@ rethrow_cancel(RsEngine *engine, ErrorData *error)
  * the lock until it commits.  Wait for that, because the lease would otherwise expire.  Poll,
  * because a lock timeout would look like a failed settlement.  Without a lease, do not wait,
  * because the other session may be running the task.
+ *
+ * The rows of a claim share one deadline, because another session may have locked a whole batch.
  */
 static bool
 reclaim(const RsDelivery *delivery, const RsValues *values)
 {
-	RsPlans *plans = delivery->engine->plans;
-	TimestampTz until = TimestampTzPlusMilliseconds(rs_steady_now(), RECLAIM_WAIT_MSEC);
+	RsEngine *engine = delivery->engine;
+	RsPlans *plans = engine->plans;
 
 	while (rs_execute(plans, RS_OP_RECLAIM, values) != 1)
 	{
-		if (!delivery->lease.is_leased || rs_steady_now() >= until ||
+		if (engine->reclaim_until == 0)
+			engine->reclaim_until = TimestampTzPlusMilliseconds(rs_steady_now(), RECLAIM_WAIT_MSEC);
+		if (!delivery->lease.is_leased || rs_steady_now() >= engine->reclaim_until ||
 			rs_execute(plans, RS_OP_UNSETTLED, values) == 0)
 			return false;
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH,

@@ -494,6 +494,7 @@ DECLARE
 	count integer := 1 + cardinality(state.deliveries) / 101;
 	d ruststream_internal.delivery;
 BEGIN
+	state.reclaim_until := coalesce(state.reclaim_until, clock_timestamp() + interval '1 s');
 	FOREACH d IN ARRAY state.deliveries[:count] LOOP
 		-- The row was gone before the handler could start.
 		IF d.status = 'lost' AND d.lease IS NULL THEN
@@ -519,6 +520,7 @@ BEGIN
 		PERFORM ruststream_internal.trace_step('COMMIT');
 	END IF;
 	IF count = cardinality(state.deliveries) THEN
+		state.reclaim_until := NULL;
 		state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 		RETURN state;
 	END IF;

@@ -266,6 +266,7 @@ BEGIN
 	PERFORM ruststream_internal.check_caller(s.queue), ruststream_internal.unreserve();
 	state.path := coalesce(s.search_path, path);
 	state.events := '{transient}';
+	state.reclaim_until := clock_timestamp() + interval '1 s';
 	FOR claim IN
 		UPDATE ruststream_internal.claim_record AS r
 		SET pid = NULL, free_starts = r.free_starts + 1, had_conflict = r.lease IS NULL

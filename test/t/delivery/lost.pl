@@ -123,12 +123,38 @@ SQL
 	return;
 }
 
+# Another session keeps all rows of a batch locked.  A second for each row would exceed the timeout of the test.
+sub check_locked_batch
+{
+	my $other = $node->open_session($database);
+
+	sql(<<'SQL');
+SELECT ruststream.create_queue('held', 'lease');
+CREATE FUNCTION held(held[]) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock(1)';
+SELECT ruststream.subscribe('held', 'held', 'held', batch_size => 200, transactional => false, lease => '1 h',
+	workers => 0);
+ALTER TABLE held ADD CHECK (outcome IS NULL);
+INSERT INTO held (payload) SELECT '1' FROM generate_series(1, 200);
+SQL
+	$other->do('SELECT pg_advisory_lock(1)');
+	my $psql = IPC::Run::start([ 'psql', '-X', '-d', $node->connstr($database), '-c', "CALL ruststream.drain('held')" ],
+		'>&', '/dev/null');
+	wait_until($node, q{SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'});
+	$other->do('BEGIN; SELECT FROM held FOR UPDATE; SELECT pg_advisory_unlock(1)');
+	ok($node->poll_query_until($database, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE query LIKE 'CALL%'}),
+		"$database: the locked rows of a batch share one wait");
+	$other->disconnect;
+	$psql->finish;
+	return;
+}
+
 for (qw(postgres plain))
 {
 	$database = $_;
 	check_score();
 	check_locked_row('conflicting', 'RAISE serialization_failure', 'completed|');
 	check_locked_row('refused_ack', 'NULL', 'completed|23514');
+	check_locked_batch();
 	check_claims('keyless', 'NULL', 'fair => false');
 	check_claims('keyed', 7, 'fair => false');
 	check_claims('fair', 7, 'fair => true');
