@@ -1,4 +1,5 @@
 # A run that run_now adds has one attempt, however it fails, in both editions.
+# A regular run that a restart has interrupted is a failure if the next run replaces it.
 use strict;
 use warnings;
 
@@ -62,6 +63,38 @@ sub stays
 		"$database: an extra run is not repeated after $cause");
 }
 
+# Interrupt the run of last year by a restart, and let the run of this year replace it.
+sub check_replaced_run
+{
+	my ($mode, $options) = @_;
+	# The plain edition hands the run back after an orderly restart, so the run does not fail.
+	my $expected = "$database $mode" eq 'plain fast' ? "discarded\nsucceeded" : "failed\nsucceeded\n57P02|1";
+
+	sql(<<"SQL");
+CREATE OR REPLACE FUNCTION late() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(600)';
+SELECT ruststream.schedule('late', '\@yearly', $options, catch_up => true);
+SQL
+	$node->safe_psql($database, <<'SQL');
+UPDATE ruststream.schedule SET run_at = run_at - interval '2 years', due = due - interval '2 years' WHERE id = 'late'
+SQL
+	my $psql = IPC::Run::start(
+		[ 'psql', '-X', '-U', 'app', '-d', $node->connstr($database), '-c', "CALL ruststream.drain('late')" ],
+		'>&', '/dev/null');
+	wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+	sql("SET synchronous_commit = on; SELECT ruststream.schedule('late', '\@yearly', $options)");
+	$node->stop($mode);
+	$psql->finish;
+	$node->start;
+	is(sql( <<'SQL'), $expected, "$database, $options: after a stop ($mode), failure agrees with the replaced run");
+CREATE OR REPLACE FUNCTION late() RETURNS void LANGUAGE sql AS '';
+CALL ruststream.drain('late');
+SELECT result FROM ruststream.schedule_runs WHERE name = 'late' AND ended_at IS NOT NULL ORDER BY run_at;
+SELECT sqlstate, attempt FROM ruststream.failure WHERE subscription = 'late';
+SQL
+	sql("SELECT ruststream.unschedule('late')");
+	return;
+}
+
 for my $name (qw(plain postgres))
 {
 	$database = $name;
@@ -95,7 +128,11 @@ for my $name (qw(plain postgres))
 	like($notice, qr/is paused, so the run waits.*resume\('pay'\)/s, "$database: run_now reports a pause");
 	sql("SELECT ruststream.resume('pay'); $drain");
 	is(sql('DELETE FROM payout RETURNING n'), 1, '.. and the run starts after resume');
+
+	check_replaced_run($_, "'late', max_attempts => 1") for qw(fast immediate);
 }
+$node->safe_psql('postgres', 'GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app');
+check_replaced_run('fast', "command => 'SELECT late()', transactional => false");
 
 add_run($hang, "'50 ms'");
 sql($drain);

@@ -64,7 +64,7 @@ loss_error(const RsEngine *engine)
 	return rs_make_error(
 		engine, ERRCODE_CRASH_SHUTDOWN,
 		"the handler's session was lost before the task was settled", NULL,
-		"Look for a terminated session, a timeout or a crash in the server's log.");
+		"Look for a terminated session, a timeout, a restart or a crash in the server's log.");
 }
 
 /* Record a lost attempt for which no settlement follows. */
@@ -80,6 +80,21 @@ record_loss(const RsDelivery *delivery, int64 attempt)
 	rs_stats_score(engine->subscription_id,
 				   rs_health_event_of_expiry(attempt, rs_policy_of(delivery).max_attempts),
 				   engine->subscription->kind == RS_FOR_SCHEDULE);
+}
+
+/* If this claim has replaced a schedule's run that a restart had interrupted, record that loss. */
+static void
+record_replaced_run(const RsDelivery *delivery)
+{
+	NullableDatum arguments[] = {{CStringGetTextDatum(delivery->row.id_text)},
+								 {BoolGetDatum(rs_starts_once(delivery))}};
+	NullableDatum attempt;
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	attempt = rs_call_as_extension("interrupted_attempt", lengthof(arguments), arguments);
+	PopActiveSnapshot();
+	if (!attempt.isnull)
+		record_loss(delivery, DatumGetInt32(attempt.value));
 }
 
 /* Take back the attempt that this claim has counted, so that it continues the previous attempt. */
@@ -184,6 +199,10 @@ rs_check_lost_attempt(RsDelivery *delivery)
 		rs_crashes_reset(subscription->id, delivery->row.id_text);
 		crashes = 0;
 	}
+	/* The other causes are recorded below. */
+	if (subscription->kind == RS_FOR_SCHEDULE && delivery->row.attempt == 1 &&
+		loss.cause < RS_LOST_TO_OTHER)
+		record_replaced_run(delivery);
 	if (loss.cause == RS_LOST_IN_SHUTDOWN && follows(delivery, &loss))
 		continue_attempt(delivery);
 	if (give_up(delivery, crashes))
