@@ -129,6 +129,14 @@ sub failures
 	my $worker = start({}, 'work', $engine->url);
 	ok(becomes('SELECT run_at = ' . year(1) . ' FROM ruststream_schedule', 1), '.. and others catch up');
 	is(one('SELECT payload FROM effect ORDER BY number'), '-2, -1, 0', '.. with one effect per time');
+	$engine->since($engine->year + 5);
+	my $status = sub { (run('status', $engine->url))[1] };
+	ok(eventually { $status->() =~ /degraded.*lies in the future.*pause and resume/s },
+		'status reports a last run in the future');
+	command($_, 'jobs') for qw(pause resume);
+	is(one('SELECT run_at = ' . year(1) . ' FROM ruststream_schedule'), 1,
+		'.. and its remedy plans the next run again');
+	unlike($status->(), qr/lies in the future/, '.. which ends the report');
 	schedule('1 s', 'ack');
 	ok(becomes('SELECT COUNT(*) >= 5 FROM effect', 1), 'running workers follow a new interval');
 	kill 'TERM', $worker->{pid};

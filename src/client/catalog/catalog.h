@@ -131,5 +131,8 @@ extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
 /* Find the scheduled time that follows the current run.  Keep *time if there is no run. */
 extern bool rs_time_after_run(rs_session *session, rs_plan *plan, int64_t *time);
+/* Set *problem if a clock that was ahead has planned the next run.  Otherwise keep it. */
+extern bool rs_check_schedule_clock(rs_session *session, rs_plan *plan, int64_t now,
+									const char **problem);
 
 #endif /* RUSTSTREAM_CATALOG_H */

@@ -23,6 +23,9 @@ const ruststream_queue rs_schedule_queue = {.table = "ruststream_schedule",
 											.locked_until_column = "locked_until",
 											.payload_column = "run_at"};
 
+/* The status ignores a smaller correction of the clock, as on PostgreSQL. */
+#define CLOCK_TOLERANCE (300 * RS_SECOND)
+
 /* The columns of the query below.  The times come first. */
 enum
 {
@@ -302,19 +305,44 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	return rs_check_memory(session, arena) && write_row(session, &of, row, name);
 }
 
+/* Read a schedule's timetable.  Its RUN_AT is 0 if no run is planned. */
+static bool
+load_timetable(rs_session *session, rs_plan *plan, timetable *of)
+{
+	rs_rows rows = {.arena = &plan->arena};
+
+	*of = (timetable){.pauses = ""};
+	if (!rs_query(session, &rows, query, RS_VALUES(rs_text(plan->subscription.name))) ||
+		!parse(session, plan->subscription.schedule, &of->schedule))
+		return false;
+	if (rows.count > 0 && rows.row[0][PLANNED_BY].length > 0)
+		read_row(rows.row[0], of);
+	return true;
+}
+
 bool
 rs_time_after_run(rs_session *session, rs_plan *plan, int64_t *time)
 {
-	rs_rows rows = {.arena = &plan->arena};
-	timetable of = {.pauses = ""};
+	timetable of;
 
-	if (!rs_query(session, &rows, query, RS_VALUES(rs_text(plan->subscription.name))) ||
-		!parse(session, plan->subscription.schedule, &of.schedule))
+	if (!load_timetable(session, plan, &of))
 		return false;
-	if (rows.count == 0 || rows.row[0][PLANNED_BY].length == 0)
-		return true;
-	read_row(rows.row[0], &of);
-	*time = next_time(&of, of.time[RUN_AT]);
+	if (of.time[RUN_AT] != 0)
+		*time = next_time(&of, of.time[RUN_AT]);
+	return true;
+}
+
+bool
+rs_check_schedule_clock(rs_session *session, rs_plan *plan, int64_t now, const char **problem)
+{
+	timetable of;
+
+	if (!load_timetable(session, plan, &of))
+		return false;
+	of.pauses = ""; /* the wrong clock may have ended a pause */
+	if (of.time[RUN_AT] > next_time(&of, now + CLOCK_TOLERANCE))
+		*problem = "its last run or change lies in the future, so it skips the times until then"
+				   " (if the clock is correct now, pause and resume it)";
 	return true;
 }
 

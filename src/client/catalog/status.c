@@ -252,6 +252,9 @@ check_health(rs_binding *with, ruststream_status *status, named_tasks *tasks)
 		!find_wait(with, status, &waited) ||
 		!find_bad_task(with, status, tasks->dead, health.score, &problem))
 		return false;
+	if (with->plan->subscription.schedule != NULL &&
+		!rs_check_schedule_clock(with->session, with->plan, with->now, &problem))
+		return false;
 	state = rs_health_state(health, waited, problem != NULL,
 							rs_microseconds(with->plan->subscription.max_wait), with->now);
 	if (state == NULL)

@@ -28,6 +28,29 @@ sub unschedule_busy
 my ($query, $times) = schedule_times();
 is(sql($query), $times, 'every schedule has the times of the golden file');
 
+# ------------------------------------------------------------ a wrong clock
+
+sql('CREATE DATABASE plain');
+sql(slurp_file(plain_script()), database => 'plain');
+for my $database (qw(postgres plain))
+{
+	my $status = 'SELECT state, explanation FROM ruststream.status';
+
+	like(
+		sql(
+			<<"SQL", database => $database), qr/^degraded\|.*in the future.*pause and resume/, "$database: status reports a last run in the future");
+SELECT FROM ruststream.schedule('ahead', '\@yearly', command => 'SELECT');
+UPDATE ruststream.schedule SET run_at = run_at + interval '2 years', due = due + interval '2 years';
+$status
+SQL
+	like(
+		sql("SELECT FROM ruststream.pause('ahead'); SELECT FROM ruststream.resume('ahead'); $status",
+			database => $database),
+		qr/^(?:running|external)\|/,
+		"$database: the remedy ends that state");
+	sql("SELECT ruststream.unschedule('ahead')", database => $database);
+}
+
 # --------------------------------------------------- changes during a run
 
 sql(<<'SQL');
