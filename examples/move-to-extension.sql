@@ -52,6 +52,10 @@ WITH RECURSIVE object (class, id, schema, is_part) AS (
     WHERE d.deptype IN ('a', 'i'))
 TABLE object
 UNION ALL
+-- The extension needs no triggers on a queue's table.
+SELECT tableoid, oid, 'ruststream_internal', false
+FROM pg_trigger WHERE tgfoid = 'ruststream_internal.report_backdated()'::regprocedure
+UNION ALL
 SELECT tableoid, oid, nspname, false FROM pg_namespace WHERE nspname IN ('ruststream', 'ruststream_internal');
 
 -- The dependencies between whole objects.  An internal part, such as a view's rule or row type, stands for its whole.

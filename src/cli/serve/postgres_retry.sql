@@ -3,7 +3,6 @@
 SELECT CASE
 	WHEN w.cause <> 'not_due' THEN jsonb_build_object('error', w.explanation)
 	WHEN s.kind = 'schedule' THEN jsonb_build_object('execute', w.remedy)
-	-- now() may be so old that the floor of the plain edition would hide the task.
 	ELSE jsonb_build_object('execute', format(
 		'UPDATE %s SET %I = pg_catalog.clock_timestamp() WHERE %I OPERATOR(pg_catalog.=) %L',
 		s.queue, s.retry_after_column, s.queue_settings ->> 'id_column', $2)) END

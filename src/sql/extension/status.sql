@@ -109,6 +109,14 @@ RETURNS text
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
 
+-- Only the plain edition has a floor, and triggers that it could lack.
+CREATE OR REPLACE FUNCTION ruststream_internal.floor_problem(queue ruststream_internal.queue, min_age interval)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT NULL::pg_catalog.text;
+$$;
+
 /*
  * Members of a subscription's owner and of pg_monitor see the subscription.  Only
  * members of its owner see the texts of errors and the ids of rows.

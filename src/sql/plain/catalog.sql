@@ -147,6 +147,17 @@ AS $$
 SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation AND pg_has_role(c.relowner, 'USAGE'));
 $$;
 
+-- Return a table's name for a statement.  The rows of inheritance children are not part of a queue.
+CREATE OR REPLACE FUNCTION ruststream_internal.only(relation oid)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || c.oid::regclass
+		FROM pg_class AS c WHERE c.oid = relation);
+END $$;
+
 -- Return a subscription's memo of this kind, or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.recall(subscription_id integer, kind text)
 RETURNS text
@@ -351,6 +362,7 @@ DECLARE
 BEGIN
 	-- This waits for the sessions that are adding a subscription.
 	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
+	DELETE FROM ruststream_internal.backdated AS b WHERE b.queue = $1;
 	FOR s IN SELECT * FROM ruststream_internal.subscription AS o WHERE o.queue = relation ORDER BY o.id LOOP
 		PERFORM ruststream_internal.delete_subscription(s);
 		RAISE NOTICE 'subscription "%" was deleted with its queue', s.name;
@@ -403,7 +415,6 @@ BEGIN
 	LOOP
 		DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = deleted;
 		DELETE FROM ruststream_internal.claim_record AS r WHERE r.subscription_id = deleted;
-		DELETE FROM ruststream_internal.backdated AS b WHERE b.subscription_id = deleted;
 		DELETE FROM ruststream_internal.counter AS c WHERE c.subscription_id = deleted;
 		DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = deleted;
 		FOR generated IN SELECT p.oid FROM pg_proc AS p

@@ -664,6 +664,15 @@ BEGIN
 		state.path := coalesce(s.search_path, state.session_path);
 		state.handler_level := ruststream_internal.handler_level(s, queue);
 	END IF;
+	-- Survey in a transaction of its own.  A long handler would keep all sessions from raising the floor.
+	IF state.step = 'claim' AND locks_rows AND ruststream_internal.look_is_due(s.id, is_poll => false) THEN
+		IF state.level <> 'read committed' THEN
+			state.level := 'read committed';
+			RETURN state;
+		ELSIF ruststream_internal.raise_floor(s.id, s.queue, ruststream_internal.floor_scope(s, queue)) THEN
+			RETURN state;
+		END IF;
+	END IF;
 	level := CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows
 		THEN state.handler_level ELSE 'read committed' END;
 	IF state.level <> level THEN

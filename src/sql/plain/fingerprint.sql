@@ -33,7 +33,11 @@ BEGIN
 		settings := concat(settings, ruststream_internal.citus_kind(s.queue));
 	END IF;
 	RETURN hashtextextended(concat(settings,
-		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, c.relrowsecurity,
+		ARRAY(SELECT (c.relkind, c.relpersistence, c.relispartition, c.relhasrules, c.relrowsecurity,
+				ARRAY(SELECT (t.oid, t.xmin) FROM pg_trigger AS t
+					WHERE t.tgrelid = ANY (
+						CASE c.relkind WHEN 'p' THEN ruststream_internal.tree(c.oid) ELSE ARRAY[c.oid] END)
+					ORDER BY t.oid),
 				has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),

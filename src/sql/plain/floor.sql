@@ -1,5 +1,5 @@
 /*
- * Keep the searches for leases from reading the ended rows that an old snapshot keeps in the indexes.
+ * Keep the searches for tasks from reading the ended rows that an old snapshot keeps in the indexes.
  *
  * The memo "floor" says which due times the open tasks can have: none is due before the floor, and for each recent
  * priority they lie in a few ranges.  The last range has no end, and begins at the horizon or earlier.  The others hold
@@ -8,80 +8,53 @@
  *
  * A survey reads the ranges in one snapshot, and writes narrower ones.  A task that it could not see is still found:
  *
- *	1	If its writer had no transaction id at the previous survey, the task is due after the horizon, because the
- *		default of retry_after reads the clock at most floor_margin() before the INSERT gets that id.
+ *	1	If its writer had no transaction id at the previous survey, the task is due after the horizon, or rule 3
+ *		applies.  The triggers of backdated.sql compare the due time with the clock after the writer has got that id.
  *	2	Otherwise the survey's snapshot lists the writer, and so does the memo, with the horizon that held before.  A
  *		reader that sees the end of that writer searches from there.
- *	3	If we write an earlier due time, note_due() adds it to the table "backdated", and readers search there too.
+ *	3	If the task is due earlier, the triggers add its time to the table "backdated", and readers search there too.
  *
- * So each version of the memo is true in each later snapshot, and all sessions can share it.  It hides only a row that
- * a user has written with a past due time.  A full survey ignores the ranges, and finds such a row within a minute.  It
- * also counts the dead index entries.  If these are few, there is no memo.
+ * So each version of the memo is true in each later snapshot, all sessions can share it, and any search may ignore it.
+ * A full survey ignores the ranges, and counts the dead index entries.  If these are few, there is no memo.
  */
-
-CREATE OR REPLACE FUNCTION ruststream_internal.floor_margin()
-RETURNS interval
-LANGUAGE sql IMMUTABLE
-AS $$
-SELECT interval '500 ms';
-$$;
 
 /*
  * Return a number for the set of rows that a subscription's memo describes, or NULL if it can have no floor.  The
- * number changes with a restore, after which the memo's transaction ids mean nothing.
+ * number changes with a restore, after which the memo's transaction ids mean nothing, and with the triggers.
  *
- * A trigger or another default could break rule 1, and a policy could hide rows from the role that surveys.  The
- * fingerprint covers all these conditions.
+ * A policy could hide rows from the role that surveys.  The fingerprint covers all these conditions.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.floor_scope(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
-SET quote_all_identifiers = off
 AS $$
+DECLARE
+	triggers pg_catalog.text := ruststream_internal.trigger_versions(queue);
 BEGIN
 	RETURN (
-		SELECT hashtextextended(concat_ws(' ', s.system_identifier, s.database, s.catalog, c.oid, due.attnum,
-			priority.attnum, queue.processed_at_column, queue.partition_key_column, queue.group_column,
+		SELECT hashtextextended(concat_ws(' ', s.system_identifier, s.database, s.catalog, c.oid, triggers,
+			ruststream_internal.place_columns(queue), queue.partition_key_column, queue.locked_until_column,
 			coalesce(s.group_name, s.name)) COLLATE "C", 0)
 		FROM pg_class AS c
-			JOIN pg_attribute AS priority ON priority.attrelid = c.oid AND priority.attname = queue.priority_column
-			JOIN pg_attribute AS due ON due.attrelid = c.oid AND due.attname = queue.retry_after_column
-			JOIN pg_attrdef AS d ON d.adrelid = c.oid AND d.adnum = due.attnum
-		WHERE c.oid = queue.relation AND NOT c.relrowsecurity AND priority.attnotnull AND due.attnotnull
-			AND due.atttypmod <> 0 AND pg_get_expr(d.adbin, c.oid) = 'clock_timestamp()'
-			AND ruststream_internal.allows_sets(queue));
+		WHERE c.oid = queue.relation AND triggers IS NOT NULL AND NOT c.relrowsecurity AND NOT c.relispartition
+			AND queue.priority_column IS NOT NULL AND NOT queue.fifo);
 END $$;
 
--- This runs as the owner, because a publisher has no privileges on our tables.  A false row can only widen a search.
-CREATE OR REPLACE FUNCTION ruststream_internal.record_backdated(queue regclass, due timestamptz, group_name text)
-RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	-- Only a subscription that surveys deletes these rows.
-	INSERT INTO ruststream_internal.backdated (subscription_id, writer, due)
-	SELECT s.id, pg_current_xact_id(), $2 FROM ruststream_internal.subscription AS s
-	WHERE s.queue = $1 AND ($3 IS NULL OR coalesce(s.group_name, s.name) IN ($3, '*'))
-		AND ruststream_internal.floor_scope(s, ruststream_internal.queue_of($1)) IS NOT NULL;
-END $$;
-
-/*
- * Rule 3.  Call this in each transaction that gives a leased queue's row this due time, or moves it in the index.
- * Without the row's group, all subscriptions of the queue search there.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.note_due(queue regclass, due timestamptz, group_name text DEFAULT NULL)
-RETURNS void
+-- Return a sentence for status if a queue lacks its triggers, and vacuum has been held back for at least min_age.
+CREATE OR REPLACE FUNCTION ruststream_internal.floor_problem(queue ruststream_internal.queue, min_age interval)
+RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM pg_current_xact_id(); -- before reading the clock, for rules 1 and 2
-	IF due < clock_timestamp() - ruststream_internal.floor_margin() THEN
-		PERFORM ruststream_internal.record_backdated(queue, due, group_name);
+	IF NOT ruststream_internal.wants_floor(queue) OR ruststream_internal.trigger_versions(queue) IS NOT NULL THEN
+		RETURN NULL;
 	END IF;
+	RETURN CASE WHEN ruststream_internal.vacuum_blocker(min_age) IS NOT NULL
+		THEN 'an old snapshot slows down claims, because the queue''s triggers are missing or disabled: '
+			|| 'repeat its create_queue or attach_queue' END;
 END $$;
 
 -- Return the memo, or NULL if there is none that can be trusted.  The clock may have been set back.
@@ -93,7 +66,8 @@ AS $$
 DECLARE
 	memo ruststream_internal.floor := ruststream_internal.recall(subscription_id, 'floor')::ruststream_internal.floor;
 BEGIN
-	IF memo.scope = scope AND clock_timestamp() BETWEEN memo.surveyed_at AND memo.full_survey_at + interval '10 s'
+	IF memo.scope = scope
+		AND clock_timestamp() BETWEEN memo.surveyed_at AND memo.surveyed_at + ruststream_internal.floor_lifetime()
 		AND memo.next_writer <= pg_snapshot_xmax(pg_current_snapshot())
 	THEN
 		RETURN memo;
@@ -101,8 +75,22 @@ BEGIN
 	RETURN NULL;
 END $$;
 
+-- Return these times with only their largest gaps.  Each range costs each search a descent of the index.
+CREATE OR REPLACE FUNCTION ruststream_internal.close_small_gaps(times tstzmultirange)
+RETURNS tstzmultirange
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	span pg_catalog.tstzmultirange := multirange(range_merge(times));
+BEGIN
+	RETURN span - coalesce((SELECT range_agg(largest.gap) FROM (
+		SELECT gap FROM unnest(span - times) AS gap WHERE upper(gap) > lower(gap) + interval '2 s'
+		ORDER BY date_part('epoch', upper(gap)) - date_part('epoch', lower(gap)) DESC LIMIT 50) AS largest), '{}');
+END $$;
+
 -- Rules 2 and 3.  Return the due times of the tasks that the caller's snapshot sees, but that the memo's did not.
-CREATE OR REPLACE FUNCTION ruststream_internal.late_times(subscription_id integer, memo ruststream_internal.floor)
+CREATE OR REPLACE FUNCTION ruststream_internal.late_times(queue regclass, memo ruststream_internal.floor)
 RETURNS tstzmultirange
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -110,10 +98,10 @@ SET enable_seqscan = off
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
-	margin CONSTANT interval := ruststream_internal.floor_margin();
 	snapshot pg_catalog.pg_snapshot := pg_current_snapshot();
 	first_writer pg_catalog.xid8 := memo.next_writer;
 	times pg_catalog.tstzmultirange := '{}';
+	reported pg_catalog.tstzmultirange;
 BEGIN
 	FOR i IN 1 .. cardinality(memo.writers) LOOP
 		IF pg_visible_in_snapshot(memo.writers[i], snapshot) THEN
@@ -121,13 +109,9 @@ BEGIN
 			first_writer := least(first_writer, memo.writers[i]);
 		END IF;
 	END LOOP;
-	-- A column such as timestamptz(3) has rounded the times.  A publisher chooses them, so they must not overflow.
-	RETURN times + coalesce((
-		SELECT multirange(tstzrange(
-			CASE WHEN min(b.due) > '0001-01-01' THEN min(b.due) - margin ELSE '-infinity' END,
-			CASE WHEN max(b.due) < '9999-01-01' THEN max(b.due) + margin ELSE 'infinity' END, '[]'))
-		FROM ruststream_internal.backdated AS b
-		WHERE b.subscription_id = $1 AND b.writer >= first_writer HAVING count(*) > 0), '{}');
+	SELECT range_agg(b.times) INTO reported FROM ruststream_internal.backdated AS b
+	WHERE b.queue = $1 AND b.writer >= first_writer;
+	RETURN CASE WHEN reported IS NULL THEN times ELSE times + ruststream_internal.close_small_gaps(reported) END;
 END $$;
 
 -- Return the one range that holds all rows.
@@ -142,7 +126,7 @@ $$;
  * Return the ranges that hold all open tasks of the caller's snapshot, in claim order.  The first range begins at the
  * floor.  The priorities that the memo does not list have only that bound, so they cost index pages, but no rows.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.search_ranges(subscription_id integer, scope bigint)
+CREATE OR REPLACE FUNCTION ruststream_internal.search_ranges(subscription_id integer, queue regclass, scope bigint)
 RETURNS ruststream_internal.search_range[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -158,7 +142,7 @@ BEGIN
 	IF memo.scope IS NULL THEN
 		RETURN ARRAY[rest];
 	END IF;
-	late := ruststream_internal.late_times(subscription_id, memo);
+	late := ruststream_internal.late_times(queue, memo);
 	rest.first_due := least(memo.floor, lower(late));
 	FOR priority, times IN
 		SELECT m.priority, unnest(m.times + late) FROM unnest(memo.priorities, memo.times) AS m (priority, times)
@@ -176,43 +160,63 @@ END $$;
 
 /*
  * The function first_N: return the first open row after a priority and due time, and the end of its range.  A caller
- * reads the rows of that priority up to last_due, and then calls again.  With a key, only its rows count.
+ * reads the rows of that priority up to last_due, and then calls again.
  *
- * A B-tree scan begins at the leading lower bounds.  Only a row comparison can stop it within a priority.
+ * With a key, only its rows count, and the result is only a lower bound for them.
+ *
+ * A B-tree scan can begin and stop at a column only if all earlier columns are compared for equality.  So a single
+ * priority has its own statement.  The key is compared with an array, which leaves it in the order: see {of_key}.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.first_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
 AS $$
+WITH search (template) AS (SELECT $template$
+			IF r.first_priority = r.last_priority THEN
+				SELECT {order_values} INTO priority, due, id FROM {table} AS q
+					WHERE {own_rows} %1$s AND q.{priority} = r.first_priority
+						AND q.{retry_after} >= r.first_due AND q.{retry_after} <= r.last_due
+					%2$s LIMIT 1;
+			ELSE
+				SELECT {order_values} INTO priority, due, id FROM {table} AS q
+					WHERE {own_rows} %1$s AND q.{priority} >= r.first_priority AND q.{priority} <= r.last_priority
+						AND q.{retry_after} >= r.first_due
+					%2$s LIMIT 1;
+			END IF;$template$)
 SELECT $template$
 DECLARE
 	r ruststream_internal.search_range;
 	[[partition_key: ordering_group {ordering_group_type} := ordering_group_text;]]
 BEGIN
+	-- Without a floor, the caller's own scan is cheaper than two.
+	IF ordering_group_text IS NOT NULL AND cardinality(ranges) = 1 THEN
+		priority := (ranges[1]).first_priority;
+		due := (ranges[1]).first_due;
+		RETURN;
+	END IF;
 	FOREACH r IN ARRAY ranges LOOP
 		CONTINUE WHEN (r.last_priority, r.last_due) <= (after_priority, after_due);
 		IF r.first_priority <= after_priority AND after_due = 'infinity' THEN
 			r.first_priority := after_priority + 1;
 		END IF;
-		IF ordering_group_text IS NULL THEN
-			SELECT {order_values} INTO priority, due, id FROM {table} AS q
-				WHERE {own_rows} AND q.{priority} >= r.first_priority AND q.{retry_after} >= r.first_due
-					AND (q.{priority}, q.{retry_after}) <= (r.last_priority, r.last_due)
-				ORDER BY {order} LIMIT 1;
-		[[partition_key: ELSE
-			SELECT {order_values} INTO priority, due, id FROM {table} AS q
-				WHERE {own_rows} AND q.{ordering_group} >= ordering_group
-					AND q.{priority} >= r.first_priority AND q.{retry_after} >= r.first_due
-					AND (q.{ordering_group}, q.{priority}, q.{retry_after}) <= (
-						ordering_group, r.last_priority, r.last_due)
-				{key_order} LIMIT 1;]]
+		IF ordering_group_text IS NULL THEN $template$ || format(s.template, '', 'ORDER BY {order}') || $template$
+		[[partition_key: ELSE $template$
+			|| format(s.template, 'AND q.{ordering_group} = ANY (ARRAY[ ordering_group ])', '{key_order}')
+			|| $template$ ]]
 		END IF;
 		IF FOUND THEN
 			last_due := r.last_due;
 			RETURN;
 		END IF;
 	END LOOP;
-END$template$::pg_catalog.text;
+	-- A null bound would not keep a scan from reading all entries of the key.
+	IF ordering_group_text IS NOT NULL THEN
+		priority := r.last_priority;
+		due := r.last_due;
+	END IF;
+END$template$
+FROM search AS s;
 $$;
 
 /*
@@ -237,8 +241,9 @@ LANGUAGE sql IMMUTABLE
 AS $$
 SELECT $template$
 BEGIN
-	RETURN [[!partition_key: NULL]] [[partition_key: ARRAY(SELECT concat(q.{partition_key}) FROM {table} AS q
-		WHERE {is_named} AND q.{partition_key} IS NOT NULL AND q.{locked_until} < lease_floor {unprocessed})]];
+	[[lease: [[partition_key: RETURN ARRAY(SELECT concat(q.{partition_key}) FROM {table} AS q
+		WHERE {is_named} AND q.{partition_key} IS NOT NULL AND q.{locked_until} < lease_floor {unprocessed});]] ]]
+	RETURN NULL;
 END$template$::pg_catalog.text;
 $$;
 
@@ -281,23 +286,9 @@ BEGIN
 END$template$::pg_catalog.text;
 $$;
 
--- Return these times with only their largest gaps.  Each range costs each search a descent of the index.
-CREATE OR REPLACE FUNCTION ruststream_internal.close_small_gaps(times tstzmultirange)
-RETURNS tstzmultirange
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	span pg_catalog.tstzmultirange := multirange(range_merge(times));
-BEGIN
-	RETURN span - coalesce((SELECT range_agg(largest.gap) FROM (
-		SELECT gap FROM unnest(span - times) AS gap WHERE upper(gap) > lower(gap) + interval '2 s'
-		ORDER BY date_part('epoch', upper(gap)) - date_part('epoch', lower(gap)) DESC LIMIT 50) AS largest), '{}');
-END $$;
-
 -- Return the memo that follows "old".  This function is stable, so it sees the rows and the writers in one snapshot.
 CREATE OR REPLACE FUNCTION ruststream_internal.survey(
-	subscription_id integer, scope bigint, old ruststream_internal.floor, is_full boolean)
+	subscription_id integer, queue regclass, scope bigint, old ruststream_internal.floor, is_full boolean)
 RETURNS ruststream_internal.floor
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -322,7 +313,7 @@ BEGIN
 			subscription_id)
 		INTO priorities, times
 		USING CASE WHEN is_full THEN ARRAY[ruststream_internal.whole_range()]
-			ELSE ruststream_internal.search_ranges(subscription_id, scope) END;
+			ELSE ruststream_internal.search_ranges(subscription_id, queue, scope) END;
 	new.floor := least(new.horizon, (SELECT min(lower(t)) FROM unnest(times) AS t));
 	-- List priority 0, and the nine others that have had a task last.  search_ranges() needs room around each.
 	new.priorities := ARRAY(
@@ -345,7 +336,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN (SELECT sum(pg_stat_get_xact_tuples_returned(i.indexrelid) - pg_stat_get_xact_tuples_fetched(i.indexrelid))
-		FROM pg_index AS i WHERE i.indrelid = queue);
+		FROM pg_index AS i WHERE i.indrelid = ANY (ruststream_internal.tree(queue)));
 END $$;
 
 -- Return the memo after a full survey, or NULL if searches are cheap without one.
@@ -361,9 +352,8 @@ DECLARE
 	read_before bigint := ruststream_internal.dead_entries_read(queue);
 	new ruststream_internal.floor;
 BEGIN
-	-- The survey will see the tasks of these rows.
-	DELETE FROM ruststream_internal.backdated AS b WHERE b.subscription_id = $1;
-	new := ruststream_internal.survey(subscription_id, scope, old, is_full => true);
+	PERFORM ruststream_internal.forget_backdated(queue);
+	new := ruststream_internal.survey(subscription_id, queue, scope, old, is_full => true);
 	IF ruststream_internal.dead_entries_read(queue) - read_before <= few_entries THEN
 		RETURN NULL;
 	END IF;
@@ -381,8 +371,8 @@ BEGIN
 END $$;
 
 /*
- * Create, renew or delete the memo, if that is due.  Return the pause until the next call.  The caller holds the lock
- * of the floor.  The settings make the memo's text readable for any session.
+ * Create, renew or delete the memo, if that is due.  Return the pause until the next call, or NULL if there is no memo.
+ * The caller holds the lock of the floor.  The settings make the memo's text readable for any session.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.renew_floor(subscription_id integer, queue regclass, scope bigint)
 RETURNS interval
@@ -398,7 +388,7 @@ BEGIN
 	IF now() < memo.surveyed_at + survey_interval THEN
 		RETURN least(memo.surveyed_at + survey_interval - now(), survey_interval);
 	ELSIF now() < memo.full_survey_at THEN
-		memo := ruststream_internal.survey(subscription_id, scope, memo, is_full => false);
+		memo := ruststream_internal.survey(subscription_id, queue, scope, memo, is_full => false);
 	ELSE
 		memo := ruststream_internal.full_survey(subscription_id, queue, scope, memo);
 	END IF;
@@ -407,33 +397,44 @@ BEGIN
 		RETURN survey_interval;
 	END IF;
 	PERFORM ruststream_internal.remember(subscription_id, 'floor', NULL);
-	RETURN '2 s';
+	RETURN NULL;
 END $$;
 
 /*
- * Each search calls this before it reads the ranges.  "scope" is that of floor_scope().  A session remembers the time
- * of its next look in a parameter, so a connection pooler can only cause additional looks.  Polls look later.
+ * Return true if this session should call raise_floor().  It remembers the time of its next look in a parameter, so a
+ * connection pooler can only cause additional looks.  Polls look later.  No pause is longer than two seconds, unless
+ * the clock was set back.  This function has no SET clause, so that it is inlined.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.raise_floor(
-	subscription_id integer, queue regclass, scope bigint, is_poll boolean)
-RETURNS void
+CREATE OR REPLACE FUNCTION ruststream_internal.look_is_due(subscription_id integer, is_poll boolean)
+RETURNS boolean
+LANGUAGE sql
+RETURN (int8range(CASE WHEN is_poll THEN -5000 ELSE 0 END, 2000, '[]') @> (
+	nullif(current_setting('ruststream_session.look_after_' || subscription_id::text, true), '')::bigint
+		- (1000 * date_part('epoch', clock_timestamp()))::bigint)) IS NOT TRUE;
+
+/*
+ * Look whether the memo must be created, renewed or deleted, and do that.  "scope" is that of floor_scope().  Return
+ * false if this transaction cannot.  Until their next look, the searches of a session that has found no memo ignore it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.raise_floor(subscription_id integer, queue regclass, scope bigint)
+RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	setting pg_catalog.text := 'ruststream_session.survey_after_' || subscription_id;
-	survey_after double precision := nullif(current_setting(setting, true), '');
+	has_floor pg_catalog.text := 'ruststream_session.has_floor_' || subscription_id;
 	pause interval;
 BEGIN
-	-- No pause is longer than two seconds, unless the clock was set back.
-	IF survey_after - date_part('epoch', clock_timestamp()) BETWEEN (CASE WHEN is_poll THEN -5 ELSE 0 END) AND 2
-		OR current_setting('transaction_isolation') <> 'read committed'
-	THEN
-		RETURN;
-	END IF;
 	-- The lock lets each survey see the previous memo, on which its horizon relies.
-	IF pg_try_advisory_xact_lock(hashtext('ruststream.floor'), subscription_id) THEN
-		pause := ruststream_internal.renew_floor(subscription_id, queue, scope);
-		PERFORM set_config(setting, extract(epoch FROM clock_timestamp() + pause)::text, false);
+	IF current_setting('transaction_isolation') <> 'read committed'
+		OR NOT pg_try_advisory_xact_lock(hashtext('ruststream.floor'), subscription_id)
+	THEN
+		PERFORM set_config(has_floor, '', false);
+		RETURN false;
 	END IF;
+	pause := CASE WHEN scope IS NOT NULL THEN ruststream_internal.renew_floor(subscription_id, queue, scope) END;
+	PERFORM set_config(has_floor, (pause IS NOT NULL)::text, false),
+		set_config('ruststream_session.look_after_' || subscription_id,
+			floor(1000 * extract(epoch FROM clock_timestamp() + coalesce(pause, '2 s')))::text, false);
+	RETURN true;
 END $$;

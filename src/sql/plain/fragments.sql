@@ -2,17 +2,6 @@
  * The fragments from which this edition builds its statements on a queue's table.
  */
 
--- Return a table's name for a statement.  The rows of inheritance children are not part of a queue.
-CREATE OR REPLACE FUNCTION ruststream_internal.only(relation oid)
-RETURNS text
-LANGUAGE plpgsql STABLE STRICT
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN (SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || c.oid::regclass
-		FROM pg_class AS c WHERE c.oid = relation);
-END $$;
-
 /*
  * Return a condition that is true if the table's present name still means this table.  A statement that names the table
  * needs it, because renaming a schema takes no lock on the table.
@@ -97,14 +86,16 @@ SELECT CASE WHEN ruststream_internal.column_type($1, $2) IS NULL THEN 'NULL::tex
 	ELSE format('(CASE WHEN num_nulls(q.%I) = 0 THEN concat(q.%1$I) END)', $2) END;
 $$;
 
--- Return true if a trigger or a rule may undo a settlement.  The ack of a schedule leaves its row in the table anyway.
+-- Return true if a user's trigger or rule may undo a settlement.  The ack of a schedule leaves its row anyway.
 CREATE OR REPLACE FUNCTION ruststream_internal.may_undo(queue regclass)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT c.oid <> 'ruststream.schedule'::regclass AND (c.relhastriggers OR c.relhasrules OR c.relkind = 'p')
+	RETURN (SELECT c.oid <> 'ruststream.schedule'::regclass AND (c.relhasrules OR c.relkind = 'p' OR EXISTS (
+			SELECT FROM pg_trigger AS t
+			WHERE t.tgrelid = c.oid AND t.tgfoid <> 'ruststream_internal.report_backdated()'::regprocedure))
 		FROM pg_class AS c WHERE c.oid = queue);
 END $$;
 

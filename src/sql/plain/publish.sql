@@ -87,11 +87,6 @@ BEGIN
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
 	run_at := coalesce(run_at, clock_timestamp() + ruststream_internal.duration('delay', delay));
-	IF q.locked_until_column IS NOT NULL THEN
-		-- With a transaction id, even a slow INSERT cannot fall behind the floor.
-		PERFORM pg_current_xact_id(),
-			CASE WHEN run_at IS NOT NULL THEN ruststream_internal.note_due(queue, run_at, group_name) END;
-	END IF;
 	-- A task without headers gets the column's default, or else an empty object.
 	IF headers IS NULL AND ruststream_internal.lacks_default(queue, q.headers_column) THEN
 		headers := '{}';

@@ -772,6 +772,7 @@ BEGIN
 		queue.cascade := coalesce(given_cascade, (ruststream_internal.queue_of(queue.relation)).cascade, false);
 		PERFORM ruststream_internal.store_queue(queue);
 	END IF;
+	PERFORM ruststream_internal.adjust_triggers(queue);
 	PERFORM ruststream_internal.warn_of_no_default(queue.relation, queue.priority_column, queue.retry_after_column);
 	IF NOT queue.fifo AND queue.partition_key_column IS NULL THEN
 		PERFORM ruststream_internal.warn_of_constant_time(queue.relation, queue.retry_after_column);
@@ -851,55 +852,6 @@ BEGIN
 	END IF;
 END $$;
 
-/*
- * Lock a table against writers, unless it was dropped.  Writers queue behind a waiting request, so wait in tries of
- * half of deadlock_timeout, with pauses.  Errors: 55P03 if all tries together exceed lock_timeout, 40P01.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.lock_in_tries(queue regclass)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	callers_timeout pg_catalog.text := current_setting('lock_timeout');
-	deadline pg_catalog.timestamptz := clock_timestamp() + nullif(callers_timeout::interval, '0');
-	period interval := current_setting('deadlock_timeout')::interval / 2;
-BEGIN
-	WHILE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue) LOOP
-		BEGIN
-			-- Outlast a vacuum or an index build first, in a mode behind which no writer queues.
-			EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue);
-			PERFORM set_config('lock_timeout',
-				greatest(ceil(1000 * extract(epoch FROM least(period, deadline - clock_timestamp()))), 1)::text, true);
-			EXECUTE format('LOCK ONLY %s IN SHARE MODE', queue);
-			PERFORM set_config('lock_timeout', callers_timeout, true);
-			RETURN;
-		EXCEPTION
-			WHEN lock_not_available THEN
-				IF clock_timestamp() >= deadline THEN
-					RAISE lock_not_available USING
-						MESSAGE = format('could not lock table %s within lock_timeout', queue),
-						HINT = 'End the transactions that use the table, or pause its subscriptions.';
-				END IF;
-		END;
-		-- A try ends before the server looks for deadlocks, and an ordinary role cannot set deadlock_timeout.
-		IF pg_backend_pid() IN (
-			WITH RECURSIVE awaited (pid) AS (
-				SELECT l.pid FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
-				WHERE d.datname = current_database() AND l.relation = queue AND l.mode = 'RowExclusiveLock'
-					AND l.granted AND l.pid <> pg_backend_pid()
-				UNION SELECT unnest(pg_blocking_pids(a.pid)) FROM awaited AS a)
-			TABLE awaited)
-		THEN
-			RAISE deadlock_detected USING
-				MESSAGE = 'deadlock detected',
-				DETAIL = format('A writer of table %s waits for this transaction.', queue),
-				HINT = 'Repeat the transaction.';
-		END IF;
-		PERFORM pg_sleep_for(least(period, deadline - clock_timestamp()));
-	END LOOP;
-END $$;
-
 CREATE OR REPLACE FUNCTION ruststream.detach_queue(queue regclass)
 RETURNS void
 LANGUAGE plpgsql
@@ -917,7 +869,7 @@ BEGIN
 			HINT = 'Use ruststream.unschedule.';
 	END IF;
 	-- Wait for running deliveries, because the table could be attached again in another form.
-	PERFORM ruststream_internal.lock_in_tries(queue);
+	PERFORM ruststream_internal.drop_triggers(queue), ruststream_internal.lock_in_tries(queue);
 	PERFORM ruststream_internal.delete_queue(queue);
 	PERFORM ruststream_internal.sweep();
 END $$;

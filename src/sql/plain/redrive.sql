@@ -39,9 +39,6 @@ BEGIN
 			CASE WHEN id <> '*' THEN format(' AND q.%I OPERATOR(pg_catalog.=) %L::%s',
 				queue.id_column, id, ruststream_internal.type_name(queue, queue.id_column)) END),
 		key_is_free);
-	IF queue.locked_until_column IS NOT NULL THEN
-		PERFORM ruststream_internal.note_due(relation, now);
-	END IF;
 	PERFORM set_config('search_path', path, true);
 	FOR i IN 1 .. 3 LOOP
 		CONTINUE WHEN statements[i] IS NULL;

@@ -59,6 +59,7 @@ $$;
  * row that has shown its priority, so that a claim passes the index entries of finished rows only once.
  *
  * The ranges of floor.sql describe the index of all open rows.  A scan of another index passes false for uses_ranges.
+ * A single range means that there is no floor.  The scan then saves the calls of first_N.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.scan_template(uses_ranges boolean DEFAULT true)
 RETURNS text
@@ -91,18 +92,24 @@ BEGIN
 	{read_ranges}
 	LOOP
 		IF first_id IS NULL THEN
-			[[ranges: SELECT * INTO level, first_due, first_id, last_due FROM {first}(ranges, NULL, NULL);]]
-			[[!ranges: [[priority: SELECT {order_values} INTO level, first_due, first_id FROM {table} AS q
-				WHERE {own_rows} {above_floor} ORDER BY {order} LIMIT 1;]] ]]
+			[[ranges: IF cardinality(ranges) > 1 THEN
+				SELECT * INTO level, first_due, first_id, last_due FROM {first}(ranges, NULL, NULL);
+			ELSE]]
+				[[priority: SELECT {order_values} INTO level, first_due, first_id FROM {table} AS q
+					WHERE {own_rows} [[!ranges: {above_floor}]] ORDER BY {order} LIMIT 1;]]
+			[[ranges: END IF;]]
 			[[!priority: $template$ || format(r.template, '') || $template$ ]]
 		ELSE
 			IF levels = 0 THEN $template$ || format(r.template, format(r.from_first, '>')) || $template$
 			[[priority: ELSIF (first_due > now) IS NOT TRUE THEN $template$
 				|| format(r.template, format(r.from_first, '>=')) || $template$ ]]
 			END IF;
-			[[ranges: SELECT * INTO level, first_due, first_id, last_due FROM {first}(ranges, level, last_due);]]
-			[[!ranges: [[priority: SELECT {order_values} INTO level, first_due, first_id FROM {table} AS q
-				WHERE {own_rows} {above_floor} AND q.{priority} > level ORDER BY {order} LIMIT 1;]] ]]
+			[[ranges: IF cardinality(ranges) > 1 THEN
+				SELECT * INTO level, first_due, first_id, last_due FROM {first}(ranges, level, last_due);
+			ELSE]]
+				[[priority: SELECT {order_values} INTO level, first_due, first_id FROM {table} AS q
+					WHERE {own_rows} [[!ranges: {above_floor}]] AND q.{priority} > level ORDER BY {order} LIMIT 1;]]
+			[[ranges: END IF;]]
 		END IF;
 		EXIT [[priority: WHEN level IS NULL]];
 		[[priority:

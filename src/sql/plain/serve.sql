@@ -133,9 +133,6 @@ DECLARE
 	state ruststream_internal.state := ruststream_internal.begin_drain(subscription, NULL, path);
 BEGIN
 	PERFORM ruststream_internal.require('stop_key', stop_key), ruststream_internal.require('progress', progress);
-	IF progress = '{}' THEN
-		PERFORM ruststream_internal.remember(state.subscription_id, 'floor', NULL); -- as in drain
-	END IF;
 	state := jsonb_populate_record(state, progress::jsonb);
 	state.stop_key := stop_key;
 	state.timer := timer;

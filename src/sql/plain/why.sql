@@ -310,9 +310,6 @@ DECLARE
 	ordering_group_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change pg_catalog.text := format('UPDATE %s SET ', label);
 	this_row pg_catalog.text := format(' WHERE %I OPERATOR(pg_catalog.=) %L', queue.id_column, task.id);
-	-- Beside an old snapshot, the floor would hide a task that joins a subscription with a due time in the past.
-	new_due pg_catalog.text := CASE WHEN queue.locked_until_column IS NOT NULL AND queue.retry_after_column IS NOT NULL
-		THEN format(', %I = greatest(%1$I, pg_catalog.clock_timestamp())', queue.retry_after_column) ELSE '' END;
 	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
 	failure pg_catalog.text;
 	left_by_work pg_catalog.jsonb;
@@ -332,7 +329,7 @@ BEGIN
 			locks_rows => queue.locked_until_column IS NULL AND queue.lock_key IS NULL,
 			reopening => change || concat_ws(', ', quote_ident(queue.processed_at_column) || ' = NULL',
 				quote_ident(queue.outcome_column) || ' = NULL', quote_ident(queue.attempt_column) || ' = 1')
-				|| new_due || this_row);
+				|| this_row);
 	ELSIF s.id IS NULL THEN
 		RETURN CASE
 			WHEN task.group_name IN (
@@ -355,7 +352,7 @@ BEGIN
 				change || quote_ident(queue.group_column) || ' = '
 					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name)))
 						FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation)
-					|| new_due || this_row]
+					|| this_row]
 			ELSE ARRAY['no_subscription',
 				format('No subscription reads %s. Write your function in place of "handler".',
 					coalesce('group ' || task.group_name, label)),

@@ -288,8 +288,6 @@ DECLARE
 BEGIN
 	CALL ruststream_internal.refuse_block('drain');
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
-	-- A drain must also deliver the rows that its caller has just given a past due time.
-	PERFORM ruststream_internal.remember(state.subscription_id, 'floor', NULL);
 	WHILE state.step IS NOT NULL LOOP
 		CALL ruststream_internal.continue_drain(
 			subscription, state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');

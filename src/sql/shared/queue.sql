@@ -262,17 +262,29 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Warn if the default of a retry_after column is a literal.  Evaluating the default instead could run a user's code.
+/*
+ * Return true if the default of a column is a literal.  Evaluating the default instead could run a user's code.
+ * Without a table, pg_get_expr waits for no lock.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.has_constant_default(relation regclass, column_name name)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT starts_with(pg_get_expr(d.adbin, 0), '''')
+		FROM pg_attribute AS a JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+		WHERE a.attrelid = relation AND a.attname = column_name AND a.attgenerated = '') IS TRUE;
+END $$;
+
+-- Warn if the default of a retry_after column is a literal.
 CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_constant_time(relation regclass, column_name name)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF (SELECT starts_with(pg_get_expr(d.adbin, d.adrelid), '''')
-		FROM pg_attribute AS a JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
-		WHERE a.attrelid = relation AND a.attname = column_name)
-	THEN
+	IF ruststream_internal.has_constant_default(relation, column_name) THEN
 		RAISE WARNING USING
 			MESSAGE = format('retry_after column %I of table %s has a constant default', column_name, relation),
 			DETAIL = 'Retries and delayed tasks wait for as long as there are new tasks.',

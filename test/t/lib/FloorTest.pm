@@ -31,7 +31,7 @@ SELECT s.id, s.name, s.queue, ruststream_internal.recall(s.id, 'floor')::ruststr
 	ruststream_internal.floor_scope(s, ruststream_internal.queue_of(s.queue)) AS scope
 FROM ruststream_internal.subscription AS s
 SQL
-	my $snapshot = $node->open_session('postgres');
+	my $snapshot = $node->open_session('postgres', 'app');
 	sql('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1', $snapshot);
 	return ($node, $snapshot);
 }
@@ -58,16 +58,19 @@ sub repeat_until
 	return 1;
 }
 
-# Create a queue with leases, and a subscription of the same name.  The options "queue" and "subscription" are further
-# arguments.  The queue has ended tasks.
+# Create a queue, by default with leases, and a subscription of the same name.  The options "queue" and "subscription"
+# are further arguments.  The queue has ended tasks.
 sub make_queue
 {
 	my ($name, %option) = @_;
 	my ($queue, $subscription) = map { $_ ? ", $_" : '' } @option{qw(queue subscription)};
 	my $handler = $option{handler} ? "'$option{handler}'" : 'NULL';
+	my $form = $option{form} // 'lease';
 
-	sql("SELECT ruststream.create_queue('$name', 'lease' $queue)");
-	sql("SELECT ruststream.subscribe('$name', '$name', $handler, lease => '1 h' $subscription)");
+	$queue .= ", lock_key => '$name-{id}'" if $form eq 'advisory_lock';
+	$subscription .= q{, lease => '1 h'} if $form eq 'lease';
+	sql("SELECT ruststream.create_queue('$name', '$form' $queue)");
+	sql("SELECT ruststream.subscribe('$name', '$name', $handler $subscription)");
 	add_ended($name, $name);
 	return;
 }
@@ -76,6 +79,9 @@ sub make_queue
 sub add_ended
 {
 	my ($queue, $group) = @_;
+	my $unlock = sql(
+		"SELECT ', locked_until = NULL' FROM pg_attribute
+		WHERE attrelid = '$queue'::regclass AND attname = 'locked_until'");
 
 	sql(<<"SQL");
 INSERT INTO $queue SELECT task.*
@@ -84,7 +90,7 @@ FROM generate_series(1, 3000) AS i, LATERAL (SELECT now() - interval '1 h' + i *
 		'id', nextval('${queue}_id_seq'), 'group_name', '$group', 'partition_key', chr(ascii('a') + i % 3),
 		'priority', 0, 'attempt', 2, 'headers', '{}'::jsonb,
 		'published_at', due, 'retry_after', due, 'locked_until', due + interval '30 s')) AS task;
-UPDATE $queue SET processed_at = now(), outcome = 'completed', locked_until = NULL WHERE locked_until < now()
+UPDATE $queue SET processed_at = now(), outcome = 'completed' $unlock WHERE processed_at IS NULL AND attempt = 2
 SQL
 	return;
 }
@@ -110,7 +116,7 @@ sub raise_floors
 	my @names = @_;
 	local $" = ',';
 	my $floors = "floors WHERE name = ANY ('{@names}')";
-	my $survey = "SELECT ruststream_internal.raise_floor(id, queue, scope, is_poll => false) FROM $floors";
+	my $survey = "SELECT ruststream_internal.raise_floor(id, queue, scope) FROM $floors";
 
 	# Readers begin at the previous horizon, because a survey lists itself as a writer.  So one more must follow.
 	for my $field (qw(horizon surveyed_at))

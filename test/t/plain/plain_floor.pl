@@ -1,4 +1,4 @@
-# The floor of the plain SQL edition: beside an old snapshot, searches for leases skip the ended tasks, and no others.
+# The floor of the plain SQL edition: beside an old snapshot, searches skip the ended tasks, and no others.
 # plain_floor_model.pl has random histories.  All queues are set up first, so that they share the waits for surveys.
 use strict;
 use warnings;
@@ -69,14 +69,28 @@ sub is_cheap
 my %keyed = (keyed => '', coalescing => 'coalescing => true');
 %keyed = (%keyed, fair => 'fair => true', overlapping => 'workers_per_key => 2') if long_run();
 my @keyed = sort keys %keyed;
-my @floored = (qw(keyless backlog handled grouped morgue), @keyed);
+my @handled = qw(handled row_lock advisory_lock watched);
+my @floored = (qw(keyless backlog grouped morgue stamped), @keyed, @handled);
 
 sql(q{CREATE FUNCTION handler(payload jsonb) RETURNS void LANGUAGE sql AS ''});
 make_queue($_) for qw(keyless backlog stamped secured);
 make_queue($_, queue => 'partition_key => true', subscription => $keyed{$_}) for @keyed;
-sql('ALTER TABLE backlog ALTER retry_after TYPE timestamptz(3)');
+# The documented way to change the type of a column that the triggers read.
+sql(<<'SQL');
+DROP TRIGGER ruststream_inserted ON backlog;
+DROP TRIGGER ruststream_moved ON backlog;
+ALTER TABLE backlog ALTER retry_after TYPE timestamptz(3);
+SELECT ruststream.create_queue('backlog', 'lease')
+SQL
 add_ended('backlog', 'backlog');    # The rewrite has removed the index entries.
 make_queue('handled', handler => 'handler');
+make_queue($_, form => $_, handler => 'handler', queue => 'partition_key => true') for qw(row_lock advisory_lock);
+make_queue('watched', form => 'row_lock', handler => 'handler');
+sql(<<'SQL');
+CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+CREATE TRIGGER keep BEFORE INSERT OR UPDATE ON watched FOR EACH ROW EXECUTE FUNCTION keep();
+ALTER TABLE watched ADD parent bigint REFERENCES watched
+SQL
 make_queue('grouped', queue => 'groups => true', subscription => q{dead_letter => 'morgue', max_attempts => 5});
 sql(q{SELECT ruststream.subscribe('morgue', 'grouped', NULL)});
 add_ended('grouped', 'morgue');
@@ -84,13 +98,13 @@ sql('ALTER TABLE stamped ALTER retry_after SET DEFAULT now(); ALTER TABLE secure
 
 due('backlog');
 claim($_) for qw(keyless stamped secured grouped morgue), @keyed;
-sql(q{CALL ruststream.work('0', 'handled')});
+sql("CALL ruststream.work('0', '$_')") for @handled;
 is( sql('SELECT name FROM floors WHERE (memo).scope IS NOT NULL ORDER BY name'),
 	join("\n", sort @floored),
-	'claim, wait and work create a floor, except with DEFAULT now() or row security');
-my $before = entries_read('stamped');
-claim('stamped');
-cmp_ok(entries_read('stamped') - $before, '>=', 3000, 'without a floor, a claim reads all ended tasks');
+	'claim, wait and work create a floor, except with row security');
+my $before = entries_read('secured');
+claim('secured');
+cmp_ok(entries_read('secured') - $before, '>=', 3000, 'without a floor, a claim reads all ended tasks');
 
 raise_floors(@floored);
 for my $queue ('keyless', @keyed)
@@ -101,8 +115,13 @@ for my $queue ('keyless', @keyed)
 	is_cheap($queue, \&due, "{$queue}", 'wait finds a new task');
 	is_cheap($queue, \&deliver, $id, 'a worker delivers it');
 }
-my $is_handled = 'SELECT processed_at IS NOT NULL FROM handled WHERE id = ' . publish('handled');
-is_cheap('handled', sub { sql(work_until($is_handled)); sql($is_handled) }, 't', 'work delivers a new task');
+for my $queue (@handled)
+{
+	my $id = publish($queue, $queue =~ /lock/ ? q{partition_key => 'a'} : ());
+	my $is_handled = "SELECT processed_at IS NOT NULL FROM $queue WHERE id = $id";
+
+	is_cheap($queue, sub { sql("CALL ruststream.work('0', '$queue')"); sql($is_handled) }, 't', 'work delivers');
+}
 
 # These tasks stay in front of the ended ones.  They run, wait for their key, or have a low priority.
 my %running;
@@ -148,15 +167,7 @@ is(sql(q{SELECT 0 = ANY ((memo).priorities) FROM floors WHERE name = 'backlog'})
 is_cheap('backlog', \&deliver, publish('backlog'), 'an urgent task comes first');
 is_cheap('backlog', \&deliver, sql('SELECT max(id) FROM backlog WHERE priority = 5'), 'the oldest task follows');
 
-my $told = 'SELECT name FROM floors JOIN ruststream_internal.backdated ON subscription_id = id
-	WHERE writer = pg_current_xact_id()';
-sql('BEGIN');
-publish('grouped', q{'grouped'}, $long_ago);
-is(sql($told), 'grouped', 'a past run_at is noted only for the subscription of its group');
-sql('ROLLBACK; BEGIN');
 deliver('grouped', 'dead_letter()');
-is(sql($told), 'morgue', 'so is the time of a dead letter');
-sql('COMMIT');
 is(deliver('morgue', q{retry_after('1 h')}), $doomed, 'the consumer of a dead-letter group finds an old task');
 sql(q{SELECT ruststream.redrive('grouped')});
 is(deliver('grouped'), $doomed, 'a claim finds it after redrive');
@@ -185,19 +196,31 @@ my $publisher = $node->open_session('postgres', 'publisher');
 my $backdated = sql(q{SELECT ruststream.publish('keyless', '1', run_at => now() - interval '3 h')}, $publisher);
 is(deliver('keyless'), $backdated, 'a claim finds the past run_at of a role that may only publish');
 
-sql('GRANT INSERT, SELECT (id) ON grouped TO publisher');
-$backdated = sql(<<'SQL', $publisher);
-SELECT ruststream_internal.record_backdated('grouped', '294276-12-31 23:59:59.9+00', NULL);
-SELECT ruststream.publish('grouped', '1', 'grouped', run_at => '4714-11-24 00:00+00 BC')
-SQL
-is(deliver('grouped'), $backdated, 'that role cannot make claims fail with the earliest or the latest time');
+$node->safe_psql('postgres', 'CREATE ROLE stranger LOGIN; GRANT INSERT, SELECT (id) ON keyless TO stranger');
+my $stranger = $node->open_session('postgres', 'stranger');
+for my $time ('epoch', '4714-11-24 00:00+00 BC', '-infinity')
+{
+	$backdated = sql("INSERT INTO keyless (retry_after) VALUES ('$time') RETURNING id", $stranger);
+	is(deliver('keyless'), $backdated, "a claim finds the time $time of a role that has no privilege on our schemas");
+}
 
 sql(q{INSERT INTO handled (retry_after) VALUES ('epoch')});
 sql(q{CALL ruststream.drain('handled')});
 is(sql(q{SELECT outcome FROM handled WHERE retry_after = 'epoch'}), 'completed', 'drain leaves no due task behind');
 
+sql(q{INSERT INTO stamped (retry_after) SELECT now() - i * interval '10 s' FROM generate_series(1, 300) AS i});
+is(sql(q{SELECT count(*) FROM ruststream.claim('stamped', 1000)}), 300, 'a claim finds all old tasks of a bulk load');
+
+sql('ALTER TABLE stamped DISABLE TRIGGER ruststream_inserted');
+$backdated = sql(q{INSERT INTO stamped (retry_after) VALUES ('epoch') RETURNING id});
+sql('ALTER TABLE stamped ENABLE ALWAYS TRIGGER ruststream_inserted');
+is(claim('stamped'), $backdated, 'a claim finds a task that was written while a trigger was disabled');
+
+# Without its report, a task is hidden.
+raise_floors('keyless');
 my $hidden = sql(q{INSERT INTO keyless (retry_after) VALUES ('epoch') RETURNING id});
-is(claim('keyless'), '', 'the floor hides a past time that was written directly');
+sql('DELETE FROM ruststream_internal.backdated');
+is(claim('keyless'), '', 'the floor is in use');
 if (long_run())
 {
 	my $dump = PostgreSQL::Test::Utils::tempdir() . '/dump';
@@ -212,17 +235,23 @@ if (long_run())
 plan_full_survey('0', 'keyless');
 ok(repeat_until("SELECT id = '$hidden' FROM ruststream.claim('keyless')"), 'the next full survey finds that task');
 
-$hidden = sql(q{INSERT INTO backlog (retry_after) VALUES ('epoch') RETURNING id});
-sql(q{BEGIN; SELECT pg_advisory_xact_lock(hashtext('ruststream.floor'), id) FROM floors}, $writer);
-plan_full_survey('-1 min', 'backlog');
-is(claim('backlog'), $hidden, 'a claim ignores the memo if another session has held up the full survey');
-sql('COMMIT', $writer);
+# The first claim of a new session wants to survey.
+sql(<<'SQL');
+CREATE TABLE seen AS SELECT NULL::bool AS has_lock;
+CREATE OR REPLACE FUNCTION handler(payload jsonb) RETURNS void LANGUAGE sql AS $$
+UPDATE seen SET has_lock = EXISTS (SELECT FROM pg_locks
+	WHERE pid = pg_backend_pid() AND classid::int4 = hashtext('ruststream.floor')) $$
+SQL
+publish('watched');
+my $newcomer = $node->open_session('postgres', 'app');
+sql(q{CALL ruststream.drain('watched')}, $newcomer);
+is(sql('TABLE seen'), 'f', 'a handler does not keep other sessions from raising the floor');
 
 publish('keyless', $long_ago);
 sql('COMMIT', $snapshot);
 ok(repeat_until(<<'SQL'), 'after the end of the snapshot, claims delete the memo and the backdated times');
 SELECT ruststream.claim('keyless');
-SELECT memo IS NULL AND NOT EXISTS (SELECT FROM ruststream_internal.backdated WHERE subscription_id = id)
+SELECT memo IS NULL AND NOT EXISTS (SELECT FROM ruststream_internal.backdated AS b WHERE b.queue = floors.queue)
 FROM floors WHERE name = 'keyless'
 SQL
 

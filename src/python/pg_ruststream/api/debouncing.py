@@ -39,9 +39,8 @@ PUBLISH = f"""SELECT CASE WHEN q.coalescing THEN ruststream.publish(
                 OPERATOR(pg_catalog./) 1000::double precision)) AS ends_at
     WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
 
-# Undo the rounding in a queue.  A delay remains, and so does the time of a snooze.  The plain
-# SQL edition's floor could hide a row with a time in the past.  The subquery gives all due
-# rows the same time, so they run in the order of their ids.
+# Undo the rounding in a queue.  A delay remains, and so does the time of a snooze.  The subquery
+# gives all due rows the same time, so they run in the order of their ids.
 SKIP_WINDOWS = f"""
     UPDATE {TABLE} SET retry_after = greatest(
         (payload #>> '{{debounce,wait,0}}')::timestamptz, (SELECT clock_timestamp()))
