@@ -96,8 +96,16 @@
 #define BUNDLE_ROWS                                                                                   \
 	"SELECT ruststream_row.{id} AS id,"                                                            \
 	" [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8 AS priority" OF_BUNDLE
+/*
+ * IS TRUE keeps the due time out of the index scan.  The priority comes before it in the index, so
+ * PostgreSQL 18 would use a skip scan, for which dead_pages.c cannot skip the pages of ended rows.
+ */
+#define DUE_IN_ANY_PRIORITY                                                                        \
+	"[retry_after:" WHERE " [priority:(]ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now" \
+	"[priority:) IS TRUE]]"
 #define LOCK_BUNDLE                                                                                   \
-	"WITH rs_due AS MATERIALIZED (" BUNDLE_ROWS DUE " AND " BUNDLE_BLOCKER " IS NULL" LOCK_ROWS "),"     \
+	"WITH rs_due AS MATERIALIZED (" BUNDLE_ROWS DUE_IN_ANY_PRIORITY                                   \
+	" AND " BUNDLE_BLOCKER " IS NULL" LOCK_ROWS "),"                                               \
 	" rs_waiting AS (" BUNDLE_ROWS WAITS_FOR_ATTEMPT("OPERATOR(pg_catalog.>) 1")                      \
 	" AND EXISTS (SELECT FROM rs_due)" LOCK_ROWS "),"                                              \
 	" rs_bundle AS MATERIALIZED (TABLE rs_due UNION ALL TABLE rs_waiting)"                            \
