@@ -236,6 +236,15 @@ for my $form ([], [qw(--form advisory_lock --lock-key key-{id})])
 			'1|0|1',
 			'each has one effect, from its first attempt');
 	};
+
+	scenario "the schema changes whenever a claim waits for the write lock (@$form)" => sub {
+		new_queue(@$form);
+		subscribe(qw(--workers 8 --handler), "CREATE TABLE scratch (x); $EFFECT; DROP TABLE scratch");
+		sql('INSERT INTO jobs (payload) VALUES ' . join ', ', ('(1)') x 300);
+		my ($code, undef, $errors) = run('work', url(), '--drain');
+		is("$code $errors", "0 ruststream: delivered 300, of which 0 failed\n", 'a drain meets no error');
+		is(outcomes() . ' ' . sql('SELECT count(*) FROM effect'), 'completed 300', 'each task completes');
+	};
 }
 
 scenario 'a lock key is only a column of integers' => sub {

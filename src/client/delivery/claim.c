@@ -171,8 +171,9 @@ check_lost_attempt(rs_row *row, bool has_expired)
 }
 
 /*
- * Begin the transaction that takes rows.  On SQLite, it may have waited for a migration.  Then fail
- * as transient, so that the worker checks its subscription before any handler starts.
+ * Begin the transaction that takes rows.  On SQLite, it may have waited for a migration.  Check the
+ * new schema inside this transaction, because the next one may wait for another migration.  If it
+ * does not fit, fail as transient, so that the worker loads its subscription again.
  */
 static bool
 begin_claim(ruststream_worker *worker, rs_purpose purpose)
@@ -181,8 +182,9 @@ begin_claim(ruststream_worker *worker, rs_purpose purpose)
 
 	if (!rs_begin(worker, purpose))
 		return false;
-	if (!rs_notice_migration(worker))
+	if (!rs_notice_migration(worker) || rs_still_fits_schema(worker))
 		return true;
+	worker->next_columns = 0; /* The reload must repeat the check, to report the cause. */
 	rs_raise(session, RUSTSTREAM_BUSY, "", NULL, "the database's schema keeps changing");
 	return rs_fail_as(session, RS_TRANSIENT);
 }

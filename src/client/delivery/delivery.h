@@ -244,6 +244,9 @@ extern bool rs_notice_migration(ruststream_worker *worker);
 extern bool rs_has_met_migration(ruststream_worker *worker);
 extern bool rs_await_migration(ruststream_worker *worker);
 
+/* worker.c */
+extern bool rs_still_fits_schema(ruststream_worker *worker);
+
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
 extern int64_t rs_cooldown(const ruststream_worker *worker);

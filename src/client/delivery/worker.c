@@ -63,8 +63,8 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
  * if it would fail at a later statement, because it may not be transactional.  Nor should any
  * handler if its task could not be settled.
  */
-static bool
-still_fits_schema(ruststream_worker *worker)
+bool
+rs_still_fits_schema(ruststream_worker *worker)
 {
 	rs_session *session = worker->handle->session;
 	rs_plan current = {.queue = worker->plan.queue};
@@ -88,7 +88,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	rs_session *session = worker->handle->session;
 	rs_plan previous = worker->plan;
 
-	if (worker->is_loaded && rs_same_settings(plan, &previous) && still_fits_schema(worker))
+	if (worker->is_loaded && rs_same_settings(plan, &previous) && rs_still_fits_schema(worker))
 		return true;
 	if (!rs_bind_subscription(session, plan) || !rs_check_settlements(session, plan))
 		return false;
