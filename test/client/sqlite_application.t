@@ -215,8 +215,10 @@ for my $form ([], [qw(--form advisory_lock --lock-key key-{id})])
 {
 	scenario "tables are renamed beside busy workers (@$form)" => sub {
 		new_queue(@$form);
-		# Each task adds its successor, so the workers stay busy.
-		subscribe(qw(--workers 2 --handler), "$EFFECT; INSERT INTO jobs (payload) SELECT 1 FROM keyed");
+		# Each task adds its successor, so the workers stay busy.  The first statement names both tables, because the
+		# error of a later one costs an attempt.
+		subscribe(qw(--workers 2 --handler),
+			"INSERT INTO jobs (payload) SELECT 1 FROM keyed WHERE (SELECT count(*) FROM effect) >= 0; $EFFECT");
 		sql('INSERT INTO keyed (id) VALUES (1); INSERT INTO jobs (payload) VALUES (1), (2), (3)');
 		start_worker();
 		for my $table (qw(effect jobs))
@@ -224,7 +226,8 @@ for my $form ([], [qw(--form advisory_lock --lock-key key-{id})])
 			my $before = sql('SELECT count(*) FROM effect');
 			wait_for("SELECT count(*) > $before FROM effect", 1);
 			sql("ALTER TABLE $table RENAME TO away");
-			both_show(broken => qr/$table/);
+			# A worker that holds a task reports the error of its settlement, so the view and the command may differ.
+			eventually { view(q{state || ': ' || explanation}) =~ /\Abroken: .*$table/ };
 			sql("ALTER TABLE away RENAME TO $table");
 		}
 		sql('DELETE FROM keyed');
