@@ -157,7 +157,8 @@ assign_sessions(void)
  * Plan a subscription's next time slice, after the last one has asked to wait for this long.
  *
  * A poll cannot tell if a row is locked, or waits behind its partition key.  So the longer the time
- * slices find nothing, the longer the subscription rests, up to its poll_interval.
+ * slices find nothing, the longer the subscription rests, up to its poll_interval.  A negative
+ * wait comes from a time slice that has delivered the last task, so the rests become short again.
  */
 static void
 plan_slice(subscription *one, int64_t wait)
@@ -171,8 +172,9 @@ plan_slice(subscription *one, int64_t wait)
 		one->rests_until = 0;
 		return;
 	}
-	if (one->empty_since == 0)
+	if (one->empty_since == 0 || wait < 0)
 	{
+		wait = llabs(wait);
 		one->empty_since = now;
 		one->poll_at = now + wait;
 	}
@@ -277,7 +279,7 @@ serve_subscription(session *me)
 
 		if (warning[0] != '\0' && is_new_problem(one->problem, warning))
 			show_notice(NULL, warning);
-		else if (wait == 0)
+		else if (wait <= 0)
 			one->problem[0] = '\0';
 		plan_slice(one, wait);
 		return true;

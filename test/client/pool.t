@@ -131,7 +131,23 @@ stop($worker);
 
 fresh(a => 'workers => 1');
 publish('a', 0);
-is(app(q{CALL ruststream_internal.serve('a', 7, NULL)}), 0, 'a time slice that has delivered does not look empty');
+cmp_ok(app(q{CALL ruststream_internal.serve('a', 7, NULL)}),
+	'<=', 0, 'a time slice that has delivered does not look empty');
+
+if (!has_extension())
+{
+	$worker = work();
+	await_calls('due_handlers', 3);
+	$slices = calls('serve');
+	for my $n (2 .. 4)
+	{
+		publish('a', 0);
+		eventually { app(completed('a')) == $n };
+		await_calls('due_handlers', 2);
+	}
+	is(calls('serve') - $slices, 3, 'a lone task costs one time slice');
+	stop($worker);
+}
 
 # ---------------------------------------------------------------- connections
 

@@ -239,6 +239,20 @@ def test_a_long_handler_causes_few_further_slices(db, work, monkeypatch):
     db.until(lambda: db.done() == [1])
 
 
+def test_a_lone_task_costs_one_slice_and_prolongs_no_wait(db, work, monkeypatch):
+    returns = record_calls(monkeypatch, "on_return")
+    polls = record_calls(monkeypatch, "poll")
+    subscribe(db, "q")
+    work()
+    for n in range(1, 4):
+        seen = len(polls)
+        db.until(lambda: len(polls) >= seen + 3)
+        publish(db, "q", n)
+        db.until(lambda: sum(wait <= 0 for _, _, wait in returns) == n)
+    assert [wait for _, _, wait in returns[-3:]] == [-0.1] * 3
+    assert returns[-1][1].wait == 0.1
+
+
 @long
 def test_a_rate_limit_needs_no_regular_poll_for_each_task(db, work, monkeypatch):
     # At one task per second, the test would run out of patience.

@@ -63,33 +63,37 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Return the milliseconds for which a subscription needs no further time slice.
-CREATE OR REPLACE FUNCTION ruststream_internal.pause_after_slice(state ruststream_internal.state)
+-- Return the wait_ms of serve.
+CREATE OR REPLACE FUNCTION ruststream_internal.pause_after_slice(subscription text, state ruststream_internal.state)
 RETURNS integer
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	wait_ms integer := 100;
 BEGIN
 	IF state.broken_at IS NOT NULL THEN
 		RETURN 1000;
 	ELSIF state.gives_way THEN
 		RETURN 100;
-	-- A poller takes a wait for an empty time slice, and asks less often after many of them.
-	ELSIF state.has_delivered THEN
-		RETURN 0;
 	ELSIF state.limited_until IS NOT NULL THEN
 		-- The limit may be raised meanwhile, so ask again after a second.
-		RETURN ceil(greatest(least(extract(epoch FROM state.limited_until - clock_timestamp()), 1), 0) * 1000);
-	ELSIF state.is_idle THEN
-		RETURN 100;
+		wait_ms := ceil(greatest(least(extract(epoch FROM state.limited_until - clock_timestamp()), 1), 0) * 1000);
 	END IF;
-	RETURN 0;
+	IF NOT state.has_delivered THEN
+		RETURN CASE WHEN state.is_idle THEN wait_ms ELSE 0 END;
+	END IF;
+	-- A poll costs much less than an empty time slice.  It also finds a task that has come since the last claim.
+	PERFORM FROM ruststream_internal.due_handlers(ARRAY[subscription], state.session_path) AS h WHERE h.is_due;
+	RETURN CASE WHEN FOUND THEN 0 ELSE -wait_ms END;
 END $$;
 
 /*
  * Run one time slice of a subscription.  Return in wait_ms how long the subscription needs no further slice, which is 0
- * if tasks may be left.  A worker that shuts down holds the advisory lock stop_key in another session while it cancels
- * this call, so that the task loses no attempt.  Errors: 57014 after a cancel or a timeout.
+ * if tasks may be left.  A poller prolongs the wait after many empty slices, so a slice that has delivered negates it.
+ *
+ * A worker that shuts down holds the advisory lock stop_key in another session while it cancels this call, so that the
+ * task loses no attempt.  Errors: 57014 after a cancel or a timeout.
  */
 CREATE OR REPLACE PROCEDURE ruststream_internal.serve(subscription text, stop_key bigint, INOUT wait_ms integer)
 LANGUAGE plpgsql
@@ -104,7 +108,8 @@ BEGIN
 	state := ruststream_internal.begin_serving(
 		subscription, stop_key, timer, pg_catalog.current_setting('search_path'));
 	CALL ruststream_internal.run_slice(state, pg_catalog.statement_timestamp() OPERATOR(pg_catalog.+) '100 ms');
-	wait_ms := ruststream_internal.pause_after_slice(state);
+	CALL ruststream_internal.begin_poll();
+	wait_ms := ruststream_internal.pause_after_slice(subscription, state);
 END $$;
 
 /*

@@ -51,7 +51,7 @@ class _Subscription:
     is_due: bool = False
     has_timeout: bool = False
     poll_interval: float = _MAX_POLL
-    wait: float = 0  # after its last slice; 0 if that has found a task
+    wait: float = 0  # after its last slice; 0 if that may have left a task
     skipped_until: float = -math.inf
     served_at: float = -math.inf  # when its last slice returned
 
@@ -264,9 +264,10 @@ class Poller:
         else:
             session.close()
         # A poll also counts a task as due while any worker runs it.  So wait longer after
-        # each empty slice.
-        if wait:
+        # each empty slice.  A slice that has delivered the last task negates its wait.
+        if wait > 0:
             wait = max(wait, min(2 * subscription.wait, subscription.poll_interval))
+        wait = abs(wait)
         subscription.wait = wait
         subscription.served_at = now
         subscription.skipped_until = now + wait
