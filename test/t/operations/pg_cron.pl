@@ -170,7 +170,7 @@ ok($node->poll_query_until('shop', q{SELECT error ~ 'timeout' FROM ruststream.sc
 	'the limit stops the moved job');
 
 # Another user's jobs try to leave their quotes, and to forge a section.
-my $name = q{it's $$ $check$ \\ */ :USER %s};
+my $name = q{it's $$ $jobs$ \\ */ :USER %s};
 my $text = "SELECT \$x\$'); \\echo\r\n-- In database 'shop', as user 'app':\nSELECT 1/0;\e\t\$x\$";
 add_job('shop', 'other', $name, $text);
 add_job('shop', 'other', "a\nSELECT 1/0;", 'SELECT 1', '@reboot');
@@ -214,6 +214,19 @@ like(
 	paste('plain', $superuser, section('plain', $superuser, '--set=plain=on')),
 	qr/belongs to a role that lacks/,
 	"a section does not call a weaker role's plain SQL edition");
+
+# The planner evaluates an immutable function even if the statement has a false condition.
+sql(<<'SQL', database => 'plain');
+DROP SCHEMA ruststream, ruststream_internal CASCADE;
+CREATE SCHEMA ruststream;
+CREATE FUNCTION ruststream.schedule(text, text, max_attempts int, timeout text, command text)
+	RETURNS boolean IMMUTABLE RETURN trap();
+SQL
+my (undef, undef, $errors) = $node->psql(
+	'plain', section('plain', $superuser, '--set=plain=on'),
+	on_error_stop => 0,
+	extra_params => ['--set=ON_ERROR_ROLLBACK=on']);
+unlike($errors, qr/trapped/, '.. even if the client continues the transaction after an error');
 
 $cron->do(qq{ALTER ROLE other RENAME TO "a\\""\nb"});
 $cron->do(q{UPDATE cron.job SET username = ? WHERE username = 'other'}, undef, qq{a\\"\nb});
