@@ -36,9 +36,9 @@ sub contents
 	my ($dump) = run_command([ qw(pg_dump -U app -s -N ruststream -N ruststream_internal), $database ]);
 	$dump =~ /enqueue_scheduled/ or die "incomplete dump: $dump";
 
-	# Skip comments, and the lines that the extension adds.
+	# Skip comments, and the lines that only one edition has.
 	return [
-		(grep { !/^(?:--|\\|$)|EXTENSION|run_command|TRIGGER ruststream_wake/ } split /\n/, $dump),
+		(grep { !/^(?:--|\\|$)|EXTENSION|run_command|TRIGGER ruststream_/ } split /\n/, $dump),
 		split(
 			/\n/, sql('SELECT ruststream.definitions(); TABLE held; TABLE ruststream_tasks.task', database => $database)
 		)
