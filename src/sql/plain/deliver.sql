@@ -665,13 +665,12 @@ BEGIN
 		state.handler_level := ruststream_internal.handler_level(s, queue);
 	END IF;
 	-- Survey in a transaction of its own.  A long handler would keep all sessions from raising the floor.
-	IF state.step = 'claim' AND locks_rows AND ruststream_internal.look_is_due(s.id, is_poll => false) THEN
-		IF state.level <> 'read committed' THEN
-			state.level := 'read committed';
-			RETURN state;
-		ELSIF ruststream_internal.raise_floor(s.id, s.queue, ruststream_internal.floor_scope(s, queue)) THEN
-			RETURN state;
+	IF state.step = 'claim' AND locks_rows AND ruststream_internal.look_is_due(s.id, delay_ms => 0) THEN
+		IF state.level = 'read committed' THEN
+			PERFORM ruststream_internal.raise_floor(s.id, s.queue, ruststream_internal.floor_scope(s, queue));
 		END IF;
+		state.level := 'read committed';
+		RETURN state;
 	END IF;
 	level := CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows
 		THEN state.handler_level ELSE 'read committed' END;

@@ -401,40 +401,42 @@ BEGIN
 END $$;
 
 /*
- * Return true if this session should call raise_floor().  It remembers the time of its next look in a parameter, so a
- * connection pooler can only cause additional looks.  Polls look later.  No pause is longer than two seconds, unless
- * the clock was set back.  This function has no SET clause, so that it is inlined.
+ * Return true if this session should have called raise_floor() at least delay_ms ago.  It remembers the time of its
+ * next look in a parameter, so a connection pooler can only cause additional looks.  No pause is longer than two
+ * seconds, unless the clock was set back.  This function has no SET clause, so that it is inlined.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.look_is_due(subscription_id integer, is_poll boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.look_is_due(subscription_id integer, delay_ms bigint)
 RETURNS boolean
 LANGUAGE sql
-RETURN (int8range(CASE WHEN is_poll THEN -5000 ELSE 0 END, 2000, '[]') @> (
+RETURN (int8range(-delay_ms, 2000, '[]') @> (
 	nullif(current_setting('ruststream_session.look_after_' || subscription_id::text, true), '')::bigint
 		- (1000 * date_part('epoch', clock_timestamp()))::bigint)) IS NOT TRUE;
 
 /*
- * Look whether the memo must be created, renewed or deleted, and do that.  "scope" is that of floor_scope().  Return
- * false if this transaction cannot.  Until their next look, the searches of a session that has found no memo ignore it.
+ * Look whether the memo must be created, renewed or deleted, and do that.  "scope" is that of floor_scope().  Until
+ * its next look, a session that has found no memo does not search for one.  Only read committed can survey.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.raise_floor(subscription_id integer, queue regclass, scope bigint)
-RETURNS boolean
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	has_floor pg_catalog.text := 'ruststream_session.has_floor_' || subscription_id;
-	pause interval;
+	pause interval; -- NULL if there is no memo
 BEGIN
-	-- The lock lets each survey see the previous memo, on which its horizon relies.
-	IF current_setting('transaction_isolation') <> 'read committed'
-		OR NOT pg_try_advisory_xact_lock(hashtext('ruststream.floor'), subscription_id)
-	THEN
+	IF current_setting('transaction_isolation') <> 'read committed' THEN
 		PERFORM set_config(has_floor, '', false);
-		RETURN false;
+		RETURN;
+	ELSIF scope IS NULL THEN
+		pause := NULL;
+	-- The lock lets each survey see the previous memo, on which its horizon relies.
+	ELSIF pg_try_advisory_xact_lock(hashtext('ruststream.floor'), subscription_id) THEN
+		pause := ruststream_internal.renew_floor(subscription_id, queue, scope);
+	ELSE
+		pause := '250 ms';
 	END IF;
-	pause := CASE WHEN scope IS NOT NULL THEN ruststream_internal.renew_floor(subscription_id, queue, scope) END;
 	PERFORM set_config(has_floor, (pause IS NOT NULL)::text, false),
 		set_config('ruststream_session.look_after_' || subscription_id,
 			floor(1000 * extract(epoch FROM clock_timestamp() + coalesce(pause, '2 s')))::text, false);
-	RETURN true;
 END $$;

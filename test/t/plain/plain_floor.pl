@@ -247,6 +247,14 @@ my $newcomer = $node->open_session('postgres', 'app');
 sql(q{CALL ruststream.drain('watched')}, $newcomer);
 is(sql('TABLE seen'), 'f', 'a handler does not keep other sessions from raising the floor');
 
+sql(q{BEGIN; SELECT pg_advisory_xact_lock(hashtext('ruststream.floor'), id) FROM floors}, $writer);
+my $waiting = publish('watched');
+$newcomer = $node->open_session('postgres', 'app');
+sql(q{SET default_transaction_isolation = serializable; SET statement_timeout = '1 min'}, $newcomer);
+sql(q{CALL ruststream.drain('watched')}, $newcomer);
+is(sql("SELECT outcome FROM watched WHERE id = $waiting"), 'completed', 'a worker does not wait for another survey');
+sql('COMMIT', $writer);
+
 publish('keyless', $long_ago);
 sql('COMMIT', $snapshot);
 ok(repeat_until(<<'SQL'), 'after the end of the snapshot, claims delete the memo and the backdated times');
