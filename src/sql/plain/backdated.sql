@@ -25,7 +25,7 @@ $$;
  * Delete the reports of a queue that no memo needs, because its survey has seen their writers.  A later survey sees
  * them too.  An expired memo counts for a second lifetime, because its successor may not have committed yet.
  *
- * This waits for no lock.  The caller must be at read committed.
+ * This waits for no row lock.  Errors: 40001 above read committed.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.forget_backdated(queue regclass)
 RETURNS void
@@ -50,7 +50,7 @@ END $$;
  * Report the due time of a row.  The argument is the name of that column.
  *
  * This runs as the owner, because a writer has no privileges on our tables.  A false report can only widen a search.
- * It reads no table at a higher isolation level, where that could make the writer fail.
+ * At serializable it reads no table, because that could make the writer's commit fail.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.report_backdated()
 RETURNS trigger
@@ -60,8 +60,7 @@ SET DateStyle = 'ISO'
 SET TimeZone = 'UTC'
 AS $$
 DECLARE
-	max_reports CONSTANT integer := 100; -- of one transaction.  One more report then stands for all times
-	cleaning_period CONSTANT integer := 64; -- in transactions
+	max_reports CONSTANT integer := 20; -- of one transaction.  One more report then stands for all times
 	queue pg_catalog.regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
 	setting pg_catalog.text := 'ruststream_session.backdated_' || queue::oid;
 	reports integer := coalesce(nullif(current_setting(setting, true), ''), '0');
@@ -86,10 +85,17 @@ BEGIN
 	INSERT INTO ruststream_internal.backdated (queue, writer, times)
 	VALUES (queue, pg_current_xact_id(), tstzrange(coalesce(due, '-infinity'), coalesce(due, 'infinity'), '[]'));
 	-- Surveys clean up too, but the queue may have no worker.
-	IF reports = 0 AND hashtext(pg_current_xact_id()::text) % cleaning_period = 0
-		AND current_setting('transaction_isolation') = 'read committed'
+	IF reports = 0 AND current_setting('transaction_isolation') <> 'serializable'
+		AND ruststream_internal.sweep_is_due('ruststream_internal.backdated')
 	THEN
-		PERFORM ruststream_internal.forget_backdated(queue);
+		BEGIN
+			-- An upgrade waits for these tables while a handler runs.
+			LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE NOWAIT;
+			PERFORM ruststream_internal.forget_backdated(queue);
+		EXCEPTION
+			WHEN lock_not_available OR serialization_failure THEN
+				NULL;
+		END;
 	END IF;
 	RETURN NULL;
 END $$;
@@ -107,7 +113,8 @@ BEGIN
 	RETURN num_nulls(queue.priority_column, queue.retry_after_column) = 0 AND NOT queue.fifo
 		AND queue.relation <> 'ruststream.schedule'::regclass
 		AND to_regclass('pg_catalog.pg_dist_partition') IS NULL
-		AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND NOT c.relispartition)
+		AND EXISTS (SELECT FROM pg_class AS c
+			WHERE c.oid = queue.relation AND NOT c.relispartition AND NOT c.relrowsecurity)
 		AND NOT ruststream_internal.has_constant_default(queue.relation, queue.retry_after_column);
 END $$;
 
@@ -132,17 +139,17 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	tables pg_catalog.oid[] := ruststream_internal.tree(queue.relation);
-	place pg_catalog.name[] := ruststream_internal.place_columns(queue);
+	place pg_catalog.name[] := ARRAY(SELECT unnest(ruststream_internal.place_columns(queue)) ORDER BY 1);
 	argument pg_catalog.bytea := convert_to(queue.retry_after_column, getdatabaseencoding()) || decode('00', 'hex');
 BEGIN
 	RETURN (
 		SELECT string_agg(t.xmin::text, ' ' ORDER BY t.oid) FROM pg_trigger AS t
 		WHERE t.tgrelid = ANY (tables) AND t.tgfoid = 'ruststream_internal.report_backdated()'::regprocedure
 			AND t.tgenabled = 'A' AND t.tgargs = argument
-			AND (t.tgname = 'ruststream_inserted' OR t.tgparentid <> 0 OR place <@ ARRAY(
-				SELECT a.attname
+			AND (t.tgname = 'ruststream_inserted' OR t.tgparentid <> 0 OR place = ARRAY(
+				SELECT DISTINCT a.attname
 				FROM pg_depend AS d JOIN pg_attribute AS a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
-				WHERE d.classid = 'pg_trigger'::regclass AND d.objid = t.oid))
+				WHERE d.classid = 'pg_trigger'::regclass AND d.objid = t.oid ORDER BY 1))
 		HAVING count(*) = 2 * cardinality(tables));
 END $$;
 
@@ -162,6 +169,11 @@ BEGIN
 		PERFORM ruststream_internal.lock_in_tries(queue, excludes_readers => true);
 		EXECUTE format('DROP TRIGGER IF EXISTS %I ON %s', name, queue);
 	END LOOP;
+EXCEPTION
+	WHEN insufficient_privilege THEN
+		RAISE WARNING USING
+			MESSAGE = format('could not drop the triggers of table %s: %s', queue, SQLERRM),
+			HINT = 'Let the table''s owner drop ruststream_inserted and ruststream_moved.';
 END $$;
 
 /*

@@ -56,6 +56,10 @@ SQL
 	sql('ALTER TABLE constant ALTER due SET DEFAULT clock_timestamp()');
 	attach('constant');
 	is(triggers('constant'), 2, 'attach_queue adds them later');
+	sql(q{SELECT ruststream.attach_queue('constant', 'id', priority_column => 'priority', retry_after_column => 'due',
+		delete_finished => true)});
+	ok(eval { sql('ALTER TABLE constant DROP done; ALTER TABLE constant ADD done timestamptz'); 1 },
+		'they no longer read a column that has lost its role');
 	sql(q{SELECT ruststream.detach_queue('constant')});
 	is(triggers('constant'), 0, 'detach_queue drops them');
 	sql('REVOKE TRIGGER ON constant FROM app');
@@ -74,11 +78,15 @@ subtest 'the reports stay few' => sub {
 	sql(q{INSERT INTO job (due, done) VALUES ('epoch', now())});
 	is(reports('job'), 0, 'a task that is not overdue has none');
 	sql(q{INSERT INTO job (due) SELECT now() - i * interval '1 min' FROM generate_series(1, 5000) AS i});
-	is(reports('job'), 101, 'a bulk load has about a hundred');
+	is(reports('job'), 21, 'a bulk load has about twenty');
 	sql('DELETE FROM ruststream_internal.backdated; UPDATE job SET lease = now()');
 	is(reports('job'), 0, 'a change of another column has none');
 	sql(q{DO $$ BEGIN FOR i IN 1 .. 3000 LOOP INSERT INTO job (due) VALUES ('epoch'); COMMIT; END LOOP; END $$});
 	cmp_ok(reports('job'), '<', 1500, 'without a worker, the writers delete them');
+	sql(q{SET default_transaction_isolation = 'repeatable read'});
+	sql(q{DO $$ BEGIN FOR i IN 1 .. 3000 LOOP INSERT INTO job (due) VALUES ('epoch'); COMMIT; END LOOP; END $$});
+	sql('RESET default_transaction_isolation');
+	cmp_ok(reports('job'), '<', 1500, 'also at repeatable read');
 	sql('TRUNCATE job');
 };
 
@@ -91,6 +99,11 @@ subtest 'no write fails' => sub {
 		sql('COMMIT', $_) for undef, $other;
 	}
 	is(sql('SELECT count(*) FROM job'), 400, 'in concurrent serializable transactions');
+	sql('BEGIN; LOCK ruststream_internal.subscription', $other);
+	sql(q{SET lock_timeout = '1 ms'});
+	ok(eval { sql($insert) for 1 .. 1000; 1 }, 'while an upgrade locks the subscriptions') or diag $@;
+	sql('RESET lock_timeout; DELETE FROM job WHERE id > (SELECT max(id) - 1000 FROM job)');
+	sql('ROLLBACK', $other);
 	sql(q{ALTER TABLE job RENAME due TO run_at; INSERT INTO job (run_at) VALUES ('epoch')});
 	sql(<<'SQL');
 CREATE TYPE mood AS ENUM ('calm');
