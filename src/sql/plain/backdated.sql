@@ -167,13 +167,15 @@ BEGIN
 			AND t.tgfoid = 'ruststream_internal.report_backdated()'::regprocedure
 	LOOP
 		PERFORM ruststream_internal.lock_in_tries(queue, excludes_readers => true);
-		EXECUTE format('DROP TRIGGER IF EXISTS %I ON %s', name, queue);
+		BEGIN
+			EXECUTE format('DROP TRIGGER IF EXISTS %I ON %s', name, queue);
+		EXCEPTION
+			WHEN insufficient_privilege THEN
+				RAISE WARNING USING
+					MESSAGE = format('could not drop trigger %I of table %s: %s', name, queue, SQLERRM),
+					HINT = 'Let the table''s owner drop it.';
+		END;
 	END LOOP;
-EXCEPTION
-	WHEN insufficient_privilege THEN
-		RAISE WARNING USING
-			MESSAGE = format('could not drop the triggers of table %s: %s', queue, SQLERRM),
-			HINT = 'Let the table''s owner drop ruststream_inserted and ruststream_moved.';
 END $$;
 
 /*
