@@ -36,6 +36,7 @@ CREATE TABLE job (
     id bigint GENERATED ALWAYS AS IDENTITY,
     tenant int DEFAULT floor(random() * 4),
     group_name text NOT NULL,
+    priority int NOT NULL DEFAULT 0,
     retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
     published_at timestamptz DEFAULT clock_timestamp(),
     attempt int NOT NULL DEFAULT 1,
@@ -46,8 +47,9 @@ CREATE TABLE job_0 PARTITION OF job FOR VALUES IN (0);
 CREATE TABLE job_1 PARTITION OF job FOR VALUES IN (1);
 CREATE TABLE job_2 PARTITION OF job FOR VALUES IN (2);
 CREATE TABLE job_3 PARTITION OF job FOR VALUES IN (3);
-CREATE INDEX ON job (group_name, retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON job (group_name, priority, retry_after, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('job', 'id', group_column => 'group_name',
+    priority_column => 'priority',
     retry_after_column => 'retry_after', published_at_column => 'published_at',
     attempt_column => 'attempt', locked_until_column => 'locked_until',
     processed_at_column => 'processed_at', outcome_column => 'outcome',
