@@ -47,7 +47,13 @@ class Unmanaged(models.Model):
     class Meta:
         managed = False
 
-class Unmigrated(models.Model):
+class OnlyRead(models.Model):
+    pass
+
+class Refused(models.Model):
+    pass
+
+class Elsewhere(models.Model):
     pass
 PYTHON
 append_to_file("$project/shop/tasks.py", <<'PYTHON');
@@ -100,9 +106,15 @@ def release_and_write():
 
 @each(Order, done="billed_at")
 def bill(order):
-    routed = Unmanaged, Unmigrated, cache.cache_model_class
-    assert [router.db_for_read(model) for model in routed] == ["replica", "replica", "default"]
+    for model in Order, Unmanaged, cache.cache_model_class:
+        assert router.db_for_read(model) == "default", model
+    for model in OnlyRead, Refused, Elsewhere:
+        assert router.db_for_read(model) == router.db_for_read(model, instance=order) == "replica", model
     Note.objects.create(text=f"each sees {order.note.text}")
+
+@on_change(Refused, fields=["id"])
+def follow_refused(pk):
+    Note.objects.create(text=f"on_change of a read-only model sees {Refused.objects.count()}")
 
 @on_change(Order, fields=["note"], backfill=False)
 async def follow(pk):
@@ -138,6 +150,7 @@ $standby->start;
 $standby->safe_psql('postgres', 'SELECT pg_wal_replay_pause()');
 wait_until($standby, 'SELECT pg_get_wal_replay_pause_state()', 'paused');
 $node->safe_psql('postgres', q{INSERT INTO shop_note VALUES (0, 'tea'); INSERT INTO shop_order (note_id) VALUES (0)});
+$node->safe_psql('postgres', 'INSERT INTO shop_refused DEFAULT VALUES');
 
 my ($host, $port) = ($standby->host, $standby->port);
 append_to_file("$project/settings.py", <<"PYTHON");
@@ -145,21 +158,29 @@ class Router:
     def db_for_read(self, model, **hints):
         return "replica"
 
-    def allow_migrate(self, db, app_label, model_name=None, **hints):
-        return model_name != "unmigrated"
+    def db_for_write(self, model, **hints):
+        if model._meta.model_name == "refused":
+            raise RuntimeError("this model is read-only")
+        if model._meta.model_name == "elsewhere":
+            return "replica"
+
+class LastRouter:
+    def db_for_write(self, model, **hints):
+        if model._meta.model_name not in ("order", "onlyread"):
+            return "default"
 
 DATABASES["replica"] = DATABASES["default"] | {"HOST": "$host", "PORT": $port}
-DATABASE_ROUTERS.append(Router())
+DATABASE_ROUTERS += [Router(), LastRouter()]
 PYTHON
 
 my $worker = IPC::Run::start([ @manage, qw(ruststream_worker --concurrency=1) ]);
-wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '11');
+wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '12');
 $worker->signal('TERM');
 ok($worker->finish, 'the worker exits');
 
 is($node->safe_psql('postgres', 'SELECT text FROM acme.shop_note'), "acme\nacme", 'no task inherits a tenant');
 is( $node->safe_psql('postgres', q{SELECT text FROM shop_note WHERE text ~ 'sees' ORDER BY 1}),
-	"each sees tea\non_change sees 1\ntask sees 0",
+	"each sees tea\non_change of a read-only model sees 1\non_change sees 1\ntask sees 0",
 	'each and on_change read from the primary, and an ordinary task from the standby');
 
 done_testing();

@@ -5,6 +5,7 @@ They need ruststream_derive.  On the plain SQL edition, migrate fails with 0A000
 
 import inspect
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Unpack
 
@@ -28,6 +29,21 @@ _INTEGERS = {"smallint", "integer", "bigint"}
 _followed: ContextVar[Any] = ContextVar("the followed model", default=None)
 
 
+def _chosen_for_write(model: Any, **hints: Any) -> str | None:
+    """Return the database that a router of the project names for writes, or None.
+
+    router.db_for_write would also return the default for a model that the project only
+    reads from another database.
+    """
+    # A router may refuse the writes of a read-only model by raising any error.
+    with suppress(Exception):
+        for own in router.routers:
+            method = getattr(own, "db_for_write", None)
+            if method and (alias := method(model, **hints)):
+                return alias
+    return None
+
+
 class _PrimaryRouter:
     """Keeps these functions from reading a replica, which may still lack the change."""
 
@@ -36,12 +52,8 @@ class _PrimaryRouter:
             return None
         # The database cache passes an imitation of a model, which lacks this attribute.
         concrete = getattr(model._meta, "concrete_model", model)
-        # db_for_write alone may also name the default for a model of a read-only database.
-        is_in_default = concrete is followed._meta.concrete_model or (
-            concrete._meta.managed
-            and router.allow_migrate_model(DEFAULT_DB_ALIAS, concrete)
-        )
-        if is_in_default and router.db_for_write(model, **hints) == DEFAULT_DB_ALIAS:
+        is_followed = concrete is followed._meta.concrete_model
+        if is_followed or _chosen_for_write(model, **hints) == DEFAULT_DB_ALIAS:
             return DEFAULT_DB_ALIAS
         return None
 
@@ -196,7 +208,7 @@ def _follow(
     """Register a task, and the step of migrate that lets changes of a model publish it."""
     if not model._meta.pk.column:
         raise TypeError(f"{model._meta.label} has a composite primary key")
-    if router.db_for_write(model) != DEFAULT_DB_ALIAS:
+    if _chosen_for_write(model) not in (None, DEFAULT_DB_ALIAS):
         raise ValueError(f"{model._meta.label} is not in the default database")
     if task.name in tasks.tasks:
         raise ValueError(f"two tasks have the name {task.name}, so pass another name")
