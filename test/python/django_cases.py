@@ -5,7 +5,7 @@ import os
 import sys
 import time
 from contextlib import closing
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -168,6 +168,23 @@ class Tasks(TestCase):
         write.using(priority=1).enqueue("high")
         run_pending()
         self.assertEqual(texts(), ["high", "normal", "low"])
+
+    def test_run_after_without_use_tz(self):
+        due = """SELECT extract(epoch FROM retry_after)::float8
+            FROM ruststream_tasks.task WHERE id = %s"""
+        # On 25 October 2048, the clocks in Berlin show 02:30 twice.
+        for run_after, in_utc in [
+            (datetime(2048, 1, 15, 9), "2048-01-15 08:00Z"),
+            (datetime(2048, 7, 15, 9), "2048-07-15 07:00Z"),
+            (datetime(2048, 10, 25, 2, 30), "2048-10-25 00:30Z"),
+            (datetime(2048, 10, 25, 2, 30, fold=1), "2048-10-25 01:30Z"),
+            (datetime(2048, 7, 15, 9, tzinfo=UTC), "2048-07-15 09:00Z"),
+        ]:
+            with self.settings(USE_TZ=False, TIME_ZONE="Europe/Berlin"):
+                result = write.using(run_after=run_after).enqueue("later")
+            [(seconds,)] = query(due % task_id(result))
+            expected = datetime.fromisoformat(in_utc).timestamp()
+            self.assertAlmostEqual(seconds, expected, delta=1800, msg=in_utc)
 
     def test_queue_name(self):
         result = write.using(queue_name="mail").enqueue("mail")

@@ -98,6 +98,18 @@ class Results(TestCase):
         self.assertEqual(found.return_value, {"é": [1, None]})
         self.assertTrue(found.enqueued_at <= found.started_at <= found.finished_at)
 
+    def test_attempts_across_a_change_of_the_clocks_without_use_tz(self):
+        result = echo.enqueue(1)
+        query(
+            f"""UPDATE {TASKS} SET attempt = 3,
+                attempted_at = ARRAY['2025-10-26 00:50Z', '2025-10-26 01:10Z']::timestamptz[]
+            WHERE id = {task_id(result)}"""
+        )
+        with self.settings(USE_TZ=False, TIME_ZONE="Europe/Berlin"):
+            result.refresh()
+        self.assertEqual(f"{result.started_at:%H:%M}", "02:50")
+        self.assertEqual(f"{result.last_attempted_at:%H:%M}", "02:10")
+
     def test_a_replaced_task_shares_the_result_of_its_successor(self):
         older, newer = invert.enqueue(2), invert.enqueue(n=2)
         failed, _ = invert.using(partition_key=1).enqueue_many([(1,), (0,)])

@@ -197,7 +197,9 @@ def _fields_of(task: Any) -> dict[str, Any]:
         if (value := getattr(task, name, None)) is not None:
             fields[name] = value
     if task.run_after:
-        fields["run_in"] = max(task.run_after - timezone.now(), timedelta())
+        # Without USE_TZ, a difference of local times would ignore a change of the clocks.
+        seconds = task.run_after.timestamp() - timezone.now().timestamp()
+        fields["run_in"] = max(seconds, 0)
     return fields
 
 
@@ -376,8 +378,8 @@ def _read(id: str) -> Any:
         id=str(id),
         status=base.TaskResultStatus(row["status"]),
         enqueued_at=enqueued_at,
-        started_at=min(times, default=None),
-        last_attempted_at=max(times, default=None),
+        started_at=times[0] if times else None,
+        last_attempted_at=times[-1] if times else None,
         finished_at=row["processed_at"],
         args=payload["args"],
         kwargs=payload["kwargs"],
