@@ -23,6 +23,10 @@ SCHEDULES = "/admin/ruststream/schedulestatus/"
 VIEWS = {"view_storedtask", "view_queuestatus", "view_schedulestatus"}
 ALL = VIEWS | {"view_details", "redrive", "cancel", "pause", "resume"}
 
+# An index-only scan counts only for its index.
+READS = """SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+    WHERE relnamespace = 'ruststream_tasks'::regnamespace"""
+
 
 class Admin(TestCase):
     def setUp(self):
@@ -83,10 +87,13 @@ class Admin(TestCase):
             (" CANNOT send ", [2, 1], []),
             ("ValueError", [4], []),
             ("obsolete", [5], []),
-            ("1043", [3], []),
+            ("1043", [], []),
+            ('"1043"', [3], []),
+            ('"cannot send"', [2, 1], []),
             ('C:\\"Zoë"', [5], []),
             ("3-05-27", [5], []),
-            ("4", [4, 3, 2, 1], [4]),
+            ("4", [4], [4]),
+            ('"4"', [3, 2, 1], []),
             ("#4", [4], [4]),
             ("%", [], []),
             ("kwargs", [], []),
@@ -160,9 +167,6 @@ class Admin(TestCase):
             FROM generate_series(1, 4000), unnest('{dead,completed,NULL}'::text[]) AS o;
             ANALYZE ruststream_tasks.task"""
         )
-        # An index-only scan counts only for its index.
-        reads = """SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
-            WHERE relnamespace = 'ruststream_tasks'::regnamespace"""
         for search, ids in {
             "function=shop.tasks.send_receipt": [],
             "function=shop.tasks.send_receipt&state=dead": [2, 1],
@@ -173,11 +177,23 @@ class Admin(TestCase):
             "q=example.org": [],
             "q=example.org&state=dead": [2, 1],
         }.items():
-            [(before,)] = query(reads)
+            [(before,)] = query(READS)
             self.assertEqual(list(self.rows(f"{TASKS}?{search}")), ids, search)
-            self.assertLess(query(reads)[0][0] - before, 1000, search)
+            self.assertLess(query(READS)[0][0] - before, 1000, search)
         for url in TASKS, f"{TASKS}?q=text":
             self.assertContains(self.client.get(url), "search the 20 newest tasks")
+
+    def test_a_search_for_an_id_reads_no_other_tasks(self):
+        query(
+            """
+            INSERT INTO ruststream_tasks.task (group_name, payload, outcome, processed_at)
+            SELECT 'default', '{}', 'completed', now() FROM generate_series(1, 2000);
+            ANALYZE ruststream_tasks.task"""
+        )
+        for text in "3", " 3 ", "#3", "3-0123abcd":
+            [(before,)] = query(READS)
+            self.assertEqual(list(self.rows(f"{TASKS}?q={quote(text)}")), [3], text)
+            self.assertLess(query(READS)[0][0] - before, 1000, text)
 
     def test_the_error_of_an_action_needs_view_details(self):
         # The violation of a constraint quotes the row.

@@ -63,8 +63,10 @@ def _of_each_queue(condition: str, order: str) -> str:
         ORDER BY {order} LIMIT (SELECT {SEARCH_LIMIT})) AS t"""
 
 
-def _searched(request: Any, *further_ids: int) -> tuple[RawSQL, str]:
-    """Return the condition for the tasks that a list searches, and words for them."""
+def _searched(request: Any) -> tuple[Q | RawSQL, str | None]:
+    """Return the condition for the tasks that a list searches, and words for any limit."""
+    if (wanted := _searched_ids(request)) is not None:
+        return Q(pk__in=wanted), None
     state = request.GET.get("state")
     if state == "dead":
         is_dead = "processed_at IS NOT NULL AND outcome = 'dead'"
@@ -81,9 +83,7 @@ def _searched(request: Any, *further_ids: int) -> tuple[RawSQL, str]:
     else:
         ids = f"SELECT id FROM {TABLE} ORDER BY id DESC LIMIT {SEARCH_LIMIT}"
         words = f"the {SEARCH_LIMIT:,} newest tasks"
-    # With OR instead of one array, the server could search the array again for each row.
-    condition = f"id = ANY (ARRAY({ids}) || %s::bigint[])"
-    return RawSQL(condition, [list(further_ids)], BooleanField()), words
+    return RawSQL(f"id = ANY (ARRAY({ids}))", [], BooleanField()), words
 
 
 def _mentions(text: str) -> RawSQL:
@@ -106,11 +106,15 @@ def _sees_details(request: Any) -> bool:
     return request.user.has_perm("ruststream.view_details")
 
 
-def _is_search_by_id(request: Any, term: str) -> bool:
-    """Return true if a search compares only the id, and neither arguments nor errors."""
-    if not _sees_details(request):
-        return bool(term)
-    return term.startswith("#") and bool(_ID.fullmatch(term))
+def _searched_ids(request: Any) -> list[int] | None:
+    """Return the ids that a search asks for, or None if it is not a search by id.
+
+    A user without view_details can search only by id, so any other text finds nothing.
+    """
+    term = request.GET.get("q", "").strip()
+    if match := _ID.fullmatch(term):
+        return [int(match[1])]
+    return [] if term and not _sees_details(request) else None
 
 
 def _stored(task: StoredTask, expression: str) -> Any:
@@ -293,29 +297,27 @@ class TaskAdmin(ReadOnlyAdmin):
         return tasks.annotate(function=function, state=state, reason=reason)
 
     def get_search_results(self, request: Any, queryset: Any, search_term: str) -> Any:
-        """Limit a list to one id and to the matches among a bounded number of tasks."""
+        """Limit a list to one id, or to the matches among a bounded number of tasks."""
         term = search_term.strip()
-        ids = [int(match[1])] if (match := _ID.fullmatch(term)) else []
-        if _is_search_by_id(request, term):
-            return queryset.filter(pk__in=ids), False
-        if term:
-            queryset = queryset.filter(Q(pk__in=ids) | Q(_mentions(term)))
-        condition, _ = _searched(request, *ids)
+        if term and _searched_ids(request) is None:
+            # Quotes distinguish a number in the arguments from an id.
+            queryset = queryset.filter(_mentions(re.sub('^"(.+)"$', r"\1", term)))
+        condition, _ = _searched(request)
         return queryset.filter(condition), False
 
     def get_changelist_instance(self, request: Any) -> Any:
         changelist = super().get_changelist_instance(request)
         if _sees_details(request):
             changelist.search_help_text = (
-                "Enter a part of an error or an argument,"
-                " or an id such as #42 to find a task of any age."
+                "Enter an id to find a task of any age, or a part of an error or an"
+                ' argument. Put a number in quotes, as in "42", unless it is an id.'
             )
         return changelist
 
     def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
         context = dict(extra_context or {})
-        if not _is_search_by_id(request, request.GET.get("q", "").strip()):
-            _, words = _searched(request)
+        _, words = _searched(request)
+        if words:
             context["subtitle"] = f"This list and its filters search {words}."
         return super().changelist_view(request, context)
 
