@@ -159,9 +159,13 @@ ROTATING_SETTINGS = """
 import sys
 if "ruststream_worker" in sys.argv:
     options = {"options": "-crole=app", "pool": True}
-    DATABASES["default"].update(
-        ENGINE="rotating", USER="rotating", PASSWORD="first", OPTIONS=options
-    )
+    DATABASES["default"].update(ENGINE="rotating", PASSWORD="first", OPTIONS=options)
+
+    class Computed(dict):
+        def __getitem__(self, key):
+            return "rotating" if key == "USER" else super().__getitem__(key)
+
+    DATABASES["default"] = Computed(DATABASES["default"])
 """
 
 

@@ -28,7 +28,7 @@ from ..database.network import (
 from ..execution import attempts
 from ..logs import log
 from . import cleanup, immediate, stray_writes
-from .pool import Borrower, Pool
+from .pool import Borrower, Pool, without_pool
 
 # Django reports each loan from a pool as a new connection.
 _watched: WeakSet[Any] = WeakSet()
@@ -48,11 +48,7 @@ class Django(Adapter):
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
         """Connect through the project's backend, which may fetch a rotated password."""
-        own = connections.create_connection(DEFAULT_DB_ALIAS)
-        # Django's pool could be exhausted, and would never get the connection back.
-        without_pool = {**own.settings_dict["OPTIONS"]}
-        without_pool.pop("pool", None)
-        own.settings_dict = own.settings_dict | {"OPTIONS": without_pool}
+        own = without_pool()
         parameters = with_connect_timeout(own.get_connection_params())
         connection = self.last_password.connect(own.get_new_connection, parameters)
         connection.commit()  # The backend may have begun a transaction.

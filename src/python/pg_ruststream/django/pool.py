@@ -22,6 +22,15 @@ from ..database.pool import Permits
 from ..execution import attempts
 
 
+def without_pool() -> Any:
+    """Return a new wrapper of the default database, which ignores Django's pool.
+
+    That pool could be exhausted, and does not ask get_new_connection for a password.
+    """
+    model = connections.create_connection(DEFAULT_DB_ALIAS)
+    return type("DatabaseWrapper", (type(model),), {"pool": None})(model.settings_dict)
+
+
 class Pool:
     """At most `size` connections.  interrupt ends the session of another thread."""
 
