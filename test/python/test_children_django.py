@@ -159,7 +159,7 @@ ROTATING_SETTINGS = """
 import sys
 if "ruststream_worker" in sys.argv:
     options = {"options": "-crole=app", "pool": True}
-    DATABASES["default"].update(ENGINE="rotating", PASSWORD="first", OPTIONS=options)
+    DATABASES["default"].update(ENGINE="rotating", OPTIONS=options)
 
     class Computed(dict):
         def __getitem__(self, key):

@@ -4,7 +4,7 @@ import logging
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db import ProgrammingError, connection, connections
+from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connection, connections
 
 from ....api import definitions
 from ....logs import log
@@ -12,6 +12,7 @@ from ....worker import command
 from ... import immediate
 from ...adapter import Django
 from ...apps import missing
+from ...pool import without_pool
 
 
 class Command(BaseCommand):
@@ -47,12 +48,15 @@ def _disconnect() -> None:
 
 
 def _check_migrated() -> None:
+    usual = connections[DEFAULT_DB_ALIAS]
+    connections[DEFAULT_DB_ALIAS] = without_pool()
     try:
         names = missing()
     except ProgrammingError as error:
         raise CommandError(f"Run migrate first: {error}") from error
     finally:
         _disconnect()
+        connections[DEFAULT_DB_ALIAS] = usual
     # A newer release may have pruned a cron.  Unlike a missing trigger, that loses no change.
     if all(f"cron {name}" in definitions.steps for name in names):
         for name in names:
