@@ -30,11 +30,14 @@ def test_the_password_file(url, work, rotating, deliver, tmp_path):
     file = tmp_path / "pgpass"
     file.touch(0o600)
     file.write_text("*:*:*:*:first")
-    work(f"{url} user=rotating options=-crole=app passfile={file}")
+    # The session's encoding is not that of the password.
+    work(
+        f"{url} user=rotating options=-crole=app passfile={file} client_encoding=EUC_JP"
+    )
     deliver()
 
-    rotating.change("second")
-    file.write_text("*:*:*:*:second")
+    rotating.change("s€cond")
+    file.write_text("*:*:*:*:s€cond", "utf-8")
     rotating.disconnect()
     deliver()
 

@@ -110,7 +110,9 @@ class LastPassword:
             isinstance(connection, psycopg.Connection)
             and connection.pgconn.used_password
         ):
-            self.known[_login(connection.pgconn)] = connection.info.password
+            # info.password would decode it in the session's encoding.
+            password = connection.pgconn.password.decode(errors="replace")
+            self.known[_login(connection.pgconn)] = password
         return connection
 
 
