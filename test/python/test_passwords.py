@@ -66,3 +66,31 @@ def test_the_event_of_an_engine(db, work, rotating, deliver):
     secret["password"] = "second"
     rotating.disconnect()
     deliver()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_the_event_of_an_async_engine(db, work, rotating, driver):
+    from sqlalchemy import event
+    from sqlalchemy.ext.asyncio import create_async_engine
+
+    @pg_ruststream.task
+    async def nothing(session):
+        pass
+
+    rotating.admin.execute("ALTER ROLE rotating SET role = app")
+    name = db.connection.info.dbname
+    engine = create_async_engine(f"postgresql+{driver}://rotating@/{name}")
+    secret = {"password": "first"}
+
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def add_password(dialect, record, arguments, parameters):
+        parameters.update(secret)
+
+    work(engine)
+    for password in "second", "third":
+        nothing.enqueue(db.connection)
+        db.until(lambda: not db.groups())
+        rotating.change(password)
+        secret["password"] = password
+        rotating.disconnect()
+    assert db.failures() == []

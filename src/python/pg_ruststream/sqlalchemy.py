@@ -20,7 +20,12 @@ from sqlalchemy.util import greenlet_spawn
 from .api import running
 from .api.outcomes import TransactionEnded
 from .database.adapters import Adapter, AsyncAdapter, sqlstate
-from .database.network import check_client_statement, keep_alive, with_connect_timeout
+from .database.network import (
+    check_client_statement,
+    is_wrong_password,
+    keep_alive,
+    with_connect_timeout,
+)
 
 _NO_SUCH_SAVEPOINT = "25P01", "3B001"
 
@@ -231,7 +236,24 @@ class _OnlyAsync(Adapter):
             given["sslmode"] = given["ssl"]
         known = {option.keyword.decode() for option in Conninfo.get_defaults()}
         parameters = {name: given[name] for name in known & given.keys()}
-        return psycopg.connect(**with_connect_timeout(parameters), **options)
+        parameters = with_connect_timeout(parameters) | options
+        try:
+            return psycopg.connect(**parameters)
+        except psycopg.OperationalError as error:
+            # The listeners come second, because they may need the event loop.
+            if not (is_wrong_password(error) and (login := self.login_of_listeners())):
+                raise
+        return psycopg.connect(**parameters | login)
+
+    def login_of_listeners(self) -> dict[str, Any]:
+        """Return the user and the password, if the listeners of do_connect change them."""
+        dialect = self.bind.dialect
+        arguments, before = dialect.create_connect_args(self.bind.url)
+        after = dict(before)
+        for listener in dialect.dispatch.do_connect:
+            listener(dialect, None, arguments, after)
+        names = after.keys() & {"user", "password"}
+        return {name: after[name] for name in names if after[name] != before.get(name)}
 
     def open(self, pool_size: int) -> None:
         self.source.open(self.bind.sync_engine)

@@ -50,7 +50,12 @@ def may_connect_later(error: Exception) -> bool:
     """
     if isinstance(error, OSError) or sqlstate(error) in _FULL_OR_STARTING:
         return True
-    return is_outage(error) or bool(_WRONG_PASSWORD.search(str(error)))
+    return is_outage(error) or is_wrong_password(error)
+
+
+def is_wrong_password(error: Exception) -> bool:
+    """Return true if a connection has failed for a wrong or missing password."""
+    return bool(_WRONG_PASSWORD.search(str(error)))
 
 
 def check_client_statement(backend_pid: int) -> str:
