@@ -1,6 +1,7 @@
 """A worker survives a rotated password.  test_children_django.py has Django's case."""
 
 import pytest
+import test_children
 
 import pg_ruststream
 
@@ -8,6 +9,8 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.parametrize("edition", ["extension"], indirect=True),
 ]
+
+app = test_children.app  # a fixture
 
 
 @pytest.fixture
@@ -44,6 +47,21 @@ def test_the_password_file(url, work, rotating, deliver, tmp_path):
     file.write_text("")
     rotating.disconnect()
     deliver()
+
+
+def test_a_new_child_gets_the_last_password(db, app, rotating, tmp_path):
+    app.define("@task\ndef nothing(connection, n): pass")
+    file = tmp_path / "pgpass"
+    file.touch(0o600)
+    file.write_text("*:*:*:*:first")
+    app.url += f" user=rotating options=-crole=app passfile={file}"
+    app.work()
+    app.until_log("serving")
+
+    file.write_text("")
+    app.enqueue("nothing", 1)
+    db.until(test_children.EMPTY)
+    assert db.failures() == []
 
 
 def test_the_event_of_an_engine(db, work, rotating, deliver):

@@ -97,6 +97,9 @@ class Adapter(ABC):
     #: The default for the option atomic of a synchronous task.
     atomic = False
 
+    #: The LastPassword of an adapter that keeps its passwords.
+    last_password: Any = None
+
     @abstractmethod
     def connection(self) -> AbstractContextManager[Any]:
         """Lend a psycopg connection to this thread, usually for one task.

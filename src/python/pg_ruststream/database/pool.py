@@ -155,7 +155,7 @@ class Pooled(Adapter):
         self.url = make_conninfo(**with_connect_timeout(conninfo_to_dict(url)))
         self.interrupted: set[Any] = set()
         self.pool: Any = None  # from open to close
-        last_password = LastPassword()
+        self.last_password = last_password = LastPassword()
 
         class Connection(psycopg.Connection[Any]):
             @classmethod

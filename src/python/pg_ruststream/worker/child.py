@@ -203,6 +203,8 @@ def serve(adapter: Adapter, link: socket.socket) -> None:
     settings = next(incoming, None)
     if settings is None:  # The worker is gone.
         return
+    if settings.last_password:
+        adapter.last_password.known.update(settings.last_password.known)
     with forks.terminable(), closing(
         _Child(adapter, link, incoming, settings)
     ) as child:

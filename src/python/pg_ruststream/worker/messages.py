@@ -25,6 +25,7 @@ class Open(NamedTuple):
     is_shared: bool
     pool_size: int
     concurrency: int
+    last_password: Any  # The zygote was forked before the worker connected.
 
 
 class Ready(NamedTuple):

@@ -210,7 +210,8 @@ class Worker:
             dispatcher.run(polls=self.is_plain, follows_outage=self.has_waited)
 
     def _settings(self) -> Open:
-        return Open(self.subscriptions, True, self.pool_size, self.concurrency)
+        sizes = self.pool_size, self.concurrency
+        return Open(self.subscriptions, True, *sizes, self.adapter.last_password)
 
     def _new_executor(self, loop: asyncio.AbstractEventLoop | None) -> Executor:
         return Embedded(self.mailbox, self.adapter, self._settings(), loop)
