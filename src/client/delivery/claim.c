@@ -182,9 +182,8 @@ begin_claim(ruststream_worker *worker, rs_purpose purpose)
 
 	if (!rs_begin(worker, purpose))
 		return false;
-	if (!rs_notice_migration(worker) || rs_still_fits_schema(worker))
+	if (!rs_notice_migration(worker) || rs_survives_migration(worker))
 		return true;
-	worker->next_columns = 0; /* The reload must repeat the check, to report the cause. */
 	rs_raise(session, RUSTSTREAM_BUSY, "", NULL, "the database's schema keeps changing");
 	return rs_fail_as(session, RS_TRANSIENT);
 }

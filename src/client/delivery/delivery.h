@@ -240,12 +240,12 @@ extern void rs_set_state(ruststream_worker *worker, bool is_broken);
 extern void rs_report_exit(ruststream_worker *worker);
 
 /* migration.c */
+#define RS_COLUMNS_INTERVAL (5 * RS_SECOND)
 extern bool rs_notice_migration(ruststream_worker *worker);
+extern bool rs_still_fits_schema(ruststream_worker *worker);
+extern bool rs_survives_migration(ruststream_worker *worker);
 extern bool rs_has_met_migration(ruststream_worker *worker);
 extern bool rs_await_migration(ruststream_worker *worker);
-
-/* worker.c */
-extern bool rs_still_fits_schema(ruststream_worker *worker);
 
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);

@@ -1,9 +1,9 @@
 /*-------------------------------------------------------------------------
  *
  * migration.c
- *	  Notice a migration that happens between a claim and its settlement, and wait for its end.
+ *	  Notice a migration, and wait for the end of one that comes between a claim and its settlement.
  *
- * A worker checks its statements before it claims (worker.c).  But with leases and advisory locks,
+ * A worker checks its statements before it claims.  But with leases and advisory locks,
  * the claim has committed, so a migration can rename the queue while the task is running.  The
  * worker cannot even hand that task back.  If it gave up, the task would lose an attempt, and a
  * program would run again.
@@ -31,8 +31,49 @@ rs_notice_migration(ruststream_worker *worker)
 	return true;
 }
 
-/* Return true if a migration may have caused the ordinary error of a settlement.  Keep that error.
+/*
+ * Check every few seconds for the migrations after which a claim still succeeds.  Without the
+ * column for outcomes, no task could end.  If a DATETIME of MySQL has become a TIMESTAMP, or back,
+ * our statements would be off by the server's offset from UTC.  And an SQL handler should not start
+ * if it would fail at a later statement, because it may not be transactional.  Nor should any
+ * handler if its task could not be settled.
  */
+bool
+rs_still_fits_schema(ruststream_worker *worker)
+{
+	rs_session *session = worker->handle->session;
+	rs_plan current = {.queue = worker->plan.queue};
+	bool is_same;
+
+	if (rs_monotonic() < worker->next_columns)
+		return true;
+	worker->next_columns = rs_monotonic() + RS_COLUMNS_INTERVAL;
+	is_same = rs_bind_queue(session, &current) &&
+			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
+					 sizeof(current.table.is_zoned)) == 0;
+	rs_arena_free(&current.arena);
+	return is_same && rs_check_settlements(session, &worker->plan) &&
+		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));
+}
+
+/*
+ * Return true if a claim may go on after a migration: the subscription is unchanged, and still fits
+ * the schema.  Otherwise the worker must load it again, which also reports any cause.
+ */
+bool
+rs_survives_migration(ruststream_worker *worker)
+{
+	rs_plan stored = {0};
+	bool survives = rs_load_subscription(worker->handle->session, &stored, worker->name) &&
+					rs_same_settings(&stored, &worker->plan) && rs_still_fits_schema(worker);
+
+	rs_arena_free(&stored.arena);
+	if (!survives)
+		worker->next_columns = 0;
+	return survives;
+}
+
+/* Return true if a migration may have caused a settlement's ordinary error.  Keep that error. */
 bool
 rs_has_met_migration(ruststream_worker *worker)
 {

@@ -12,7 +12,6 @@
 #include <unistd.h>
 
 /* The interval at which a worker checks for migrations, unless its database reports them. */
-#define COLUMNS_INTERVAL (5 * RS_SECOND)
 
 /* ---------------------------------------------------------------- loading */
 
@@ -56,31 +55,6 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 		"subscription \"%s\" has no handler", worker->name);
 }
 
-/*
- * Check every few seconds for the migrations after which a claim still succeeds.  Without the
- * column for outcomes, no task could end.  If a DATETIME of MySQL has become a TIMESTAMP, or back,
- * our statements would be off by the server's offset from UTC.  And an SQL handler should not start
- * if it would fail at a later statement, because it may not be transactional.  Nor should any
- * handler if its task could not be settled.
- */
-bool
-rs_still_fits_schema(ruststream_worker *worker)
-{
-	rs_session *session = worker->handle->session;
-	rs_plan current = {.queue = worker->plan.queue};
-	bool is_same;
-
-	if (rs_monotonic() < worker->next_columns)
-		return true;
-	worker->next_columns = rs_monotonic() + COLUMNS_INTERVAL;
-	is_same = rs_bind_queue(session, &current) &&
-			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
-					 sizeof(current.table.is_zoned)) == 0;
-	rs_arena_free(&current.arena);
-	return is_same && rs_check_settlements(session, &worker->plan) &&
-		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));
-}
-
 /* Switch to a newly loaded plan if it differs.  *plan then receives the old plan. */
 static bool
 switch_plan(ruststream_worker *worker, rs_plan *plan)
@@ -120,7 +94,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	rs_forget_statements(session);
 	worker->limit = MAX(plan->subscription.batch_size, 1);
 	worker->next_reload = worker->candidates_until = worker->slow_searches = 0;
-	worker->next_columns = rs_monotonic() + COLUMNS_INTERVAL;
+	worker->next_columns = rs_monotonic() + RS_COLUMNS_INTERVAL;
 	worker->plan = *plan;
 	*plan = previous;
 	return true;
