@@ -3,10 +3,10 @@
  * cli.h
  *	  The command line.  main.c lists the commands, their options and their help.
  *
- * Its files use only the library's public header, with four exceptions.  The files of
+ * Its files use only the library's public header, with these exceptions.  The files of
  * session_postgres.h call programs and URLs through client/handler, serve/ reads queues through
  * client/catalog, and work.c uses that too, to check the limits on connections and to start broken.
- * url_file.c passes new credentials to client/driver.
+ * url_file.c passes new credentials to client/driver.  Any file may use the helpers of client/base.
  *
  *-------------------------------------------------------------------------
  */
@@ -212,7 +212,8 @@ extern int run_poller(work_thread *thread);
 /* session_postgres.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
  */
 extern struct pg_conn *connect_postgres(const request *asked);
-/* Return true if both URLs are valid, and differ only in their credentials. */
+
+/* url_postgres.c: return true if both URLs are valid, and differ only in their credentials. */
 extern bool has_same_postgres_target(const char *old_url, const char *new_url);
 
 /* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */

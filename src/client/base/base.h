@@ -180,6 +180,8 @@ typedef struct rs_url
 
 /* Read a URL. The result is allocated in the arena. */
 extern bool rs_url_parse(const char *text, rs_arena *arena, rs_url *url, rs_error *error);
+/* Like rs_url_parse, but take a missing password from the environment. */
+extern bool rs_read_url(const char *text, rs_arena *arena, rs_url *url, rs_error *error);
 /* Return the value of a URL's parameter, or its default. */
 extern const char *rs_url_parameter(const rs_url *url, const char *name, const char *otherwise);
 

@@ -194,3 +194,13 @@ rs_url_parameter(const rs_url *url, const char *name, const char *otherwise)
 	}
 	return otherwise;
 }
+
+bool
+rs_read_url(const char *text, rs_arena *arena, rs_url *url, rs_error *error)
+{
+	if (!rs_url_parse(text, arena, url, error))
+		return false;
+	if (url->password == NULL && url->dialect != RS_DIALECT_SQLITE)
+		url->password = rs_copy(arena, getenv("RUSTSTREAM_PASSWORD"));
+	return !arena->is_exhausted || rs_out_of_memory(error);
+}

@@ -147,16 +147,6 @@ ruststream_on_connect(ruststream *handle, ruststream_connect_callback callback, 
 	return rs_leave(handle, NULL, rs_connect(handle));
 }
 
-bool
-rs_read_url(const char *text, rs_arena *arena, rs_url *url, rs_error *error)
-{
-	if (!rs_url_parse(text, arena, url, error))
-		return false;
-	if (url->password == NULL && url->dialect != RS_DIALECT_SQLITE)
-		url->password = rs_copy(arena, getenv("RUSTSTREAM_PASSWORD"));
-	return !arena->is_exhausted || rs_out_of_memory(error);
-}
-
 static bool
 open_handle(ruststream *handle, const char *text)
 {

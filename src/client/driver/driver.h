@@ -515,8 +515,6 @@ extern bool rs_read_options(ruststream *handle, void *ours, size_t our_size, con
 							size_t given_size);
 /* Return true if a handler runs in the handle's session. */
 extern bool rs_in_handler(const ruststream *handle);
-/* Like rs_url_parse, but take a missing password from the environment. */
-extern bool rs_read_url(const char *text, rs_arena *arena, rs_url *url, rs_error *error);
 /* Like ruststream_open, but the handle's sessions can be brief. */
 extern ruststream_code rs_open(const char *url, bool is_brief, ruststream **handle);
 /* Replace the handle's session by a new one. */
