@@ -85,7 +85,8 @@ BEGIN
 	END IF;
 	-- A poll costs much less than an empty time slice.  It also finds a task that has come since the last claim.
 	PERFORM FROM ruststream_internal.due_handlers(ARRAY[subscription], state.session_path) AS h WHERE h.is_due;
-	RETURN CASE WHEN FOUND THEN 0 ELSE -wait_ms END;
+	-- Poll again soon, because a caller may publish its next task as soon as it has seen this one end.
+	RETURN CASE WHEN FOUND THEN 0 ELSE -least(wait_ms, 10) END;
 END $$;
 
 /*
