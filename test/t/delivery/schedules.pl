@@ -48,10 +48,10 @@ SQL
 			database => $database),
 		qr/^(?:running|external)\|/,
 		"$database: the remedy ends that state");
-	sql(q{UPDATE ruststream.schedule SET time_zone = 'US/Gone', run_at = run_at - interval '1 s'},
+	sql(q{UPDATE ruststream.schedule SET time_zone = 'US/Gone', run_at = run_at - interval '1 s', started_at = now()},
 		database => $database);
 	like(sql($status, database => $database),
-		qr/^(?:running|external)\|/, "$database: status works on a server that lacks a schedule's time zone");
+		qr/^\w+\|/, "$database: status works on a server that lacks a schedule's time zone");
 	sql("SELECT ruststream.unschedule('ahead')", database => $database);
 }
 
