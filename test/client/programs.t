@@ -14,7 +14,10 @@ my $FILE = '"$RUSTSTREAM_OUTCOME"';
 # Each case has a script and the expected outcome.  A failure also has patterns for LIKE: its message, and its detail.
 my @CASES = (
 	[ 'echo discard; printf unfinished >&2', 'completed' ],
-	[ 'seq 3000; seq 5001 8000 >&2; exit 1', 'dead', '8000: %', '%2300_2301%3000%7300_7301%8000' ],
+	[
+		'seq 3000; seq 5001 8000 >&2; exit 1', 'dead', '8000: %',
+		'1_2_%[...]%2500_2501%3000_5001_%[...]%7500_7501%8000'
+	],
 	[ 'printf %05000d 0 | tr 0 "~" >&2; exit 1', 'dead', '~%status 1' ],
 	(map { [ "exit $_", 'dead', "%status $_" ] } 10 .. 15, 255),
 	[ "echo discard >$FILE; exit 1", 'dead', '%status 1' ],
@@ -38,11 +41,17 @@ my @CASES = (
 	[ "rm $FILE; mkfifo $FILE", 'dead', '%not a regular file%' ],
 	[ qq{[ \$(stat -c %a $FILE) = 600 ] && [ \$(stat -c %a "\$(dirname $FILE)") = 700 ]}, 'completed' ],
 	[ q{perl -e 'die "no route"'}, 'dead', 'no route at %' ],
-	# These traces are longer than the detail.
-	[ q{perl -MCarp -e 'sub f { $_[0] ? f($_[0] - 1) : confess "no route" } f(200)'}, 'dead', 'no route at %' ],
-	[ q{(echo IOException: no route; seq -f '  at A.f(A.java:%g)' 300; echo bye) >&2; exit 1}, 'dead', '%no route: %' ],
-	[ q{(echo Exception: no route; seq -f '#%g a.php: onError()' 300) >&2; exit 1}, 'dead', '%no route: %' ],
-	[ q{printf 'Error: no route\n  at %05000d Error\n' 0 >&2; exit 1}, 'dead', 'Error: no route: %' ],
+	# An indented line is no stack trace unless an error precedes it, and an early error is not the cause.
+	[ q{printf 'Importing\n  1 ok\n  2 ok\n  3 declined\n' >&2; exit 1}, 'dead', '3 declined: %' ],
+	[ q{(echo TimeoutError; seq -f '  copied file %g' 600; echo disk full) >&2; exit 1}, 'dead', 'disk full: %' ],
+	# The detail keeps the error above a long trace.
+	[
+		q{perl -MCarp -e 'sub f { $_[0] ? f($_[0] - 1) : confess "no route" } f(200)'},
+		'dead', '%status%', 'no route at %[...]%f(200) called at -e line 1'
+	],
+	# The longest output without a gap, and one more byte, with characters that the gap cuts in two.
+	[ 'printf a%03988dz 0; exit 1', 'dead', '%status 1', 'a' . '0' x 3988 . 'z' ],
+	[ q{perl -e 'print "\303\251" x 1995, "z"; exit 1'}, 'dead', '%status 1', '%?_[...]_?%z' ],
 	[ q{(printf 'Error: harmless\n  at f\n'; seq -f %099g 50; echo no route) >&2; exit 1}, 'dead', 'no route: %' ],
 	# These are shortened from the output of Go, Java and Rust, whose compilers are too slow for this test.
 	[
@@ -109,7 +118,7 @@ sub check_programs
 
 	is($outcomes[$_], $CASES[$_][1], $CASES[$_][0] =~ s/\n/ /gr) for 0 .. $#CASES;
 	is_deeply([ sort { $a <=> $b } split /\n/, $sql->("SELECT id FROM $failures WHERE $is_expected") ],
-		\@failing, 'each failure has its message and the end of its output')
+		\@failing, 'each failure has its message and both ends of its output')
 	  or diag($sql->("SELECT id, message FROM $failures"));
 	is( $sql->("SELECT COUNT(*) FROM $failures WHERE COALESCE(LENGTH(detail), 0) <= 8000"),
 		scalar @failing,

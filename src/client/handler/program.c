@@ -5,7 +5,7 @@
  *
  * Each exit status but 0 is a failure, because ordinary programs use many numbers for their errors.
  * After status 0, the file that RUSTSTREAM_OUTCOME names has the outcome (outcome_file.c).  The
- * program's output goes to the worker's log, and the end of it is the detail of a failure.
+ * program's output goes to the worker's log, and a failure keeps its beginning and its end.
  *
  * The environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT
  * and RUSTSTREAM_HEADERS.
@@ -47,33 +47,24 @@
 #define MAX_LINE 800
 
 /* The bytes that are kept of each stream.  Both fit into the 8,000 bytes that PostgreSQL stores. */
-#define TAIL_SIZE 3990
+#define KEPT_SIZE 3990
 
-/* This many indented lines at the end of a stream are taken for a stack trace. */
-#define MIN_FRAMES 3
+/* Of a longer stream, these bytes come from the end, and the others from the beginning. */
+#define TAIL_SIZE 3000
 
-/* The lines of a stream that may describe a failure.  Each one is terminated, and may be empty. */
-typedef struct headlines
-{
-	char last[MAX_LINE + 1];
-	char above_frames[MAX_LINE + 1]; /* the last line that is not a frame of a trace */
-	int frames;                      /* the frames after that line, up to MIN_FRAMES */
-	char exception[MAX_LINE + 1];    /* the last line that names an error */
-	bool has_trace;                  /* a frame has followed that line */
-	size_t other_bytes;              /* since the last exception or frame */
-} headlines;
+/* The text that stands for the omitted middle of a stream. */
+#define GAP "\n[...]\n"
 
 /* The standard output or standard error of a program. */
 typedef struct stream
 {
 	const rs_call *call;
 	int pipe[2];              /* -1: closed */
-	char tail[TAIL_SIZE + 1]; /* the last bytes; terminated */
-	size_t tail_length;
+	char kept[KEPT_SIZE + 1]; /* terminated */
+	size_t kept_length;
+	size_t tail_offset;  /* where the bytes after the gap begin, or 0 without a gap */
 	char line[MAX_LINE]; /* the bytes that are not logged yet; not terminated */
 	int line_length;
-	bool is_continued; /* the beginning of this line is logged already */
-	headlines headlines;
 } stream;
 
 static void
@@ -239,68 +230,6 @@ spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 	return problem;
 }
 
-/* ------------------------------------------------------ the error's line */
-
-static bool
-names_error(const char *line)
-{
-	return strstr(line, "Error") != NULL || strstr(line, "Exception") != NULL ||
-		   strstr(line, "panic: ") != NULL || strstr(line, "fatal error: ") != NULL;
-}
-
-/* Examine a line when it arrives, because a long trace can push the error out of the tail. */
-static void
-note_line(headlines *seen, const char *bytes, size_t length)
-{
-	char line[MAX_LINE + 1] = "";
-
-	while (length > 0 && bytes[length - 1] == ' ')
-		length--;
-	memcpy(line, bytes, length);
-	if (length == 0 || strncmp(line, "note: ", 6) == 0)
-		return;
-	rs_make_utf8(line);
-	strcpy(seen->last, line);
-
-	/* Rust announces its frames, PHP numbers them, and most other languages indent them. */
-	if (strcmp(line, "stack backtrace:") == 0)
-		seen->frames = MIN_FRAMES;
-	else if (line[0] == ' ' || (line[0] == '#' && line[1] >= '0' && line[1] <= '9'))
-	{
-		seen->frames = MIN(seen->frames + 1, MIN_FRAMES);
-		seen->has_trace = true;
-		seen->other_bytes = 0;
-	}
-	else
-	{
-		strcpy(seen->above_frames, line);
-		seen->frames = 0;
-		seen->other_bytes += length;
-		if (names_error(line))
-		{
-			strcpy(seen->exception, line);
-			seen->has_trace = false;
-			seen->other_bytes = 0;
-		}
-		else if (seen->other_bytes > TAIL_SIZE)
-			seen->exception[0] = '\0'; /* the program has continued after that error */
-	}
-}
-
-/*
- * Return the line that probably describes a failure.  It is usually the last line, but many
- * languages print a stack trace after the error.  A wrong guess affects only the message.
- */
-static const char *
-choose_headline(const headlines *seen)
-{
-	if (seen->exception[0] != '\0' && seen->has_trace)
-		return seen->exception;
-	if (seen->above_frames[0] != '\0' && seen->frames == MIN_FRAMES)
-		return seen->above_frames;
-	return seen->last;
-}
-
 /* ---------------------------------------------------------------- waiting */
 
 /* Log the collected line, if there is one.  Name its row, because programs run in parallel. */
@@ -313,8 +242,6 @@ log_line(stream *from)
 		rs_notice(call->log, "subscription \"%s\": %s %.100s: %.*s", call->tasks[0]->subscription,
 				  call->is_batch ? "batch of row" : "row", call->tasks[0]->id, from->line_length,
 				  from->line);
-	if (!from->is_continued)
-		note_line(&from->headlines, from->line, (size_t) from->line_length);
 	from->line_length = 0;
 }
 
@@ -327,26 +254,29 @@ log_byte(stream *from, char byte)
 	bool ends_line = byte == '\n' || byte == '\r';
 
 	if (ends_line || from->line_length + needed > MAX_LINE)
-	{
 		log_line(from);
-		from->is_continued = !ends_line;
-	}
 	/* Stack traces are indented with tabs, which the log would show as escapes. */
 	if (!ends_line)
 		from->line[from->line_length++] = byte != '\t' ? byte : ' ';
 }
 
-/* Append bytes to the tail, and drop the oldest ones if it is full. */
+/* Append bytes to the kept ones.  If they do not fit, drop the oldest bytes of the tail. */
 static void
-extend_tail(stream *from, const char *bytes, size_t length)
+keep_bytes(stream *from, const char *bytes, size_t length)
 {
-	size_t added = MIN(length, TAIL_SIZE);
-	size_t kept = MIN(from->tail_length, TAIL_SIZE - added);
+	size_t fitting = MIN(length, KEPT_SIZE - from->kept_length);
+	size_t added = MIN(length - fitting, TAIL_SIZE);
+	char *tail;
 
-	memmove(from->tail, from->tail + from->tail_length - kept, kept);
-	memcpy(from->tail + kept, bytes + length - added, added);
-	from->tail_length = kept + added;
-	from->tail[from->tail_length] = '\0';
+	memcpy(from->kept + from->kept_length, bytes, fitting);
+	from->kept_length += fitting;
+	if (added == 0)
+		return;
+	from->tail_offset = KEPT_SIZE - TAIL_SIZE;
+	tail = from->kept + from->tail_offset;
+	memcpy(tail - (sizeof(GAP) - 1), GAP, sizeof(GAP) - 1);
+	memmove(tail, tail + added, TAIL_SIZE - added);
+	memcpy(tail + TAIL_SIZE - added, bytes + length - added, added);
 }
 
 /* Read up to PIPE_SIZE bytes from a readable pipe. */
@@ -367,11 +297,11 @@ read_stream(stream *from)
 			buffer[i] = '?';
 		log_byte(from, buffer[i]);
 	}
-	extend_tail(from, buffer, (size_t) got);
+	keep_bytes(from, buffer, (size_t) got);
 }
 
 /*
- * Read the bytes that a program has left in a pipe at its exit, and make the tail fit for storing.
+ * Read the bytes that a program has left in a pipe at its exit, and make the text fit for storing.
  * Do not wait for more, because processes that the program has left running may write forever.
  */
 static void
@@ -384,9 +314,9 @@ finish_stream(stream *from)
 	for (; left > 0; left -= PIPE_SIZE)
 		read_stream(from);
 	log_line(from);
-	while (from->tail_length > 0 && strchr(" \r\n\t", from->tail[from->tail_length - 1]) != NULL)
-		from->tail[--from->tail_length] = '\0';
-	rs_make_utf8(from->tail);
+	while (from->kept_length > 0 && strchr(" \r\n\t", from->kept[from->kept_length - 1]) != NULL)
+		from->kept[--from->kept_length] = '\0';
+	rs_make_utf8(from->kept);
 }
 
 static void
@@ -450,7 +380,51 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call, bool *was_
 
 /* -------------------------------------------------------------- its answer */
 
-/* Return the tails of both streams, or NULL if they are empty or memory is exhausted. */
+static bool
+names_error(const char *line)
+{
+	return strstr(line, "Error") != NULL || strstr(line, "Exception") != NULL ||
+		   strstr(line, "panic: ") != NULL || strstr(line, "fatal error: ") != NULL;
+}
+
+/*
+ * Return the line at the end of the standard error that probably describes a failure.  This
+ * destroys the text.
+ *
+ * It is the last line, unless a line names an error and indented lines follow, as in the stack
+ * traces of many languages.  A wrong guess affects only the message, so keep this rule simple.
+ */
+static const char *
+find_headline(char *text)
+{
+	const char *last = "";
+	const char *error = NULL;
+	bool has_trace = false;
+	char *rest;
+
+	for (const char *line = strtok_r(text, "\r\n", &rest); line != NULL;
+		 line = strtok_r(NULL, "\r\n", &rest))
+	{
+		size_t indent = strspn(line, " \t");
+
+		/* Rust prints one of these after its message. */
+		if (strcmp(line, "stack backtrace:") == 0)
+			break;
+		if (strncmp(line, "note: ", 6) == 0)
+			continue;
+		last = line + indent;
+		if (indent > 0)
+			has_trace = true;
+		else if (names_error(line))
+		{
+			error = line;
+			has_trace = false;
+		}
+	}
+	return error != NULL && has_trace ? error : last;
+}
+
+/* Return the kept text of both streams, or NULL if they are empty or memory is exhausted. */
 static char *
 make_detail(rs_arena *arena, const char *output, const char *errors)
 {
@@ -515,8 +489,8 @@ execute(const rs_call *call, const char *outcome_path, rs_answer *answer, bool *
 		int status = await(pid, &output, &errors, call, was_terminated);
 
 		answer->duration = rs_monotonic() - started_at;
-		answer->detail = make_detail(call->arena, output.tail, errors.tail);
-		done = check_status(status, choose_headline(&errors.headlines), error);
+		answer->detail = make_detail(call->arena, output.kept, errors.kept);
+		done = check_status(status, find_headline(errors.kept + errors.tail_offset), error);
 		/* A timeout is a failure even if the program has written an outcome. */
 		if (done && call->has_timed_out(call->arg))
 			done = rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "the program has timed out");

@@ -98,7 +98,7 @@ CREATE TABLE IF NOT EXISTS ruststream_failure (
 	attempt BIGINT,
 	`sqlstate` VARCHAR(24),
 	message TEXT NOT NULL,
-	detail TEXT COMMENT 'the end of the output of a program',
+	detail TEXT COMMENT 'both ends of the output of a program',
 	hint TEXT,
 	worker VARCHAR(190) COMMENT 'as in ruststream_worker',
 	duration_ms BIGINT,

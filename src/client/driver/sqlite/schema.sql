@@ -105,7 +105,7 @@ CREATE TABLE ruststream_failure (
 	attempt INTEGER,
 	sqlstate TEXT,
 	message TEXT NOT NULL,
-	detail TEXT, -- the end of the output of a program
+	detail TEXT, -- both ends of the output of a program
 	hint TEXT,
 	worker TEXT, -- as in ruststream_worker
 	duration_ms INTEGER
