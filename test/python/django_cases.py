@@ -239,7 +239,7 @@ class Tasks(TestCase):
         with patch.dict(definitions.queues, clear=True):
             Backend("other", {}).define_queues()
             definitions.queue("default", max_attempts=1)
-            self.assertEqual(definitions.queues["default"]["max_attempts"], 10)
+            self.assertEqual(definitions.queues["default"]["max_attempts"], 20)
 
     def test_options_reach_the_queues(self):
         run_pending()  # It resumes the subscriptions of a copied database.

@@ -37,7 +37,7 @@ def declines(text):
     write_and_fail(text)
 
 
-@options(name="old name", max_attempts=12, timeout=5, delay=60, partition_key="k")
+@options(name="old name", max_attempts=22, timeout=5, delay=60, partition_key="k")
 @task
 def renamed():
     raise pg_ruststream.Retry(delay=0)
@@ -75,7 +75,7 @@ class Options(TestCase):
         with self.assertLogs("ruststream"):
             run_pending(raise_errors=False)
         attempts = [renamed.get_result(each.id).attempts for each in (later, now)]
-        self.assertEqual(attempts, [0, 12])
+        self.assertEqual(attempts, [0, 22])
         rows = query(
             "SELECT payload->>'task', partition_key FROM ruststream_tasks.task"
         )

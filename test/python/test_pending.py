@@ -199,7 +199,7 @@ def test_a_row_without_a_limit_does_not_keep_the_test_running(db, connection):
     pg_ruststream.handler("q")(lambda connection, row: 1 / row["payload"])
     with pytest.raises(ZeroDivisionError):
         pg_ruststream.run_pending(connection)
-    assert len(db.failures()) == 10
+    assert len(db.failures()) == 20
 
 
 @pytest.mark.long

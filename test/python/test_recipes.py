@@ -135,8 +135,8 @@ def test_expiry_chosen_retries_and_reported_failures(db, app):
         "dead",
         "dead",
     ]
-    assert db.tasks("attempt - 1") == [1, 1, 2, 1, 10]
-    assert sorted(app.notes()) == ["ConnectionError:10", "DeadLetter:1"]
+    assert db.tasks("attempt - 1") == [1, 1, 2, 1, 20]
+    assert sorted(app.notes()) == ["ConnectionError:20", "DeadLetter:1"]
 
 
 def test_a_cleanup_after_a_timeout(db, app):

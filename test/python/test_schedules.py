@@ -167,6 +167,26 @@ def test_the_task_of_an_extra_run_has_one_attempt(db):
 
 
 @pytest.mark.long
+def test_the_tasks_of_a_schedule_have_fewer_attempts_by_default(db):
+    def fail():
+        raise OSError
+
+    cron("0 3 1 6 *", name="function")(fail)
+    plain = cron("0 3 1 6 *")(pg_ruststream.task(name="task")(fail))
+    cron("0 3 1 6 *")(pg_ruststream.task(name="own", max_attempts=20)(fail))
+    apply(db.connection)
+    plain.schedule(db.connection, "made", "0 3 1 6 *")
+    plain.enqueue(db.connection)
+    for name in "function", "task", "made", "own":
+        db.execute("SELECT ruststream.alter_subscription(%s, workers => 0)", [name])
+        reach_time(db, name)
+        look(db, name)
+    run_pending(db.connection, raise_errors=False)
+    assert db.tasks("outcome") == ["dead"] * 5
+    assert db.tasks("attempt - 1") == [20, 10, 10, 10, 20]
+
+
+@pytest.mark.long
 def test_an_extra_run_precedes_later_times(db):
     cron("0 3 1 6 *", name="x")(lambda at: None)
     apply(db.connection)

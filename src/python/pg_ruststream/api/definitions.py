@@ -13,7 +13,10 @@ TABLE = f"{SCHEMA}.task"
 QUEUES = f"{SCHEMA}.queue"
 
 
-MAX_ATTEMPTS = 10
+# With the default backoff, these attempts take about seven hours, and outlast an outage.
+MAX_ATTEMPTS = 20
+# A schedule waits for the retries of its task, so that task gives up after eight minutes.
+MAX_SCHEDULED_ATTEMPTS = 10
 
 # The queue of the tasks that have the option debounce, unless they name another.
 DEBOUNCED = "debounced"

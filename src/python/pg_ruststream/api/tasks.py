@@ -74,6 +74,10 @@ class Handler:
         if self.retry_delay is not None and not self.retry_delay >= 0:
             raise ValueError("retry_delay must be zero or more")
 
+    def attempt_limit(self, is_scheduled: bool = False) -> int | None:
+        """Return max_attempts or its default, or None if the subscription decides."""
+        return self.max_attempts
+
     @cached_property
     def is_async(self) -> bool:
         return inspect.iscoroutinefunction(self.function)
@@ -111,7 +115,6 @@ class Task(Handler, Generic[P]):
 
     name: str
     queue: str = "default"
-    max_attempts: int = MAX_ATTEMPTS
     priority: int = 0
     run_in: float | timedelta | None = None  # the option "delay"
     run_at: datetime | None = None
@@ -127,6 +130,11 @@ class Task(Handler, Generic[P]):
                 raise ValueError("pass either debounce or unique_key")
             if self.queue == "default":
                 object.__setattr__(self, "queue", definitions.DEBOUNCED)
+
+    def attempt_limit(self, is_scheduled: bool = False) -> int:
+        if self.max_attempts is not None:
+            return self.max_attempts
+        return definitions.MAX_SCHEDULED_ATTEMPTS if is_scheduled else MAX_ATTEMPTS
 
     def check_queue(self, has_coalescing: bool) -> None:
         """Raise ValueError if the task's queue is of the wrong kind."""
@@ -558,7 +566,7 @@ def register(new: Task) -> Task:
     old = tasks.get(new.name)
     if old and not _is_same(old.function, new.function):
         raise ValueError(f"two tasks have the name {new.name}, so pass another")
-    definitions.queue(new.queue, max_attempts=new.max_attempts)
+    definitions.queue(new.queue, max_attempts=new.attempt_limit())
     tasks[new.name] = new
     return new
 
@@ -630,7 +638,8 @@ def task(function: Function | None = None, /, **options: Unpack[TaskOptions]) ->
         atomic: Begin the task's transaction before the call.  By default, False, or
             in Django the option of the default backend.  A function whose first
             parameter is connection or session is always atomic.
-        max_attempts: The failed attempts after which the task is dead.  By default, 10.
+        max_attempts: The failed attempts after which the task is dead.  By default, 20,
+            or 10 if a schedule has enqueued the task.
         retry_delay: Seconds before the first retry.  By default, the queue's setting.
         timeout: Seconds after which the worker stops and fails an attempt.  By
             default, there is no limit.
@@ -665,7 +674,7 @@ def set_cron_defaults(time_zone: str, **options: Any) -> None:
         if isinstance(old, Cron):
             inherited = options.keys() - old.explicit_options
             new = tasks[name] = replace(old, **{key: options[key] for key in inherited})
-            definitions.queue(new.queue, max_attempts=new.max_attempts)
+            definitions.queue(new.queue, max_attempts=new.attempt_limit())
 
 
 def _as_task(target: Any) -> Task:
@@ -799,7 +808,7 @@ def cron(
             own = _as_task(target)
             _check_for_cron(own, options)
             # In Django, the task may have another backend, which defines no queues.
-            definitions.queue(own.queue, max_attempts=own.max_attempts)
+            definitions.queue(own.queue, max_attempts=own.attempt_limit())
         else:
             own = target = _new_cron(target, options)
         name = options.get("name", own.name)

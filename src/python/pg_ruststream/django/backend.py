@@ -139,7 +139,7 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
         atomic: Commit the task's writes together with its completion.  By default,
             the value in the backend's OPTIONS, or False.
         max_attempts: The failed attempts after which the task is dead.  By default,
-            the value in OPTIONS, or 10.
+            the value in OPTIONS, or else 20, or 10 if a schedule has enqueued the task.
         timeout: Seconds after which the worker stops and fails an attempt.  By
             default, the value in OPTIONS, or no limit.
         retry_delay: Seconds before the first retry.  By default, the queue's setting.
@@ -171,11 +171,11 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
         _found.clear()
         if isinstance(backend, Backend):
             for queue in sorted(backend.queues):  # using can choose any of them.
-                definitions.queue(queue, max_attempts=own.max_attempts)
+                definitions.queue(queue, max_attempts=own.attempt_limit())
             if own.queue == definitions.DEBOUNCED:  # QUEUES need not list it.
                 known = definitions.queues.get(own.queue, {})
                 definitions.queue(own.queue, **backend.queue_settings() | known)
-                definitions.queue(own.queue, max_attempts=own.max_attempts)
+                definitions.queue(own.queue, max_attempts=own.attempt_limit())
         return task
 
     return decorate
@@ -189,7 +189,7 @@ def _fields_of(task: Any) -> dict[str, Any]:
         "queue": task.queue_name,
         "priority": -task.priority,  # Django runs the larger number first.
         "atomic": defaults.get("atomic", False),
-        "max_attempts": defaults.get("max_attempts", definitions.MAX_ATTEMPTS),
+        "max_attempts": defaults.get("max_attempts"),
         "timeout": defaults.get("timeout"),
     } | _fields.get(task.module_path, {})
     for name in "partition_key", "unique_key", "run_in":

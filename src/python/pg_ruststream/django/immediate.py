@@ -350,7 +350,7 @@ class _Attempt:
         self.delivery = Delivery(
             row["group_name"], str(row["id"]), number, columns, None
         )
-        self.delivery.is_last_attempt = number >= self.task.max_attempts
+        self.delivery.is_last_attempt = number >= self.task.attempt_limit()
         self.depth = len(wrapper.atomic_blocks)  # A TestCase has some.
         self.transaction = ExitStack()
         self.has_begun = False

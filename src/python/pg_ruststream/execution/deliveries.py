@@ -105,16 +105,18 @@ class Subscription:
             return [tasks.handlers[self.name]]
         return [t for t in list(tasks.tasks.values()) if t.queue == self.name]
 
-    def is_extra_run(self, delivery: Delivery) -> bool:
-        """Return true if a schedule has enqueued this task for run_now."""
+    def has_field(self, delivery: Delivery, name: str) -> bool:
+        """Return true if a delivery is a task, and its payload has this field."""
         payload = delivery.row.get("payload")
         is_task = self.name not in tasks.handlers
-        return is_task and isinstance(payload, dict) and "extra_run" in payload
+        return is_task and isinstance(payload, dict) and name in payload
 
     def policy(self, delivery: Delivery, handler: Handler | None) -> Policy:
-        own = handler.max_attempts if handler else definitions.MAX_ATTEMPTS
-        if self.is_extra_run(delivery):
+        own: int | None = definitions.MAX_ATTEMPTS
+        if self.has_field(delivery, "extra_run"):  # of run_now
             own = 1
+        elif handler:
+            own = handler.attempt_limit(self.has_field(delivery, "schedule"))
         most = min(filter(None, [own, self.max_attempts]), default=math.inf)
         if not handler:
             return Policy(most, None, None)
@@ -282,7 +284,7 @@ async def load(
                 raise ValueError(f"{name}: max_attempts needs an outcome_column")
         # A newer release may have lowered the limit, so this is no reason to stop.
         most = subscription.max_attempts or math.inf
-        if any((each.max_attempts or 0) > most for each in subscription.handlers()):
+        if any((each.attempt_limit() or 0) > most for each in subscription.handlers()):
             text = "%s allows only %s attempts. Unless a newer release has set that, %s"
             log.warning(text, name, most, APPLY)
         found.append(subscription)
