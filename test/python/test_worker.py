@@ -1,15 +1,18 @@
 """A worker in a thread of the test."""
 
 import asyncio
+import gc
 import re
 import statistics
 import threading
+import weakref
 
 import psycopg
 import pytest
 
 import pg_ruststream
-from pg_ruststream.execution.attempts import Observer
+from pg_ruststream.execution.attempts import Observer, running
+from pg_ruststream.worker.embedded import Embedded
 
 INSERT = "INSERT INTO done VALUES (%s)"
 EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
@@ -27,6 +30,40 @@ def test_a_timeout_needs_one_message(db, url, monkeypatch):
     insert.enqueue(db.connection)
     assert pg_ruststream.run_pending(db.connection) == 1
     assert len(deadlines) == 1
+
+
+def test_async_tasks_that_finish_together_share_a_wake_up(db, url, work, monkeypatch):
+    sizes, post = [], Embedded.post
+
+    def counting(self, *group):
+        sizes.append(len(group))
+        post(self, *group)
+
+    monkeypatch.setattr(Embedded, "post", counting)
+
+    @pg_ruststream.task
+    async def nothing():
+        pass
+
+    pg_ruststream.apply(url)
+    nothing.enqueue_many(db.connection, [()] * 4)
+    work(concurrency=4)
+    db.until(EMPTY)
+    assert sizes == [4]
+
+
+def test_a_finished_attempt_needs_no_garbage_collector(db, work, request):
+    attempts = []
+
+    @pg_ruststream.task
+    async def note():
+        attempts.append(weakref.ref(running()))
+
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    work()
+    note.enqueue(db.connection)
+    db.until(lambda: attempts and attempts[0]() is None)
 
 
 def test_begin_travels_with_the_guard_and_allows_no_other_commit(db, work):

@@ -132,9 +132,11 @@ def _track_programs(start: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _read_messages(link: socket.socket) -> Iterator[Any]:
-    """Yield the worker's messages, until the worker closes the socket."""
-    received = bytearray()
+def _read_messages(link: socket.socket, received: bytearray) -> Iterator[Any]:
+    """Yield the worker's messages, until the worker closes the socket.
+
+    `received` holds the bytes that have arrived after the latest message.
+    """
     with suppress(ConnectionError):
         while data := link.recv(65536):
             received += data
@@ -160,14 +162,14 @@ class _Child(Runner):
         self.is_shared = settings.is_shared
         super().__init__(adapter, settings, self.write)
 
-    def write(self, message: Any) -> None:
+    def write(self, *group: Any) -> None:
         # If a task forks, both processes may return from it.  Only the original reports.
         if os.getpid() != self.pid:
             os._exit(0)
-        if isinstance(message, End):
+        if End in map(type, group):
             processes.flush_output()
         with self.link_lock, suppress(OSError):
-            self.link.sendall(messages.encode(message))
+            self.link.sendall(b"".join(map(messages.encode, group)))
 
     def new_loop(self) -> asyncio.AbstractEventLoop:
         loop = super().new_loop()  # The application may have chosen its class.
@@ -185,7 +187,7 @@ class _Child(Runner):
             execution = self.executions[job.job] = _MainThreadExecution(self, job)
             escaped = self.run_here(execution)
             processes.kill(self.programs)
-            self.end(execution, escaped)
+            self.send(self.end(execution, escaped))
 
     def on_signal(self, number: int, frame: object) -> None:
         """Interrupt the running task, because the worker has sent SIGUSR1."""
@@ -199,7 +201,8 @@ class _Child(Runner):
 
 def serve(adapter: Adapter, link: socket.socket) -> None:
     """Run the jobs that arrive on a socket, until the worker closes it."""
-    incoming = _read_messages(link)
+    received = bytearray()
+    incoming = _read_messages(link, received)
     settings = next(incoming, None)
     if settings is None:  # The worker is gone.
         return
@@ -213,3 +216,5 @@ def serve(adapter: Adapter, link: socket.socket) -> None:
         child.send(Ready(child.pid))
         for message in incoming:
             child.receive(message)
+            if not received:
+                child.start_async()

@@ -2,14 +2,13 @@
 
 import asyncio
 from contextlib import suppress
-from typing import Any
 
 from ..database.adapters import Adapter
 from ..logs import log
 from .executor import CLEANUP, Executor
 from .jobs import Ending, Job, State
 from .mailbox import Mailbox
-from .messages import Open, Stop, ToRunner
+from .messages import FromRunner, Open, Stop, ToRunner
 from .runner import Runner
 
 
@@ -26,9 +25,17 @@ class Embedded(Executor):
         super().__init__(mailbox)
         self.runner = Runner(adapter, settings, self.post, loop)
 
-    def post(self, message: Any) -> None:
+    def post(self, *group: FromRunner) -> None:
         with suppress(RuntimeError):  # An abandoned thread has outlived the worker.
-            self.loop.call_soon_threadsafe(self.receive, message)
+            self.loop.call_soon_threadsafe(self.receive_all, group)
+
+    def receive_all(self, group: tuple[FromRunner, ...]) -> None:
+        for message in group:
+            self.receive(message)
+
+    def start_waiting(self) -> None:
+        super().start_waiting()
+        self.runner.start_async()
 
     def place(self, job: Job) -> bool:
         self.runner.receive(job.start())

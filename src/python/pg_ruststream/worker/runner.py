@@ -159,7 +159,10 @@ class Execution(Observer):
 
 
 class Runner:
-    """Starts each job immediately.  One thread calls receive, and any thread calls send.
+    """Runs jobs.  One thread calls receive and start_async, and any thread calls send.
+
+    A synchronous job starts immediately.  Async jobs start and finish in groups, because
+    waking another thread costs more than a short task.
 
     A ThreadPoolExecutor would not do, because a thread that hangs would keep the process
     from ending.
@@ -169,7 +172,7 @@ class Runner:
         self,
         adapter: Adapter,
         settings: Open,
-        send: Callable[[Any], None],
+        send: Callable[..., None],
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         adapter.open(settings.pool_size)
@@ -186,7 +189,8 @@ class Runner:
         self.executions: dict[int, Execution] = {}
         self.loop = loop
         self.owns_loop = loop is None
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.unstarted: list[Execution] = []  # until start_async
+        self.tasks: dict[asyncio.Task[None], Execution] = {}
         self.for_threads: SimpleQueue[Execution | None] = SimpleQueue()
         self.idle_threads = threading.Semaphore(0)
         self.is_closed = threading.Event()
@@ -226,17 +230,24 @@ class Runner:
     def start(self, execution: Execution) -> None:
         self.executions[execution.job.job] = execution
         if execution.job.is_async:
-            self.running_loop().call_soon_threadsafe(self.create_task, execution)
+            self.unstarted.append(execution)
             return
         try:
             if not self.idle_threads.acquire(blocking=False):
                 threading.Thread(target=self.serve_in_thread, daemon=True).start()
         except RuntimeError as error:  # The system allows no more threads.
-            self.end(execution, error)
+            self.send(self.end(execution, error))
         else:
             self.for_threads.put(execution)
 
-    def end(self, execution: Execution, escaped: BaseException | None) -> None:
+    def start_async(self) -> None:
+        """Start the async jobs that have arrived.  Call this before waiting for more."""
+        if self.unstarted:
+            group, self.unstarted = self.unstarted, []
+            self.running_loop().call_soon_threadsafe(self.create_tasks, group)
+
+    def end(self, execution: Execution, escaped: BaseException | None) -> End:
+        """Remove a finished job, and return the message for the executor."""
         del self.executions[execution.job.job]
         end = execution.report(escaped)
         if execution.attempt:
@@ -244,7 +255,9 @@ class Runner:
             if execution.job.row is not None:
                 _free_variables(execution.attempt.error)
             execution.attempt.error = None
-        self.send(end)
+            # Break the cycle, which only the garbage collector could free.
+            execution.attempt.observer = Observer()
+        return end
 
     def running_loop(self) -> asyncio.AbstractEventLoop:
         """Return the loop for async tasks.  A child without such tasks never has one."""
@@ -256,24 +269,33 @@ class Runner:
     def new_loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.new_event_loop()
 
-    def create_task(self, execution: Execution) -> None:
-        def on_done(task: asyncio.Task[None]) -> None:
-            self.tasks.remove(task)
-            is_cancelled = task.cancelled()
-            self.end(
-                execution,
-                asyncio.CancelledError() if is_cancelled else task.exception(),
-            )
+    def create_tasks(self, group: list[Execution]) -> None:
+        for execution in group:
+            task = asyncio.create_task(execution.run(self.async_adapter))
+            self.tasks[task] = execution
+            task.add_done_callback(self.report_tasks)
 
-        task = asyncio.create_task(execution.run(self.async_adapter))
-        self.tasks.add(task)
-        task.add_done_callback(on_done)
+    def report_tasks(self, first: asyncio.Task[None]) -> None:
+        """Report a finished task, together with all others that have finished.
+
+        Waiting for further tasks would be wrong, because the next one may block the loop.
+        """
+        if first not in self.tasks:
+            return
+        ends = []
+        try:
+            for task in [each for each in self.tasks if each.done()]:
+                is_cancelled = task.cancelled()
+                escaped = asyncio.CancelledError() if is_cancelled else task.exception()
+                ends.append(self.end(self.tasks.pop(task), escaped))
+        finally:  # The application's logging may have raised an error.
+            self.send(*ends)
 
     def serve_in_thread(self) -> None:
         while execution := self.for_threads.get():
             escaped = self.run_here(execution)
             self.idle_threads.release()
-            self.end(execution, escaped)
+            self.send(self.end(execution, escaped))
         self.for_threads.put(None)  # End the next thread.
 
     def run_here(self, execution: Execution) -> BaseException | None:
