@@ -17,7 +17,7 @@ from contextlib import (
 from typing import Any
 
 import psycopg
-from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq import ExecStatus
 from psycopg.rows import tuple_row
 
 # The options of a worker's connections.  A pooler in transaction mode may not keep
@@ -201,9 +201,9 @@ class AsyncAdapter:
         rows = await self.run(connection, *statements)
         return rows[0][0] if rows else None
 
-    def status(self, connection: Any) -> TransactionStatus:
-        """Return the state of the transaction, or UNKNOWN for a broken connection."""
-        return connection.info.transaction_status
+    def status(self, connection: Any) -> int:
+        """Return the TransactionStatus, which is UNKNOWN for a broken connection."""
+        return connection.pgconn.transaction_status
 
     def backend_pid(self, connection: Any) -> int:
         """Return the server's process id, or the number that a pooler has invented."""

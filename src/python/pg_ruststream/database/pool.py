@@ -3,11 +3,11 @@
 import asyncio
 import logging
 import threading
-from collections import deque
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any
+from typing import Any, Self
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -38,41 +38,51 @@ async def wait(adapter: AsyncAdapter, future: Future[Any]) -> None:
         await asyncio.shield(asyncio.wrap_future(future))
 
 
+class Permit:
+    """The right to borrow a connection, until the end of a "with" block."""
+
+    def __init__(self, permits: "Permits") -> None:
+        self.permits = permits
+        # If no connection was free, the holder must first wait for this future.
+        self.turn: Future[None] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.permits.release(self)
+
+
 class Permits:
     """A fair semaphore for both threads and coroutines, with a permit per connection."""
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.lock = threading.Lock()
-        self.granted: set[Future[None]] = set()
-        self.waiting: deque[Future[None]] = deque()
+        self.granted: set[Permit] = set()
+        self.waiting: OrderedDict[Permit, Future[None]] = OrderedDict()
 
-    @contextmanager
-    def request(self) -> Iterator[Future[None]]:
-        """Provide a future that completes when the caller may borrow a connection."""
-        permit: Future[None] = Future()
+    def request(self) -> Permit:
+        """Return a permit without waiting.  The caller must wait for its turn, if any."""
+        permit = Permit(self)
         with self.lock:
-            self.waiting.append(permit)
-            self._grant()
-        try:
-            yield permit
-        finally:
-            self.release(permit)
+            if len(self.granted) < self.size:
+                self.granted.add(permit)
+            else:
+                self.waiting[permit] = permit.turn = Future()
+        return permit
 
-    def release(self, permit: Future[None]) -> None:
+    def release(self, permit: Permit) -> None:
         """Return a permit, or withdraw its request.  A second call has no effect."""
         with self.lock:
-            if not permit.done():
-                self.waiting.remove(permit)
-                permit.cancel()
-            self.granted.discard(permit)
-            self._grant()
-
-    def _grant(self) -> None:
-        if self.waiting and len(self.granted) < self.size:
-            permit = self.waiting.popleft()
-            self.granted.add(permit)
-            permit.set_result(None)
+            if permit in self.waiting:
+                self.waiting.pop(permit).cancel()
+            elif permit in self.granted:
+                self.granted.remove(permit)
+                if self.waiting:
+                    successor, turn = self.waiting.popitem(last=False)
+                    self.granted.add(successor)
+                    turn.set_result(None)
 
 
 @contextmanager
@@ -194,7 +204,7 @@ class Pooled(Adapter):
             self.interrupted.remove(connection.pgconn)
             connection.close()
             return
-        if connection.info.transaction_status != TransactionStatus.IDLE:
+        if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             connection.close()
         self.pool.putconn(connection)
 
@@ -233,25 +243,25 @@ class _AsyncPooled(AsyncAdapter):
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
-        taking = self.take()
+        connection = await self.take()
         try:
-            if not taking.done():
-                await asyncio.wrap_future(taking)
-            with _lend(taking.result().pgconn, psycopg.AsyncConnection) as loan:
+            with _lend(connection.pgconn, psycopg.AsyncConnection) as loan:
                 yield loan
         finally:
+            self.pooled.put_back(connection)
+
+    async def take(self) -> Any:
+        """Take an idle connection, or let a thread wait for a new one."""
+        with suppress(PoolTimeout):
+            # With a timeout of zero, the pool would not even look.
+            return self.pooled.pool.getconn(0.0001)
+        taking = self.executor.submit(self.pooled.take)
+        try:
+            return await asyncio.wrap_future(taking)
+        except BaseException:
             # If the task was cancelled, its connection may arrive later.
             taking.add_done_callback(self.put_back)
-
-    def take(self) -> Future[Any]:
-        """Take an idle connection, or let a thread wait for a new one."""
-        taken: Future[Any] = Future()
-        try:
-            # With a timeout of zero, the pool would not even look.
-            taken.set_result(self.pooled.pool.getconn(0.0001))
-        except PoolTimeout:
-            return self.executor.submit(self.pooled.take)
-        return taken
+            raise
 
     def put_back(self, taking: Future[Any]) -> None:
         if not taking.cancelled() and taking.exception() is None:

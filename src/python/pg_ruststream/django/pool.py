@@ -114,7 +114,8 @@ class Borrower(BaseDatabaseWrapper):
             permit = stack.enter_context(self.lender.permits.request())
             if attempt:
                 attempt.call_on_stop(lambda: self.lender.permits.release(permit))
-            permit.result()
+            if permit.turn:
+                permit.turn.result()
             idle = self.lender.take_idle(self.checks_loan)
             loan = idle or self.lender.last_password.connect(
                 connect, with_connect_timeout(parameters)

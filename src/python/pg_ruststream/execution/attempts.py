@@ -11,7 +11,6 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from typing import Any, cast
 
@@ -25,7 +24,7 @@ from ..api.running import current
 from ..api.tasks import Handler, Task, UnknownTask
 from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
 from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY, may_connect_later
-from ..database.pool import Permits, wait
+from ..database.pool import Permit, Permits, wait
 from . import results
 from .deliveries import CONFLICTS, TRANSIENT, Subscription, settlement
 
@@ -141,7 +140,7 @@ class Attempt:
         self.is_open = True
         self.is_stopped = False
         self.is_in_pool = False
-        self.permit: Future[None] | None = None
+        self.permit: Permit | None = None
         self.connection: Any = None
         self.task: asyncio.Task[Any] | None = None  # while it runs the handler
         self.thread: threading.Thread | None = None  # likewise
@@ -326,7 +325,8 @@ class Attempt:
         async with AsyncExitStack() as stack:
             if self.locking is None:
                 self.permit = stack.enter_context(self.permits.request())
-                await wait(self.adapter, self.permit)
+                if self.permit.turn:
+                    await wait(self.adapter, self.permit.turn)
             connection = await stack.enter_async_context(self.guarded())
             self.backend_pid = self.adapter.backend_pid(connection)
             with self.lock:

@@ -39,7 +39,8 @@ class LockedQueue:
         """Deliver a row if one is due.  Return its attempt, and whether its task has ended."""
         spare = permits.size
         with permits.request() as permit:
-            await wait(adapter, permit)
+            if permit.turn:
+                await wait(adapter, permit.turn)
             while True:
                 async with adapter.connection() as connection:
                     claimed: list[Attempt] = []
