@@ -52,6 +52,33 @@ def test_async_tasks_that_finish_together_share_a_wake_up(db, url, work, monkeyp
     assert sizes == [4]
 
 
+def test_a_result_does_not_wait_for_the_log_of_another_task(db, url, work, monkeypatch):
+    has_ended, may_log = asyncio.Event(), threading.Event()
+
+    @pg_ruststream.task(max_attempts=1)
+    async def fail():
+        await has_ended.wait()
+        raise ValueError
+
+    @pg_ruststream.task
+    async def succeed():
+        has_ended.set()
+
+    def slow_filter(record):
+        return not record.exc_info or may_log.wait()
+
+    monkeypatch.setattr("pg_ruststream.logs.log.filters", [slow_filter])
+    pg_ruststream.apply(url)
+    fail.enqueue(db.connection)
+    succeed.enqueue(db.connection)
+    work(concurrency=2)
+    try:
+        db.until("EXISTS (SELECT FROM ruststream_tasks.task WHERE outcome IS NOT NULL)")
+    finally:
+        may_log.set()
+    db.until(EMPTY)
+
+
 def test_a_finished_attempt_needs_no_garbage_collector(db, work, request):
     attempts = []
 

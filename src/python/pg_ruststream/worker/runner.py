@@ -276,20 +276,21 @@ class Runner:
             task.add_done_callback(self.report_tasks)
 
     def report_tasks(self, first: asyncio.Task[None]) -> None:
-        """Report a finished task, together with all others that have finished.
+        """Report a finished task, together with all others that have succeeded.
 
         Waiting for further tasks would be wrong, because the next one may block the loop.
+        Other failures wait for their own call, because logging them may block or raise.
         """
         if first not in self.tasks:
             return
-        ends = []
-        try:
-            for task in [each for each in self.tasks if each.done()]:
-                is_cancelled = task.cancelled()
-                escaped = asyncio.CancelledError() if is_cancelled else task.exception()
-                ends.append(self.end(self.tasks.pop(task), escaped))
-        finally:  # The application's logging may have raised an error.
-            self.send(*ends)
+        escaped = asyncio.CancelledError() if first.cancelled() else first.exception()
+        ends = [self.end(self.tasks.pop(first), escaped)]
+        for task in [each for each in self.tasks if each.done()]:
+            attempt = self.tasks[task].attempt
+            has_escaped = task.cancelled() or task.exception() is not None
+            if attempt and attempt.error is None and not has_escaped:
+                ends.append(self.end(self.tasks.pop(task), None))
+        self.send(*ends)
 
     def serve_in_thread(self) -> None:
         while execution := self.for_threads.get():
