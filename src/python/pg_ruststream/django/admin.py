@@ -65,7 +65,7 @@ def _of_each_queue(condition: str, order: str) -> str:
 
 def _searched(request: Any) -> tuple[Q | RawSQL, str | None]:
     """Return the condition for the tasks that a list searches, and words for any limit."""
-    if (wanted := _searched_ids(request)) is not None:
+    if (wanted := _searched_ids(request, request.GET.get("q", ""))) is not None:
         return Q(pk__in=wanted), None
     state = request.GET.get("state")
     if state == "dead":
@@ -106,12 +106,12 @@ def _sees_details(request: Any) -> bool:
     return request.user.has_perm("ruststream.view_details")
 
 
-def _searched_ids(request: Any) -> list[int] | None:
+def _searched_ids(request: Any, term: str) -> list[int] | None:
     """Return the ids that a search asks for, or None if it is not a search by id.
 
     A user without view_details can search only by id, so any other text finds nothing.
     """
-    term = request.GET.get("q", "").strip()
+    term = term.strip()
     if match := _ID.fullmatch(term):
         return [int(match[1])]
     return [] if term and not _sees_details(request) else None
@@ -299,7 +299,9 @@ class TaskAdmin(ReadOnlyAdmin):
     def get_search_results(self, request: Any, queryset: Any, search_term: str) -> Any:
         """Limit a list to one id, or to the matches among a bounded number of tasks."""
         term = search_term.strip()
-        if term and _searched_ids(request) is None:
+        if (ids := _searched_ids(request, term)) is not None:
+            return queryset.filter(pk__in=ids), False
+        if term:
             # Quotes distinguish a number in the arguments from an id.
             queryset = queryset.filter(_mentions(re.sub('^"(.+)"$', r"\1", term)))
         condition, _ = _searched(request)
