@@ -28,14 +28,15 @@ PLAIN_SCRIPT = ruststream.sql
 DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT)
 EXTRA_CLEAN = $(PLAIN_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_SCRIPT) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
-DATA = $(call files,src/sql/extension/ruststream--*.sql src/sql/view/ruststream_derive--*.sql)
+DATA = $(call files,src/sql/extension/ruststream--*.sql src/derive/sql/ruststream_derive--*.sql)
 
-BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/backend/*/*/*
+# The directories whose code runs in the server.
+BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/derive src/derive/*
 CORE_SOURCES := $(call files,src/core/*.c)
 BACKEND_SOURCES := $(call files,$(BACKEND_DIRECTORIES:=/*.c))
 CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c)
 ALL_OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
-OBJS = $(filter-out src/backend/view/absent.o,$(ALL_OBJS))
+OBJS = $(filter-out src/derive/absent.o,$(ALL_OBJS))
 
 PG_CPPFLAGS = -I$(top)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
 PG_CFLAGS = -std=gnu11 $(RUSTSTREAM_WARNINGS) $(RUSTSTREAM_CFLAGS)
@@ -54,8 +55,8 @@ NO_LOCALE = yes
 
 ifeq ($(with_derive),no)
 EXTENSION = ruststream
-OBJS = $(filter-out src/backend/view/%,$(ALL_OBJS)) src/backend/view/absent.o
-DATA := $(filter-out src/sql/view/%,$(DATA))
+OBJS = $(filter-out src/derive/%,$(ALL_OBJS)) src/derive/absent.o
+DATA := $(filter-out src/derive/%,$(DATA))
 DATA_built := $(filter-out $(DERIVE_SCRIPT),$(DATA_built))
 needing_views = $(basename $(notdir $(shell grep -rls 'CREATE EXTENSION .*ruststream_derive' $(top)/$(1))))
 override REGRESS := $(filter-out $(call needing_views,sql),$(REGRESS))

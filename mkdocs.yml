@@ -112,6 +112,6 @@ nav:
   - The project:
       - Changes: CHANGELOG.md
       - The source: src/README.md
-      - The source of the views: src/backend/view/README.md
+      - The source of the views: src/derive/README.md
       - The tests: test/README.md
       - Contributing: CONTRIBUTING.md

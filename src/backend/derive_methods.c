@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * view_methods.c
+ * derive_methods.c
  *	  The place at which the views register their methods.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
-#include "backend/view_methods.h"
+#include "backend/derive_methods.h"
 
 const RsViewMethods *rs_views;

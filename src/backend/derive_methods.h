@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
- * view_methods.h
- *	  All that the queue's code knows of the views (view/).
+ * derive_methods.h
+ *	  All that the queue's code knows of the views (src/derive).
  *
  * A subscription of derive or on_change has runs instead of deliveries.  The queue stores it, and
  * lends it workers and counters.  It leaves all else to these methods, and test/lint/walls refuses
@@ -12,8 +12,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_VIEW_METHODS_H
-#define RUSTSTREAM_VIEW_METHODS_H
+#ifndef RUSTSTREAM_DERIVE_METHODS_H
+#define RUSTSTREAM_DERIVE_METHODS_H
 
 #include "backend/backend.h"
 
@@ -88,4 +88,4 @@ typedef struct RsViewMethods
 /* The views set this when the library is loaded. */
 extern const RsViewMethods *rs_views;
 
-#endif /* RUSTSTREAM_VIEW_METHODS_H */
+#endif /* RUSTSTREAM_DERIVE_METHODS_H */

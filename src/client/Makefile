@@ -99,7 +99,7 @@ $(schemas) $(pages): $(BUILD)/%.h: $(source)/%
 $(BUILD)/cli/commands_postgres.o: $(BUILD)/cli/ruststream.sql.h
 $(BUILD)/cli/ruststream.sql.h: $(BUILD)/cli/ruststream.sql
 	$(embed)
-$(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shared/*) $(source)/sql/view/comments.sql $(source)/sql/plain.list $(top)/ruststream.control
+$(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shared/*) $(source)/derive/sql/comments.sql $(source)/sql/plain.list $(top)/ruststream.control
 	@mkdir -p $(@D)
 	MAKEFLAGS= $(MAKE) -s --no-print-directory -C $(top) PG_CONFIG=true print-plain > $@.new
 	mv $@.new $@

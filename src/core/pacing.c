@@ -5,7 +5,7 @@
  *
  * Waiting saves work only if several changes can share it, as they share the scan of a table or of
  * a large group.  The rest of the work is the allowance, and causes no cooldown.
- * backend/view/change/cooldown.c measures, and lets the runs wait.
+ * derive/change/cooldown.c measures, and lets the runs wait.
  *
  * Changes also share the fixed cost of a run.  That is worth a short wait only if the views are
  * crowded, which means that their small runs together keep the server busy.

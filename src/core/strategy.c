@@ -4,7 +4,7 @@
  *	  Choose how a run of derive or on_change handles its keys.
  *
  * Each strategy gives the right result.  They differ in their total cost, and in how long the next
- * change has to wait.  backend/view/change/consume.c measures, and carries out the choice.
+ * change has to wait.  derive/change/consume.c measures, and carries out the choice.
  *
  *-------------------------------------------------------------------------
  */

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * absent.c
- *	  Replace all other files of view/ in a build with with_derive=no.
+ *	  Replace all other files of derive/ in a build with with_derive=no.
  *
  * The methods act as in a database without the extension ruststream_derive.
  *
@@ -10,8 +10,8 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/view/view.h"
-#include "backend/view_methods.h"
+#include "derive/derive.h"
+#include "backend/derive_methods.h"
 
 #include "utils/builtins.h"
 

@@ -10,13 +10,13 @@
  */
 #include "postgres.h"
 
-#include "backend/view/view.h"
+#include "derive/derive.h"
 #include "backend/catalog/citus_commit.h"
-#include "backend/view/change/change.h"
-#include "backend/view/change/run.h"
+#include "derive/change/change.h"
+#include "derive/change/run.h"
 #include "backend/deadlock.h"
 #include "backend/delivery/delivery.h"
-#include "backend/view/derive/derive.h"
+#include "derive/define/define.h"
 #include "backend/shmem/shmem.h"
 
 typedef struct Write

@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * view.h
- *	  The directory view/: derive and on_change, which are the extension ruststream_derive.
+ * derive.h
+ *	  The directory derive/: derive and on_change, which are the extension ruststream_derive.
  *
- * It uses the queue's code, which knows it only through backend/view_methods.h.
+ * It uses the queue's code, which knows it only through backend/derive_methods.h.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_VIEW_H
-#define RUSTSTREAM_VIEW_H
+#ifndef RUSTSTREAM_DERIVE_H
+#define RUSTSTREAM_DERIVE_H
 
 #include "backend/delivery/delivery.h"
 
@@ -23,4 +23,4 @@ extern RsDelivered rs_recover_run(RsClaim *claim);
 /* supervise.c.  The method "supervise". */
 extern int rs_supervise_views(bool is_woken);
 
-#endif /* RUSTSTREAM_VIEW_H */
+#endif /* RUSTSTREAM_DERIVE_H */

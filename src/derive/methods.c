@@ -1,17 +1,17 @@
 /*-------------------------------------------------------------------------
  *
  * methods.c
- *	  Connect the views to the queue.  backend/view_methods.h describes each method.
+ *	  Connect the views to the queue.  backend/derive_methods.h describes each method.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/api/member.h"
-#include "backend/view/change/change.h"
-#include "backend/view/view.h"
-#include "backend/view_methods.h"
+#include "derive/catalog/testing.h"
+#include "derive/api/member.h"
+#include "derive/change/change.h"
+#include "derive/derive.h"
+#include "backend/derive_methods.h"
 
 #include "catalog/pg_inherits.h"
 #include "miscadmin.h"

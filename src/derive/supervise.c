@@ -12,8 +12,8 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/change/change.h"
-#include "backend/view/view.h"
+#include "derive/change/change.h"
+#include "derive/derive.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"

@@ -14,7 +14,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view_methods.h"
+#include "backend/derive_methods.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 

@@ -39,7 +39,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/nodes.h"
-#include "backend/view_methods.h"
+#include "backend/derive_methods.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"

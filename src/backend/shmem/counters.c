@@ -16,7 +16,7 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
-#include "backend/view_methods.h"
+#include "backend/derive_methods.h"
 #include "backend/compat.h"
 #include "backend/shmem/databases.h"
 #include "backend/shmem/slots.h"

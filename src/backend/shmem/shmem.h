@@ -18,7 +18,7 @@
 
 /* --------------------------------------------------------------- counters.c */
 
-/* The part of a subscription's counters that only view/ understands.  It begins as zeros. */
+/* The part of a subscription's counters that only derive/ understands.  It begins as zeros. */
 typedef struct RsViewStats
 {
 	slock_t mutex;

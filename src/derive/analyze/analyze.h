@@ -25,9 +25,9 @@
 #ifndef RUSTSTREAM_ANALYZE_H
 #define RUSTSTREAM_ANALYZE_H
 
-#include "backend/view/derive/analyze/partials.h"
-#include "backend/view/derive/analyze/label.h"
-#include "backend/view/trace/trace.h"
+#include "derive/analyze/partials.h"
+#include "derive/analyze/label.h"
+#include "derive/trace/trace.h"
 
 struct RsDefinition;
 

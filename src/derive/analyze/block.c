@@ -19,7 +19,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/redirect.h"
+#include "derive/analyze/redirect.h"
 
 #include "catalog/index.h"
 #include "catalog/namespace.h"
@@ -279,7 +279,7 @@ tables_of(const Query *level, const Bitmapset *indexes)
 }
 
 /*
- * A partial aggregate is retired by renaming its indexes (sql/view/partial.sql), so look for
+ * A partial aggregate is retired by renaming its indexes (derive/sql/partial.sql), so look for
  * the name of its first index.
  */
 Oid

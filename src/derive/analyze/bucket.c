@@ -15,7 +15,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

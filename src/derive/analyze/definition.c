@@ -9,7 +9,7 @@
 
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "access/htup_details.h"
 #include "catalog/pg_type_d.h"

@@ -4,7 +4,7 @@
  *	  Hash all that DDL can change to make a target differ from its view.
  *
  * If the hash has changed, all keys are refreshed.  The fingerprints of the sources cover the DDL
- * that changes their rows (src/sql/view/source_fingerprint.sql), except for a REFRESH.  That
+ * that changes their rows (src/derive/sql/source_fingerprint.sql), except for a REFRESH.  That
  * is hashed here, because only derive can follow a materialized view.
  *
  * A needless change of the hash costs a refresh, but a missed one leaves wrong rows.  The user's
@@ -15,7 +15,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "access/genam.h"
 #include "access/htup_details.h"

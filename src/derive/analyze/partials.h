@@ -14,7 +14,7 @@
 #ifndef RUSTSTREAM_PARTIALS_H
 #define RUSTSTREAM_PARTIALS_H
 
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 
 /*
  * The columns of a partial aggregate are in this order.  Those of the first two kinds identify a

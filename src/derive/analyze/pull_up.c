@@ -16,7 +16,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/redirect.h"
+#include "derive/analyze/redirect.h"
 
 #include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"

@@ -37,7 +37,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "catalog/pg_opfamily_d.h"
 #include "nodes/makefuncs.h"

@@ -18,7 +18,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/redirect.h"
+#include "derive/analyze/redirect.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

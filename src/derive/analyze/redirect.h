@@ -8,7 +8,7 @@
 #ifndef RUSTSTREAM_REDIRECT_H
 #define RUSTSTREAM_REDIRECT_H
 
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 /* The FROM of a query that has aggregates. */
 typedef struct RsFromItems

@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 RsSide
 rs_real_side(const RsDefinition *definition)

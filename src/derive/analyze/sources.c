@@ -11,7 +11,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "access/relation.h"
 #include "nodes/makefuncs.h"

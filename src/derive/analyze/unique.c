@@ -31,7 +31,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "access/htup_details.h"
 #include "access/nbtree.h"

@@ -14,7 +14,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 #include "access/genam.h"
 #include "access/htup_details.h"

@@ -16,7 +16,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/hold.h"
-#include "backend/view/api/member.h"
+#include "derive/api/member.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/deadlock.h"

@@ -9,9 +9,9 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/hold.h"
-#include "backend/view/api/member.h"
+#include "derive/api/member.h"
 #include "backend/catalog/own_statement.h"
-#include "backend/view/change/change.h"
+#include "derive/change/change.h"
 #include "backend/compat.h"
 
 #include "catalog/namespace.h"

@@ -7,8 +7,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/api/member.h"
-#include "backend/view_methods.h"
+#include "derive/api/member.h"
+#include "backend/derive_methods.h"
 
 #include "miscadmin.h"
 #include "storage/lmgr.h"

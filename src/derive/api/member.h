@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * member.h
- *	  The directory view/api/: the SQL functions of on_change and derive.
+ *	  The directory derive/api/: the SQL functions of on_change and derive.
  *
  * They check their caller, run the user's code as the subscription's owner (catalog/entrance.h),
  * and call the SQL functions that use our tables as the extension's owner.
@@ -11,7 +11,7 @@
 #ifndef RUSTSTREAM_MEMBER_H
 #define RUSTSTREAM_MEMBER_H
 
-#include "backend/view/derive/derive.h"
+#include "derive/define/define.h"
 
 /* wait_for.c.  The method "wait_for" of RsViewMethods. */
 extern void rs_wait_for_runs(NullableDatum subscription, Interval *timeout);

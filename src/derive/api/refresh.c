@@ -10,8 +10,8 @@
 #include "postgres.h"
 
 #include "backend/catalog/hold.h"
-#include "backend/view/api/member.h"
-#include "backend/view/change/change.h"
+#include "derive/api/member.h"
+#include "derive/change/change.h"
 
 #include "miscadmin.h"
 #include "utils/builtins.h"

@@ -11,9 +11,9 @@
 #include "postgres.h"
 
 #include "backend/catalog/hold.h"
-#include "backend/view/api/member.h"
-#include "backend/view/change/change.h"
-#include "backend/view/change/run.h"
+#include "derive/api/member.h"
+#include "derive/change/change.h"
+#include "derive/change/run.h"
 
 #include "miscadmin.h"
 #include "storage/lmgr.h"

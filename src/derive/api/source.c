@@ -12,7 +12,7 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/hold.h"
-#include "backend/view/api/member.h"
+#include "derive/api/member.h"
 #include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"

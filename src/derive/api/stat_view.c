@@ -7,9 +7,9 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/stats.h"
+#include "derive/change/stats.h"
 #include "backend/api/observe/observe.h"
-#include "backend/view/catalog/catalog.h"
+#include "derive/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

@@ -3,7 +3,7 @@
  * wait_for.c
  *	  ruststream.wait_for: wait until the changes that were committed before have been handled.
  *
- * src/sql/view/change_wait.sql decides what to wait for.  This loop sleeps without a snapshot
+ * src/derive/sql/change_wait.sql decides what to wait for.  This loop sleeps without a snapshot
  * until a run has committed.
  *
  *-------------------------------------------------------------------------
@@ -11,7 +11,7 @@
 #include "postgres.h"
 
 #include "backend/api/drain/drain.h"
-#include "backend/view/api/member.h"
+#include "derive/api/member.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 

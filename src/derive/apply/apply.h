@@ -18,7 +18,7 @@
 #ifndef RUSTSTREAM_APPLY_H
 #define RUSTSTREAM_APPLY_H
 
-#include "backend/view/derive/delta/delta.h"
+#include "derive/delta/delta.h"
 
 /* ---------------------------------------------------------------- target.c */
 

@@ -14,7 +14,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/apply/apply.h"
+#include "derive/apply/apply.h"
 
 #include "catalog/pg_collation_d.h"
 #include "catalog/pg_type_d.h"

@@ -13,7 +13,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/apply/apply.h"
+#include "derive/apply/apply.h"
 
 #include "catalog/pg_type_d.h"
 #include "optimizer/optimizer.h"

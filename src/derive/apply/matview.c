@@ -15,9 +15,9 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/change.h"
+#include "derive/change/change.h"
 #include "backend/compat.h"
-#include "backend/view/derive/apply/apply.h"
+#include "derive/apply/apply.h"
 
 #include "access/table.h"
 #include "catalog/pg_type_d.h"

@@ -16,7 +16,7 @@
 
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
-#include "backend/view/derive/apply/apply.h"
+#include "derive/apply/apply.h"
 
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_proc.h"

@@ -11,7 +11,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/apply/apply.h"
+#include "derive/apply/apply.h"
 
 #include "access/genam.h"
 #include "access/htup_details.h"

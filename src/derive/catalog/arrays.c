@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/catalog.h"
+#include "derive/catalog/catalog.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/value.h"

@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
  * catalog.h
- *	  The directory view/catalog/: find the views' extension, and read its tables.
+ *	  The directory derive/catalog/: find the views' extension, and read its tables.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_VIEW_CATALOG_H
-#define RUSTSTREAM_VIEW_CATALOG_H
+#ifndef RUSTSTREAM_DERIVE_CATALOG_H
+#define RUSTSTREAM_DERIVE_CATALOG_H
 
 #include "backend/catalog/catalog.h"
 
@@ -65,7 +65,7 @@ extern bool rs_hold_views(void);
 /* Raise 55000 unless this database has the extension, in the version of the library. */
 extern void rs_require_views(void);
 
-/* Like rs_call_own and rs_call_as_extension, for the functions of src/sql/view. */
+/* Like rs_call_own and rs_call_as_extension, for the functions of src/derive/sql. */
 extern NullableDatum rs_view_call(const char *name, int count, const NullableDatum *arguments);
 extern NullableDatum rs_view_call_as_extension(const char *name, int count,
 											   const NullableDatum *arguments);
@@ -133,4 +133,4 @@ extern char *rs_quoted_names(const List *names);
 extern void rs_bind_sources(const RsRow *row, RsSubscription *subscription);
 extern void rs_check_target_queue(const RsSubscription *subscription);
 
-#endif /* RUSTSTREAM_VIEW_CATALOG_H */
+#endif /* RUSTSTREAM_DERIVE_CATALOG_H */

@@ -10,7 +10,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/view/catalog/entrance.h"
+#include "derive/catalog/entrance.h"
 
 #include "access/xact.h"
 #include "commands/trigger.h"
@@ -203,7 +203,7 @@ rs_prepare_for_writes(Oid owner)
  * A restricted operation cannot defer a trigger, because that would run as the caller at COMMIT.
  * rs_end_writes prevents this in another way, so lift the restriction until then.  That permits
  * nothing else: SECURITY_LOCAL_USERID_CHANGE still forbids a change of role, and all other
- * restrictions concern commands, for which derive/ddl_guard.c calls rs_begin_code.
+ * restrictions concern commands, for which define/ddl_guard.c calls rs_begin_code.
  */
 void
 rs_begin_writes(void)

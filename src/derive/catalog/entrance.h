@@ -14,7 +14,7 @@
  *
  * Our own structures.  They describe the view and the target as they were at the entrance.  So the
  * code must not change these, and must not enter again.  RsCode has the exact rules, and
- * derive/ddl_guard.c applies those for DDL.
+ * define/ddl_guard.c applies those for DDL.
  *
  * The functions come in pairs.  After an error, the abort of the (sub)transaction does the work of
  * the second function.

@@ -9,8 +9,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/catalog.h"
-#include "backend/view/catalog/entrance.h"
+#include "derive/catalog/catalog.h"
+#include "derive/catalog/entrance.h"
 
 #include "catalog/namespace.h"
 #include "commands/extension.h"

@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
+#include "derive/catalog/testing.h"
 
 #include "access/parallel.h"
 #include "access/xact.h"

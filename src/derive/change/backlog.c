@@ -15,7 +15,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 
 /* Note the microseconds for the lookup of this many keys, and judge the rest of their lane. */
 static bool

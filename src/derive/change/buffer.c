@@ -13,8 +13,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/change.h"
-#include "backend/view/change/log.h"
+#include "derive/change/change.h"
+#include "derive/change/log.h"
 #include "backend/compat.h"
 
 #include "access/xact.h"

@@ -13,7 +13,7 @@
 #ifndef RUSTSTREAM_CHANGE_H
 #define RUSTSTREAM_CHANGE_H
 
-#include "backend/view/catalog/catalog.h"
+#include "derive/catalog/catalog.h"
 #include "backend/text_form.h"
 
 #include "access/transam.h"

@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 #include "backend/compat.h"
 
 #include "catalog/pg_type_d.h"

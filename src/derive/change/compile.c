@@ -4,14 +4,14 @@
  *	  Compile the parts of a subscription that on_change and derive have in common.
  *
  * A compiled subscription has everything that runs would otherwise look up or build each time.
- * function.c completes it for on_change, and derive/ for derive.
+ * function.c completes it for on_change, and define/ for derive.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
 #include "backend/catalog/own_statement.h"
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 #include "backend/compat.h"
 
 #include "access/genam.h"

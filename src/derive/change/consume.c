@@ -11,8 +11,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/change/steps.h"
+#include "derive/catalog/testing.h"
+#include "derive/change/steps.h"
 
 #include "utils/timestamp.h"
 

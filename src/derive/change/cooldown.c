@@ -21,7 +21,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 
 #include "utils/timestamp.h"
 

@@ -13,7 +13,7 @@
 
 #include "backend/catalog/citus_commit.h"
 #include "backend/catalog/own_statement.h"
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 #include "backend/compat.h"
 
 #include "executor/executor.h"

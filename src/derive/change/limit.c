@@ -20,7 +20,7 @@
 #include <time.h>
 
 #include "backend/delivery/base/base.h"
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 
 #include "miscadmin.h"
 #include "storage/latch.h"

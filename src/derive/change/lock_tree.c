@@ -11,7 +11,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 
 #include "catalog/pg_inherits.h"
 #include "storage/lmgr.h"

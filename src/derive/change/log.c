@@ -12,8 +12,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/log.h"
-#include "backend/view/change/store.h"
+#include "derive/change/log.h"
+#include "derive/change/store.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/htup_details.h"

@@ -3,14 +3,14 @@
  * log.h
  *	  The log, ruststream_internal.change.
  *
- * src/sql/view/change_tables.sql explains its columns.
+ * src/derive/sql/change_tables.sql explains its columns.
  *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_LOG_H
 #define RUSTSTREAM_LOG_H
 
-#include "backend/view/change/stats.h"
+#include "derive/change/stats.h"
 
 #include "access/transam.h"
 #include "datatype/timestamp.h"

@@ -17,8 +17,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/change/steps.h"
+#include "derive/catalog/testing.h"
+#include "derive/change/steps.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

@@ -9,7 +9,7 @@
  * source is pending, its subscription has no runs.  A trigger that waits to be dropped records
  * nothing, and a new subscription with the same name takes it over.
  *
- * A pending row is carried out (sql/view/source_reconcile.sql) by the first of these:
+ * A pending row is carried out (derive/sql/source_reconcile.sql) by the first of these:
  *
  * - The commit of its transaction, if the lock is free.  It never waits for a lock.
  * - The supervisor, one row per transaction.  It waits briefly, as lock_tree.c describes.
@@ -34,8 +34,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/entrance.h"
-#include "backend/view/change/change.h"
+#include "derive/catalog/entrance.h"
+#include "derive/change/change.h"
 #include "backend/shmem/shmem.h"
 #include "backend/utility.h"
 

@@ -13,7 +13,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/change.h"
+#include "derive/change/change.h"
 #include "backend/compat.h"
 
 #include "access/detoast.h"

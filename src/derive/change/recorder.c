@@ -15,7 +15,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/change.h"
+#include "derive/change/change.h"
 #include "backend/compat.h"
 
 #include "catalog/namespace.h"

@@ -14,8 +14,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/change/steps.h"
+#include "derive/catalog/testing.h"
+#include "derive/change/steps.h"
 
 #include "nodes/makefuncs.h"
 #include "utils/datum.h"

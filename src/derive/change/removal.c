@@ -12,7 +12,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/change.h"
+#include "derive/change/change.h"
 #include "backend/compat.h"
 
 #include "access/table.h"

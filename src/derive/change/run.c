@@ -11,8 +11,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/change/run.h"
+#include "derive/catalog/testing.h"
+#include "derive/change/run.h"
 #include "backend/deadlock.h"
 
 #include "storage/proc.h"

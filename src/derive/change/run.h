@@ -14,7 +14,7 @@
  *
  * write.c has what they share: the subtransaction around the user's code, and its failures.  What
  * it means to map and to write is up to the methods of the compiled subscription: function.c for
- * on_change, and derive/ for derive.  steps.h declares these methods and the steps of a run.
+ * on_change, and apply/ for derive.  steps.h declares these methods and the steps of a run.
  *
  * Why no change is missed
  *
@@ -40,7 +40,7 @@
 #ifndef RUSTSTREAM_RUN_H
 #define RUSTSTREAM_RUN_H
 
-#include "backend/view/change/steps.h"
+#include "derive/change/steps.h"
 
 /*
  * Do one run as the owner, in the current transaction, which must be at read committed.  The caller

@@ -8,7 +8,7 @@
 #include "postgres.h"
 
 #include "backend/backend.h"
-#include "backend/view/change/stats.h"
+#include "derive/change/stats.h"
 
 #include "miscadmin.h"
 #include "storage/procarray.h"

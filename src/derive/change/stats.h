@@ -8,8 +8,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_VIEW_STATS_H
-#define RUSTSTREAM_VIEW_STATS_H
+#ifndef RUSTSTREAM_DERIVE_STATS_H
+#define RUSTSTREAM_DERIVE_STATS_H
 
 #include "backend/shmem/shmem.h"
 
@@ -72,4 +72,4 @@ extern void rs_view_stats_clear(RsViewStats *stats);
  */
 extern double rs_view_stats_read(RsViewStats *stats, RsViewMetrics *metrics);
 
-#endif /* RUSTSTREAM_VIEW_STATS_H */
+#endif /* RUSTSTREAM_DERIVE_STATS_H */

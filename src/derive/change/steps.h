@@ -8,12 +8,12 @@
 #ifndef RUSTSTREAM_STEPS_H
 #define RUSTSTREAM_STEPS_H
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/catalog/catalog.h"
-#include "backend/view/catalog/entrance.h"
-#include "backend/view/change/log.h"
+#include "derive/catalog/testing.h"
+#include "derive/catalog/catalog.h"
+#include "derive/catalog/entrance.h"
+#include "derive/change/log.h"
 #include "backend/text_form.h"
-#include "backend/view/query/query.h"
+#include "derive/query/query.h"
 
 typedef struct RsRun RsRun;
 struct RsConsumed;
@@ -264,7 +264,7 @@ typedef struct RsCompiled
 	RsClock clock;
 	const RsMethods *methods;
 	void *data;              /* for the methods */
-	struct RsTuning *tuning; /* for derive/tune.c; NULL for on_change */
+	struct RsTuning *tuning; /* for define/tune.c; NULL for on_change */
 
 	/* These carry knowledge from one run to the next, but only within this process. */
 	FullTransactionId horizon; /* older transactions have left no entry in the log */

@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/backend.h"
-#include "backend/view/change/store.h"
+#include "derive/change/store.h"
 #include "backend/compat.h"
 
 #include "access/heaptoast.h"

@@ -13,8 +13,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/entrance.h"
-#include "backend/view/change/change.h"
+#include "derive/catalog/entrance.h"
+#include "derive/change/change.h"
 
 #include "access/relation.h"
 #include "access/xact.h"

@@ -16,8 +16,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/steps.h"
-#include "backend/view/change/store.h"
+#include "derive/change/steps.h"
+#include "derive/change/store.h"
 #include "backend/compat.h"
 
 #include "catalog/pg_type_d.h"

@@ -15,9 +15,9 @@
  */
 #include "postgres.h"
 
-#include "backend/view/catalog/testing.h"
-#include "backend/view/change/change.h"
-#include "backend/view/change/steps.h"
+#include "derive/catalog/testing.h"
+#include "derive/change/change.h"
+#include "derive/change/steps.h"
 
 #include "utils/guc.h"
 #include "utils/timestamp.h"

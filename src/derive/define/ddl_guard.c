@@ -11,7 +11,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/derive.h"
+#include "derive/define/define.h"
 #include "backend/utility.h"
 
 /* Return true for a command that changes no existing object, and fires no deferred trigger. */

@@ -16,7 +16,7 @@
 
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
-#include "backend/view/derive/derive.h"
+#include "derive/define/define.h"
 
 #include "catalog/pg_type_d.h"
 #include "storage/lmgr.h"

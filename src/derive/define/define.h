@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
- * derive.h
- *	  The directory derive/: incremental view maintenance.
+ * define.h
+ *	  The directory derive/define/: incremental view maintenance.
  *
  * A derived table is a subscription with a row in ruststream_internal.derived.  Its sources and the
  * methods of its runs (change/steps.h) follow from the view, so a worker finds them again each time
@@ -9,7 +9,7 @@
  *
  * A materialized view is derived "in place".  It is then both the view and the target.
  *
- * Each of these uses only the later ones:
+ * Each of these files, and of the directories next to this one, uses only the later ones:
  *
  *	tune.c		switches to deltas, and analyzes partial aggregates, between two runs
  *	define.c	stores a definition, for a call of derive or after DDL, and compiles it
@@ -21,10 +21,10 @@
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_DERIVE_H
-#define RUSTSTREAM_DERIVE_H
+#ifndef RUSTSTREAM_DEFINE_H
+#define RUSTSTREAM_DEFINE_H
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 /* ---------------------------------------------------------------- define.c */
 
@@ -82,4 +82,4 @@ extern void rs_tune(RsCompiled *compiled);
 /* Install the hook for commands.  Called by rs_view_init. */
 extern void rs_ddl_guard_init(void);
 
-#endif /* RUSTSTREAM_DERIVE_H */
+#endif /* RUSTSTREAM_DEFINE_H */

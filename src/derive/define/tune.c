@@ -15,8 +15,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/run.h"
-#include "backend/view/derive/derive.h"
+#include "derive/change/run.h"
+#include "derive/define/define.h"
 
 #include "access/relation.h"
 #include "storage/bufmgr.h"

@@ -15,7 +15,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/delta/delta.h"
+#include "derive/delta/delta.h"
 #include "backend/utility.h"
 
 #include "catalog/namespace.h"

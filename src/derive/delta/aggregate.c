@@ -17,8 +17,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/delta/delta.h"
-#include "backend/view/trace/trace.h"
+#include "derive/delta/delta.h"
+#include "derive/trace/trace.h"
 
 #include "catalog/pg_collation_d.h"
 #include "catalog/pg_type_d.h"

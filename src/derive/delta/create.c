@@ -10,7 +10,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/delta/delta.h"
+#include "derive/delta/delta.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"

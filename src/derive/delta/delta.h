@@ -18,7 +18,7 @@
 #ifndef RUSTSTREAM_DELTA_H
 #define RUSTSTREAM_DELTA_H
 
-#include "backend/view/derive/analyze/analyze.h"
+#include "derive/analyze/analyze.h"
 
 /* ---------------------------------------------------------------- create.c */
 

@@ -18,8 +18,8 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/store.h"
-#include "backend/view/derive/delta/delta.h"
+#include "derive/change/store.h"
+#include "derive/delta/delta.h"
 
 #include "utils/fmgroids.h"
 #include "utils/rel.h"

@@ -24,7 +24,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/delta/delta.h"
+#include "derive/delta/delta.h"
 
 #include "access/relation.h"
 #include "catalog/pg_type_d.h"

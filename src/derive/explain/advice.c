@@ -18,7 +18,7 @@
 
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"

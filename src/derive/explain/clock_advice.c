@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

@@ -10,7 +10,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 char *
 rs_joined(const List *strings, const char *separator)

@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 static char *
 label_of(const RsBlock *block)

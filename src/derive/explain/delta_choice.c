@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 /*
  * Deltas pay if the planner's cost of one key reaches this, which is a few milliseconds.  For

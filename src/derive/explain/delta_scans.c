@@ -11,7 +11,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"

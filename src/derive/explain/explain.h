@@ -25,7 +25,7 @@
 #ifndef RUSTSTREAM_EXPLAIN_H
 #define RUSTSTREAM_EXPLAIN_H
 
-#include "backend/view/derive/apply/apply.h"
+#include "derive/apply/apply.h"
 
 #include "nodes/pathnodes.h"
 

@@ -14,7 +14,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/nodeFuncs.h"

@@ -14,7 +14,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "access/genam.h"
 #include "access/relation.h"
@@ -30,7 +30,7 @@
 #include "utils/syscache.h"
 #include "utils/typcache.h"
 
-/* A scan of such a table takes some microseconds.  sql/view/source_view.sql has the same limits. */
+/* A scan of such a table takes some microseconds.  sql/source_view.sql has the same limits. */
 #define SMALL_TABLE_ROWS 500
 #define SMALL_TABLE_PAGES 10
 

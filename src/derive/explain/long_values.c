@@ -13,7 +13,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "access/relation.h"
 #include "catalog/pg_inherits.h"

@@ -11,7 +11,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "access/relation.h"
 #include "catalog/dependency.h"

@@ -15,7 +15,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/derive/explain/explain.h"
+#include "derive/explain/explain.h"
 
 #include "access/htup_details.h"
 #include "access/table.h"

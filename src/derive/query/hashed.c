@@ -18,7 +18,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/query/query.h"
+#include "derive/query/query.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"

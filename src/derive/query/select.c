@@ -8,7 +8,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/view/query/query.h"
+#include "derive/query/query.h"
 
 #include "access/relation.h"
 #include "catalog/pg_aggregate.h"

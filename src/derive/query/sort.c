@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/query/query.h"
+#include "derive/query/query.h"
 
 #include "miscadmin.h"
 #include "utils/datum.h"

@@ -19,9 +19,9 @@
 #include "postgres.h"
 
 #include "backend/backend.h"
-#include "backend/view/catalog/entrance.h"
+#include "derive/catalog/entrance.h"
 #include "backend/compat.h"
-#include "backend/view/query/query.h"
+#include "derive/query/query.h"
 
 #include "common/hashfn.h"
 #include "nodes/nodeFuncs.h"

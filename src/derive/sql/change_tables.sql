@@ -1,5 +1,5 @@
 /*
- * The tables of ruststream.on_change and ruststream.derive.  view/change/run.h explains how they work together.
+ * The tables of ruststream.on_change and ruststream.derive.  derive/change/run.h explains how they work together.
  *
  * The C code numbers their columns, so keep their order.
  */
@@ -44,7 +44,7 @@ CREATE TABLE ruststream_internal.derived (
 	dumped_name text -- the qualified name of the target while that is NULL
 );
 
--- A table whose triggers or writers have yet to follow a change in "source".  See src/backend/view/change/reconcile.c.
+-- A table whose triggers or writers have yet to follow a change in "source".  See src/derive/change/reconcile.c.
 CREATE TABLE ruststream_internal.pending (
 	id integer PRIMARY KEY DEFAULT ruststream_internal.next_id(),
 	subscription_id integer NOT NULL, -- it may have been deleted; 0: the triggers come from a dump

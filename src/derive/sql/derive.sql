@@ -1,5 +1,5 @@
 /*
- * derive and verify, and the functions with which src/backend/view/derive stores a definition.
+ * derive and verify, and the functions with which src/derive/define stores a definition.
  *
  * A derived table is a subscription of on_change with a row in ruststream_internal.derived.
  */

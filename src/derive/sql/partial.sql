@@ -1,5 +1,5 @@
 /*
- * The hidden relations of "deltas".  src/backend/view/derive/analyze/partials.h explains them.
+ * The hidden relations of "deltas".  src/derive/analyze/partials.h explains them.
  *
  * A partial aggregate is a materialized view, because no publication includes one, and no statement can edit it.  It
  * belongs to the extension, so dumps leave it out.
@@ -38,7 +38,7 @@ BEGIN
 		FROM unnest(types, collations) WITH ORDINALITY AS c (type, collation_id, n)));
 	FOR head IN 1..groups LOOP
 		CONTINUE WHEN head > 1 AND types[head] = 'boolean'::regtype;
-		-- A value of variable length may not fit into an index.  See src/backend/view/query/hashed.c.
+		-- A value of variable length may not fit into an index.  See src/derive/query/hashed.c.
 		EXECUTE format('CREATE INDEX %I ON %s (%s)', name || '_' || head, partial, (
 			SELECT string_agg(format(CASE WHEN t.typlen < 0 THEN 'hash_array(ARRAY[g%s])' ELSE 'g%s' END, n),
 				', ' ORDER BY n < head, n)

@@ -1,6 +1,6 @@
 /*
  * Note that the triggers and the writers of a table have to follow a new definition, and say what that waits for.
- * source_reconcile.sql does the work, and src/backend/view/change/reconcile.c explains the design.
+ * source_reconcile.sql does the work, and src/derive/change/reconcile.c explains the design.
  */
 
 /*

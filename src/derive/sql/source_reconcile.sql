@@ -1,5 +1,5 @@
 /*
- * Carry out the rows of ruststream_internal.pending.  view/change/reconcile.c explains the design, and calls
+ * Carry out the rows of ruststream_internal.pending.  derive/change/reconcile.c explains the design, and calls
  * these functions at the isolation level read committed.
  */
 

@@ -24,7 +24,7 @@
 #include "utils/typcache.h"
 
 #include "backend/compat.h"
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 typedef struct Search
 {

@@ -18,7 +18,7 @@
 #include "utils/lsyscache.h"
 
 #include "backend/backend.h"
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 static bool
 has_column(Node *node, void *arg)

@@ -57,7 +57,7 @@
 
 #include "backend/backend.h"
 #include "backend/compat.h"
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 /* Nested subqueries can make a term exponentially large. */
 #define MAX_TERM_NODES 1000

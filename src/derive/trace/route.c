@@ -24,7 +24,7 @@
 #include "utils/lsyscache.h"
 #include "utils/typcache.h"
 
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 typedef struct Term
 {

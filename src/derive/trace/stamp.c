@@ -20,7 +20,7 @@
 
 #include "backend/backend.h"
 #include "backend/compat.h"
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 /* The outputs from which a column of the view gets its values. */
 typedef struct Origins

@@ -20,7 +20,7 @@
 #include "utils/lsyscache.h"
 #include "utils/typcache.h"
 
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 /* Return the ids of the relations that a term reads. */
 Bitmapset *

@@ -9,7 +9,7 @@
 
 #include "backend/backend.h"
 #include "backend/compat.h"
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 #include "optimizer/optimizer.h"
 #include "utils/lsyscache.h"

@@ -14,7 +14,7 @@
 
 #include "backend/backend.h"
 #include "backend/compat.h"
-#include "backend/view/trace/trace.h"
+#include "derive/trace/trace.h"
 
 /*
  * Nested references can make a tree exponentially large.  A tree with more parts than this is not

@@ -2,7 +2,7 @@
  * The guard of our tables.  guard_tables.sql attaches it.
  *
  * Our tables decide which code runs as which role.  Privileges cannot protect them, because members of
- * pg_write_all_data may write any table.  view/derive/delta/access.c guards the partial aggregates, which cannot
+ * pg_write_all_data may write any table.  derive/delta/access.c guards the partial aggregates, which cannot
  * have triggers.
  */
 

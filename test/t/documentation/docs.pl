@@ -30,7 +30,7 @@ sub anchors
 
 my (@broken, @wide);
 foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
-	'docs/{,*/}*.md', 'src/{,backend/view/}*.md', 'examples/*.md', 'examples/workers/*/*.md')
+	'docs/{,*/}*.md', 'src/{,derive/}*.md', 'examples/*.md', 'examples/workers/*/*.md')
 {
 	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
 	{

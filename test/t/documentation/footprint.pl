@@ -17,7 +17,7 @@ sub content
 	return <$handle>;
 }
 
-# Return the files of a directory by their relative paths, without comments.
+# Return the files of a directory and of src/derive, without comments.  Their names are those that the page uses.
 sub sources
 {
 	my ($directory, $suffix, $literal, $comment) = @_;
@@ -27,16 +27,17 @@ sub sources
 		{
 			no_chdir => 1,
 			wanted => sub {
-				$files{ substr($_, length "$top/$directory/") } = content($_) =~ s{($literal)|$comment}{$1 // ''}ger
+				$files{s{^\Q$top\E/src/(?:$directory/)?}{}r} = content($_) =~ s{($literal)|$comment}{$1 // ''}ger
 				  if /$suffix/;
 			}
 		},
-		"$top/$directory");
+		"$top/src/$directory",
+		"$top/src/derive");
 	return %files;
 }
 
-my %c = sources('src/backend', qr/\.[ch]$/, qr/"(?:\\.|[^"\\\n])*"/, qr{/\*.*?\*/}s);
-my %sql = sources('src/sql', qr/\.sql$/, qr/'[^'\n]*'/, qr{--[^\n]*|/\*.*?\*/}s);
+my %c = sources('backend', qr/\.[ch]$/, qr/"(?:\\.|[^"\\\n])*"/, qr{/\*.*?\*/}s);
+my %sql = sources('sql', qr/\.sql$/, qr/'[^'\n]*'/, qr{--[^\n]*|/\*.*?\*/}s);
 
 # Return "file: capture" for the matches of a pattern.
 sub matches
@@ -85,7 +86,8 @@ is_deeply(
 	[ sort $page =~ /^\| `(ruststream_\w+)`/gm ],
 	[ sort map { /CREATE\s+EVENT\s+TRIGGER\s+(\w+)/gi } values %sql ],
 	'it lists the event triggers');
-is(join(' ', grep { !-e "$top/src/backend/$_" } $page =~ m{`([\w./]+(?:\.c|\.sql|/))`}g), '', 'its files exist');
+is(join(' ', grep { !-e "$top/src/backend/$_" && !-e "$top/src/$_" } $page =~ m{`([\w./]+(?:\.c|\.sql|/))`}g),
+	'', 'its files exist');
 is_deeply(
 	[ matches(qr/\b(ProcessUtility_hook) =/, %c) ],
 	['utility.c: ProcessUtility_hook'],
@@ -99,7 +101,7 @@ is_deeply([ matches($write, %c, %sql) ], [], 'no statement writes a system catal
 like($_, $write, "it would find $_") for 'UPDATE pg_class AS c', 'DELETE FROM " "pg_catalog.pg_init_privs';
 is_deeply(
 	[ matches(qr/\b(CatalogTuple|simple_heap_|heap_(?:insert|update|delete|inplace)|systable_inplace)/, %c) ],
-	[ 'delivery/settle/tid.c: simple_heap_', 'view/change/store.c: CatalogTuple' ],
+	[ 'delivery/settle/tid.c: simple_heap_', 'derive/change/store.c: CatalogTuple' ],
 	'the functions that write catalogs serve only queues and our own tables');
 is_deeply([ matches(qr/_open\((\w+RelationId),\s*+(?!AccessShareLock)/, %c) ],
 	[], 'the C code opens catalogs only to read them');
@@ -115,7 +117,8 @@ for (@sql{ grep { !m{^plain/} } keys %sql })
 # An event trigger can fire the triggers of our tables, so begin with both kinds.
 my @unread = grep { $body{$_} =~ /^RETURNS (?:event_)?trigger/m } keys %body;
 # follow_views calls the C code that defines a derived table.
-push @unread, map { /\brs_call_\w+\(\s*"(\w+)"/g } @c{ grep { m{^view/derive/} } keys %c };
+push @unread,
+  map { /\brs_call_\w+\(\s*"(\w+)"/g } @c{ grep { m{^derive/(?:define|explain|apply|delta|analyze)/} } keys %c };
 my %reached;
 while (my $name = shift @unread)
 {

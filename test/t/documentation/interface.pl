@@ -78,7 +78,7 @@ is(($node->psql($_, $kept))[2], '', "$_: the internal objects that old clients u
 
 my @users = slurp_file("$source/docs/editions/plain-sql.md");
 find(sub { push @users, slurp_file($_) if -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql' },
-	map { "$source/src/$_" } qw(cli dbt python/pg_ruststream));
+	map { "$source/src/$_" } qw(cli derive/dbt python/pg_ruststream));
 my $internal_name = qr/\bruststream_internal\.(\w+)/;
 is(only_in([ map { /$internal_name/g } @users ], [ $kept =~ /$internal_name/g ]),
 	'', 'kept-internals.sql has each internal name that a client uses');

@@ -1,4 +1,4 @@
-# The package src/dbt with dbt-postgres from PyPI, in a project that has the code of docs/derive/derive.md.
+# The package src/derive/dbt with dbt-postgres from PyPI, in a project that has the code of docs/derive/derive.md.
 use strict;
 use warnings;
 
@@ -14,7 +14,7 @@ use Test::More;
 
 my ($section) = slurp_file(source_dir() . '/docs/derive/derive.md') =~ /^### dbt\n(.*?)^##/ms;
 my ($packages, $by_day, $staging) = $section =~ /^```\w+\n(.*?)^```$/msg;
-my $package = source_dir() . '/src/dbt';
+my $package = source_dir() . '/src/derive/dbt';
 my $node = new_node('dbt');
 my $project = PostgreSQL::Test::Utils::tempdir();
 my $python = python_with('dbt-core>=1.11,<1.12', 'dbt-postgres>=1.11,<1.12');

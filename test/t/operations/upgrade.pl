@@ -94,7 +94,8 @@ my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
 # Copy only the extension, because other suites build in the rest of src meanwhile.
 system_or_bail('env', '-C', source_dir(),
-	qw(cp -a --parents Makefile ruststream.control ruststream_derive.control src/backend src/core src/sql), $source);
+	qw(cp -a --parents Makefile ruststream.control ruststream_derive.control src/backend src/core src/derive src/sql),
+	$source);
 system_or_bail(@make, 'install', 'plain');
 my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
 my $script = slurp_file("$source/ruststream.sql");
@@ -162,14 +163,14 @@ sub install_next_version
 	edit("$source/src/backend/catalog/load.c", qr/= row->version;\K/, '(void) rs_option_integer(row, "invented");');
 	edit("$source/src/sql/plain/upgrade.sql", qr/^(?=END IF;)/m, $columns);
 	append_to_file("$source/src/sql/extension/end.sql", $columns);
-	append_to_file("$source/src/sql/view/end.sql", $view_column);
+	append_to_file("$source/src/derive/sql/end.sql", $view_column);
 	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<"SQL");
 SELECT ruststream_internal.check_library('ruststream');
 SELECT ruststream_internal.lock_for_update();
 $columns
 CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE PARALLEL SAFE AS \$\$ SELECT '99'::pg_catalog.text \$\$;
 SQL
-	append_to_file("$source/src/sql/view/ruststream_derive--$version--99.sql", <<"SQL");
+	append_to_file("$source/src/derive/sql/ruststream_derive--$version--99.sql", <<"SQL");
 SELECT ruststream_internal.check_library('ruststream_derive');
 SELECT ruststream_internal.lock_for_update();
 $view_column

@@ -12,7 +12,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view_methods.h"
+#include "backend/derive_methods.h"
 #include "backend/api/claim/claimed.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/shmem.h"

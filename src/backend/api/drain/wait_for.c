@@ -11,7 +11,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
-#include "backend/view_methods.h"
+#include "backend/derive_methods.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"
