@@ -34,7 +34,7 @@ DATA = $(call files,src/sql/extension/ruststream--*.sql src/derive/sql/ruststrea
 BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/derive src/derive/*
 CORE_SOURCES := $(call files,src/core/*.c)
 BACKEND_SOURCES := $(call files,$(BACKEND_DIRECTORIES:=/*.c))
-CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c)
+CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c src/cli/*/*/*.c)
 ALL_OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
 OBJS = $(filter-out src/derive/absent.o,$(ALL_OBJS))
 

@@ -4,7 +4,7 @@
  *	  The command line.  main.c lists the commands, their options and their help.
  *
  * Its files use only the library's public header, with these exceptions.  The files of
- * session_postgres.h call programs and URLs through client/handler, serve/ reads queues through
+ * postgres/session.h call programs and URLs through client/handler, serve/ reads queues through
  * client/catalog, and work.c uses that too, to check the limits on connections and to start broken.
  * url_file.c passes new credentials to client/driver.  Any file may use the helpers of client/base.
  *
@@ -141,7 +141,7 @@ extern struct json_t *count_json(int64_t count);
 extern void show_status_row(void *arg, const ruststream_status *row);
 extern void end_status(status_output *output);
 
-/* commands_postgres.c: run a command that lacks "connects" and "sql".  Return an exit code. */
+/* postgres/commands.c: run a command that lacks "connects" and "sql".  Return an exit code. */
 extern int run_on_postgres(const request *asked);
 #define NOT_INSTALLED "ruststream 0.3 or later is not installed in this database"
 #define NOT_INSTALLED_HINT "Run CREATE EXTENSION ruststream, or ruststream install."
@@ -155,7 +155,7 @@ extern int run_on_postgres(const request *asked);
 	" WHERE $1 OPERATOR(pg_catalog.=) ANY (ARRAY[v.name, v.address, o.identity])"                  \
 	" ORDER BY v.target NULLS FIRST LIMIT 1)"
 
-/* explain_postgres.c: print the result of explain_postgres.sql.  Return an exit code. */
+/* postgres/explain.c: print the result of postgres/explain.sql.  Return an exit code. */
 struct pg_result;
 extern int show_explanation(const request *asked, const struct pg_result *result);
 
@@ -202,21 +202,21 @@ extern void init_condition(pthread_cond_t *condition); /* its waits use the mono
 /* work.c */
 extern int run_work(const request *asked, ruststream *db);
 
-/* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
+/* postgres/work.c: connect, and deliver until the stage changes.  Return an exit code. */
 extern int work_postgres(work_thread *thread, const char *name, bool only_checks);
 extern void check_postgres_url(const request *asked); /* exit if it is invalid */
 
-/* poller_postgres.c: run SQL handlers until the stage changes.  Return an exit code. */
+/* postgres/poller.c: run SQL handlers until the stage changes.  Return an exit code. */
 extern int run_poller(work_thread *thread);
 
-/* session_postgres.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
+/* postgres/session.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
  */
 extern struct pg_conn *connect_postgres(const request *asked);
 
-/* url_postgres.c: return true if both URLs are valid, and differ only in their credentials. */
+/* postgres/url.c: return true if both URLs are valid, and differ only in their credentials. */
 extern bool has_same_postgres_target(const char *old_url, const char *new_url);
 
-/* heartbeat_postgres.c: report the threads, if they run a program or a URL on PostgreSQL. */
+/* postgres/heartbeat.c: report the threads, if they run a program or a URL on PostgreSQL. */
 extern void start_heartbeats(work_thread *threads);
 extern void end_heartbeats(void); /* after all threads have ended */
 /* Report this process with the given subscriptions, and free them. */

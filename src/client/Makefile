@@ -47,10 +47,10 @@ program_packages = $(PACKAGES) $(HTTP) $(package_$(filter postgres,$(DRIVERS)))
 # Files are named relative to src, and their products have the same paths in BUILD.
 files = $(patsubst $(source)/%,%,$(wildcard $(addprefix $(source)/,$(1))))
 sources := $(call files,core/*.c client/*/*.c $(library_drivers:%=client/driver/%/*.c))
-program := $(filter-out $(if $(HTTP),,%/serve.c) $(if $(filter postgres,$(DRIVERS)),,%postgres.c), \
-	$(call files,cli/*.c cli/*/*.c))
+program := $(filter-out $(if $(HTTP),,%/serve.c) $(if $(filter postgres,$(DRIVERS)),,cli/postgres/% %/postgres.c), \
+	$(call files,cli/*.c cli/*/*.c cli/*/*/*.c))
 schemas := $(patsubst %,$(BUILD)/%.h,$(call files,client/driver/*/*.sql))
-pages := $(patsubst %,$(BUILD)/%.h,$(call files,cli/*.sql cli/serve/*.sql cli/serve/page.*))
+pages := $(patsubst %,$(BUILD)/%.h,$(call files,cli/*/*.sql cli/serve/page.*))
 
 WARNINGS = -Wall -Wextra -pedantic -Wmissing-prototypes -Wstrict-prototypes -Wshadow
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE $(WARNINGS) $(CFLAGS) -fPIC -fvisibility=hidden -pthread \
@@ -96,7 +96,7 @@ $(schemas) $(pages): $(BUILD)/%.h: $(source)/%
 	$(embed)
 
 # "ruststream install" has a copy of the plain SQL edition.  The top Makefile knows its files.
-$(BUILD)/cli/commands_postgres.o: $(BUILD)/cli/ruststream.sql.h
+$(BUILD)/cli/postgres/commands.o: $(BUILD)/cli/ruststream.sql.h
 $(BUILD)/cli/ruststream.sql.h: $(BUILD)/cli/ruststream.sql
 	$(embed)
 $(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shared/*) $(source)/derive/sql/comments.sql $(source)/sql/plain.list $(top)/ruststream.control

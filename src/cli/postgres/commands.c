@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * commands_postgres.c
+ * commands.c
  *	  The commands that manage queues on PostgreSQL, with the extension or the plain SQL edition.
  *
  * Except for install, each command is one statement.  Its words and options are bound parameters,
@@ -11,7 +11,7 @@
  */
 #include "cli/cli.h"
 
-#include "cli/explain_postgres.sql.h"
+#include "cli/postgres/explain.sql.h"
 #include "cli/ruststream.sql.h"
 
 #include <libpq-fe.h>
@@ -131,7 +131,7 @@ static const statement statements[] = {
 	 NULL},
 	{"subscribe --schedule", 1, "SELECT ruststream.schedule($1", SETTINGS "schedule catch-up ", NULL},
 	{"unsubscribe", 1, "SELECT ruststream.unsubscribe($1)", NULL, NULL},
-	{"explain", 1, rs_explain_postgres_sql, NULL, show_explanation},
+	{"explain", 1, rs_explain_sql, NULL, show_explanation},
 	{"pause", 1, "SELECT ruststream.pause($1)", NULL, NULL},
 	{"resume", 1, "SELECT ruststream.resume($1)", NULL, NULL},
 	{"cancel", 2, "SELECT ruststream.cancel($1::pg_catalog.regclass, $2::pg_catalog.text",

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * explain_postgres.c
+ * explain.c
  *	  The output of "ruststream explain".
  *
  * Notes and missing indexes are too long for a column.  So they follow the table, which refers to
@@ -12,7 +12,7 @@
 
 #include <libpq-fe.h>
 
-/* The columns of explain_postgres.sql.  Those before NOTE form the table. */
+/* The columns of explain.sql.  Those before NOTE form the table. */
 enum
 {
 	VIEW,

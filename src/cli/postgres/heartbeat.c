@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * heartbeat_postgres.c
+ * heartbeat.c
  *	  Report the process of "ruststream work" to ruststream.external_workers.
  *
  * With --exec or --url, one thread reports all workers.  It connects for each heartbeat, because

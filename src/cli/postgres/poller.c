@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * poller_postgres.c
+ * poller.c
  *	  ruststream work postgres://.. for SQL handlers: find the due subscriptions for the pool.
  *
  * The poller has a session of its own, which runs no handler.  So it can poll, send heartbeats and
@@ -8,7 +8,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/pool_postgres.h"
+#include "cli/postgres/pool.h"
 
 /* The time between polls, unless poll_interval is shorter or the polls are expensive. */
 #define POLL_TIME (100 * RS_MILLISECOND)

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * pool_postgres.c
+ * pool.c
  *	  Share a bounded number of sessions among the subscriptions that have SQL handlers.
  *
  * A subscription gets a session for one time slice, which is one CALL.  Each poll that finds the
@@ -13,7 +13,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/pool_postgres.h"
+#include "cli/postgres/pool.h"
 
 #include <time.h>
 

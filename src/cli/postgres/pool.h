@@ -1,16 +1,16 @@
 /*-------------------------------------------------------------------------
  *
- * pool_postgres.h
+ * pool.h
  *	  The sessions in which "ruststream work" runs SQL handlers.  A process has one such pool.
  *
  * Only the poller calls these functions.  They are described where they are defined.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_POOL_POSTGRES_H
-#define RUSTSTREAM_POOL_POSTGRES_H
+#ifndef RUSTSTREAM_POSTGRES_POOL_H
+#define RUSTSTREAM_POSTGRES_POOL_H
 
-#include "cli/session_postgres.h"
+#include "cli/postgres/session.h"
 
 /* The columns of ruststream_internal.due_handlers. */
 enum
@@ -33,4 +33,4 @@ extern bool is_pool_busy(void);
 extern json_t *describe_pool(bool signs_off);
 extern int close_pool(void);
 
-#endif /* RUSTSTREAM_POOL_POSTGRES_H */
+#endif /* RUSTSTREAM_POSTGRES_POOL_H */

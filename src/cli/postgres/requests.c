@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * requests_postgres.c
+ * requests.c
  *	  PostgreSQL as the engine of a worker whose handler is a URL (client/handler/slots.c).
  *
  * While requests run, the worker's session must stay free for their settlements.  So a second
@@ -9,8 +9,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/requests_postgres.h"
-#include "cli/task_postgres.h"
+#include "cli/postgres/requests.h"
+#include "cli/postgres/task.h"
 
 /* With a rate limit, a claim takes only the tasks that may begin within this time. */
 #define MAX_BURST (10 * RS_MILLISECOND)

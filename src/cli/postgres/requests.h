@@ -1,15 +1,15 @@
 /*-------------------------------------------------------------------------
  *
- * requests_postgres.h
+ * requests.h
  *	  Serve a subscription on PostgreSQL whose handler is a URL.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_REQUESTS_POSTGRES_H
-#define RUSTSTREAM_REQUESTS_POSTGRES_H
+#ifndef RUSTSTREAM_POSTGRES_REQUESTS_H
+#define RUSTSTREAM_POSTGRES_REQUESTS_H
 
-#include "cli/session_postgres.h"
+#include "cli/postgres/session.h"
 
 extern bool serve_url(worker *me);
 
-#endif /* RUSTSTREAM_REQUESTS_POSTGRES_H */
+#endif /* RUSTSTREAM_POSTGRES_REQUESTS_H */

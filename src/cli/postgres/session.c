@@ -1,11 +1,11 @@
 /*-------------------------------------------------------------------------
  *
- * session_postgres.c
+ * session.c
  *	  Connect a worker to PostgreSQL, execute its statements, and load its subscription.
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/session_postgres.h"
+#include "cli/postgres/session.h"
 
 #include <poll.h>
 #include <unistd.h>

@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * session_postgres.h
+ * session.h
  *	  The state and the session of a worker of the command line on PostgreSQL.
  *
  * The functions are described where they are defined.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_SESSION_POSTGRES_H
-#define RUSTSTREAM_SESSION_POSTGRES_H
+#ifndef RUSTSTREAM_POSTGRES_SESSION_H
+#define RUSTSTREAM_POSTGRES_SESSION_H
 
 #include "cli/cli.h"
 #include "client/handler/handler.h"
@@ -99,4 +99,4 @@ extern void reconnect_session(worker *me);
 extern void close_session(worker *me);
 extern bool load_settings(worker *me, const char *name);
 
-#endif /* RUSTSTREAM_SESSION_POSTGRES_H */
+#endif /* RUSTSTREAM_POSTGRES_SESSION_H */

@@ -1,11 +1,11 @@
 /*-------------------------------------------------------------------------
  *
- * task_postgres.c
+ * task.c
  *	  Claim, decode and settle the tasks of a program or a URL on PostgreSQL.
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/task_postgres.h"
+#include "cli/postgres/task.h"
 
 #include <unistd.h>
 

@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * task_postgres.h
- *	  Claim and settle tasks on PostgreSQL.  task_postgres.c describes the functions.
+ * task.h
+ *	  Claim and settle tasks on PostgreSQL.  task.c describes the functions.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_TASK_POSTGRES_H
-#define RUSTSTREAM_TASK_POSTGRES_H
+#ifndef RUSTSTREAM_POSTGRES_TASK_H
+#define RUSTSTREAM_POSTGRES_TASK_H
 
-#include "cli/session_postgres.h"
+#include "cli/postgres/session.h"
 
 /* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
 #define SETTLE_TRIES 30
@@ -34,4 +34,4 @@ extern bool conclude_task(worker *me, task *one, bool is_settled);
 extern void release_task(worker *me, const task *one);
 extern void report_task(const worker *me, const task *one, const char *what, const char *why);
 
-#endif /* RUSTSTREAM_TASK_POSTGRES_H */
+#endif /* RUSTSTREAM_POSTGRES_TASK_H */

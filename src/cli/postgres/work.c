@@ -1,19 +1,19 @@
 /*-------------------------------------------------------------------------
  *
- * work_postgres.c
+ * work.c
  *	  ruststream work postgres://..: a worker for the extension or the plain SQL edition.
  *
  * If the handler is a program, the worker calls claim, extend, settle, release and wait.
- * requests_postgres.c does that for a URL.  For SQL handlers, this file only checks the arguments,
- * and poller_postgres.c does the work.
+ * requests.c does that for a URL.  For SQL handlers, this file only checks the arguments,
+ * and poller.c does the work.
  *
  * An error that does not concern a single task closes the session, because a failed CALL may leave
  * settings and locks behind.  work.c then starts the worker again.
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/requests_postgres.h"
-#include "cli/task_postgres.h"
+#include "cli/postgres/requests.h"
+#include "cli/postgres/task.h"
 
 /* --------------------------------------------------------------- programs */
 

@@ -11,8 +11,7 @@
  *	history.c			each subscription's deliveries, lag and load in the last hour
  *	metrics.c			the metrics in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
- *	sqlite_mysql.c		answers from SQLite, MySQL and MariaDB
- *	sqlite_mysql_*.c	their queries, their locks, their tasks, and why these wait
+ *	sqlite_mysql/		answers from SQLite, MySQL and MariaDB.  Begin with its source.c
  *	why.c				ruststream why
  *	page.*				the page, which is built into the program
  *

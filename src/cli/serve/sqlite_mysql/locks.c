@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_locks.c
+ * locks.c
  *	  Find the holders of locks on SQLite, MySQL and MariaDB.
  *
  * SQLite has one write lock, whose holder the operating system knows.  MySQL names the holder of
@@ -9,8 +9,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/sqlite_mysql_locks.h"
-#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql/locks.h"
+#include "cli/serve/sqlite_mysql/query.h"
 
 #include <fcntl.h>
 #include <string.h>

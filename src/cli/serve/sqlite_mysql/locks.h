@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_locks.h
+ * locks.h
  *	  Find the holders of locks on SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
@@ -8,7 +8,7 @@
 #ifndef RUSTSTREAM_SQLITE_MYSQL_LOCKS_H
 #define RUSTSTREAM_SQLITE_MYSQL_LOCKS_H
 
-#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql/query.h"
 
 /* The holder of a lock. */
 typedef struct holder

@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_query.c
+ * query.c
  *	  Query SQLite, MySQL and MariaDB, and return the rows as JSON.  Write remedies for the shell.
  *
  *-------------------------------------------------------------------------
  */
 #include "core/template.h"
-#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql/query.h"
 
 #include <stdio.h>
 #include <string.h>

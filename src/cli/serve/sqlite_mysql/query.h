@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_query.h
+ * query.h
  *	  The state and the queries of the source for SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql.c
+ * source.c
  *	  Answers from SQLite, MySQL and MariaDB, for the commands serve and why.
  *
  * This file calls the client library if it has a suitable function.  Otherwise it uses queries
@@ -8,9 +8,9 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/sqlite_mysql_query.h"
-#include "cli/serve/sqlite_mysql_tasks.h"
-#include "cli/serve/sqlite_mysql_why.h"
+#include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/tasks.h"
+#include "cli/serve/sqlite_mysql/why.h"
 
 #include <stdlib.h>
 #include <string.h>

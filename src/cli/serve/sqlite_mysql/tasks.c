@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_tasks.c
+ * tasks.c
  *	  List the tasks of SQLite, MySQL and MariaDB.  tasks.c describes the choice and the answer.
  *
  * SQLite has no time limit for statements, so a thread interrupts the query, on all engines.
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/sqlite_mysql_query.h"
-#include "cli/serve/sqlite_mysql_tasks.h"
+#include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/tasks.h"
 
 #include <semaphore.h>
 

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_tasks.h
+ * tasks.h
  *	  List the tasks of SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
@@ -8,7 +8,7 @@
 #ifndef RUSTSTREAM_SQLITE_MYSQL_TASKS_H
 #define RUSTSTREAM_SQLITE_MYSQL_TASKS_H
 
-#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql/query.h"
 
 /* Answer ASK_TASKS for the text of a checked choice. */
 extern json_t *sqlite_mysql_tasks(sqlite_mysql *me, const char *name, const char *text);

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_why.c
+ * why.c
  *	  Say why a task of SQLite, MySQL or MariaDB waits or how it ended, and what to do about it.
  *
  * The causes have the same names as in ruststream.why.  The array "causes" lists them in the order
@@ -12,9 +12,9 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/sqlite_mysql_locks.h"
-#include "cli/serve/sqlite_mysql_query.h"
-#include "cli/serve/sqlite_mysql_why.h"
+#include "cli/serve/sqlite_mysql/locks.h"
+#include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/why.h"
 #include "core/template.h"
 
 #include <string.h>

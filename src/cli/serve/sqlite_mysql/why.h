@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * sqlite_mysql_why.h
+ * why.h
  *	  Explain a task of SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
@@ -8,7 +8,7 @@
 #ifndef RUSTSTREAM_SQLITE_MYSQL_WHY_H
 #define RUSTSTREAM_SQLITE_MYSQL_WHY_H
 
-#include "cli/serve/sqlite_mysql_query.h"
+#include "cli/serve/sqlite_mysql/query.h"
 
 extern json_t *sqlite_mysql_why(sqlite_mysql *me, const char *queue, const char *id);
 
