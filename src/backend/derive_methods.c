@@ -9,4 +9,4 @@
 
 #include "backend/derive_methods.h"
 
-const RsViewMethods *rs_views;
+const RsDeriveMethods *rs_derive;

@@ -21,9 +21,9 @@ struct RsClaim;
 struct RsDelivered;
 struct RsEngine;
 struct RsRow;
-struct RsViewStats;
+struct RsDeriveStats;
 
-typedef struct RsViewMethods
+typedef struct RsDeriveMethods
 {
 	/*
 	 * These methods are for a subscription that has runs.  Without the extension, or with another
@@ -82,10 +82,10 @@ typedef struct RsViewMethods
 	int (*supervise)(bool is_woken);
 
 	/* Reset the views' part of a subscription's counters.  This needs no database. */
-	void (*reset_stats)(struct RsViewStats *stats);
-} RsViewMethods;
+	void (*reset_stats)(struct RsDeriveStats *stats);
+} RsDeriveMethods;
 
 /* The views set this when the library is loaded. */
-extern const RsViewMethods *rs_views;
+extern const RsDeriveMethods *rs_derive;
 
 #endif /* RUSTSTREAM_DERIVE_METHODS_H */

@@ -145,8 +145,8 @@ extern void end_status(status_output *output);
 extern int run_on_postgres(const request *asked);
 #define NOT_INSTALLED "ruststream 0.3 or later is not installed in this database"
 #define NOT_INSTALLED_HINT "Run CREATE EXTENSION ruststream, or ruststream install."
-#define NO_VIEWS "the extension ruststream_derive is not installed in this database"
-#define NO_VIEWS_HINT "Run CREATE EXTENSION ruststream_derive CASCADE."
+#define NO_DERIVE "the extension ruststream_derive is not installed in this database"
+#define NO_DERIVE_HINT "Run CREATE EXTENSION ruststream_derive CASCADE."
 
 /* SQL for the name under which our views list subscription $1.  A target has several spellings. */
 #define LISTED_NAME                                                                                \

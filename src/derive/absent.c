@@ -86,12 +86,12 @@ supervise(bool is_woken)
 }
 
 static void
-reset_stats(struct RsViewStats *stats)
+reset_stats(struct RsDeriveStats *stats)
 {
 }
 
 /* The missing methods need a subscription that "load" has accepted. */
-static const RsViewMethods methods = {
+static const RsDeriveMethods methods = {
 	.load = load,
 	.stop = ignore_subscription,
 	.resume = ignore_subscription,
@@ -107,7 +107,7 @@ static const RsViewMethods methods = {
 };
 
 void
-rs_view_init(void)
+rs_derive_init(void)
 {
-	rs_views = &methods;
+	rs_derive = &methods;
 }

@@ -99,7 +99,7 @@ reconcile_for_drain(RsEngine *engine)
 	NullableDatum id = {Int32GetDatum(engine->subscription_id)};
 
 	/* The supervisor may be finishing a row right now.  If we skipped it, we would return early. */
-	(void) rs_view_call_as_extension("lock_pending", 1, &id);
+	(void) rs_derive_call_as_extension("lock_pending", 1, &id);
 	rs_reconcile_at_commit(engine->subscription_id);
 	rs_engine_commit(engine, false);
 	if (engine->generation != rs_catalog_generation())

@@ -13,7 +13,7 @@
 #include "backend/delivery/delivery.h"
 
 /* methods.c or absent.c.  Register the methods and install the hooks.  Called by _PG_init. */
-extern void rs_view_init(void);
+extern void rs_derive_init(void);
 
 /* deliver.c.  The methods "prepare", "run" and "recover". */
 extern void rs_prepare_runs(RsEngine *engine);
@@ -21,6 +21,6 @@ extern RsProgress rs_run(RsClaim *claim);
 extern RsDelivered rs_recover_run(RsClaim *claim);
 
 /* supervise.c.  The method "supervise". */
-extern int rs_supervise_views(bool is_woken);
+extern int rs_supervise_derive(bool is_woken);
 
 #endif /* RUSTSTREAM_DERIVE_H */

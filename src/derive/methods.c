@@ -41,7 +41,7 @@ count_log(const RsSubscription *subscription, Oid *locked)
 		*locked = rs_try_lock_table(subscription->in_place, RowExclusiveLock);
 	if (OidIsValid(*locked))
 		return (Datum) 0;
-	return datumCopy(rs_view_call_as_extension("log_depth", 1, &id).value, false, -1);
+	return datumCopy(rs_derive_call_as_extension("log_depth", 1, &id).value, false, -1);
 }
 
 static Datum
@@ -54,8 +54,8 @@ why_key(FunctionCallInfo fcinfo)
 
 	if (!name.isnull)
 		(void) rs_check_member(rs_follower(TextDatumGetCString(name.value)));
-	rs_require_views();
-	return rs_view_call_as_extension("why_key", 4, arguments).value;
+	rs_require_derive();
+	return rs_derive_call_as_extension("why_key", 4, arguments).value;
 }
 
 static NullableDatum
@@ -64,11 +64,11 @@ resolve_name(NullableDatum name)
 	Datum schemas;
 	Datum caller;
 
-	if (name.isnull || !rs_hold_views())
+	if (name.isnull || !rs_hold_derive())
 		return name;
 	schemas = DirectFunctionCall1(current_schemas, BoolGetDatum(false));
 	caller = DirectFunctionCall1(namein, CStringGetDatum(GetUserNameFromId(GetUserId(), false)));
-	return rs_view_call("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
+	return rs_derive_call("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
 }
 
 static const char *
@@ -76,12 +76,12 @@ unambiguous_name(const char *name)
 {
 	NullableDatum own = {CStringGetTextDatum(name)};
 
-	if (!rs_hold_views())
+	if (!rs_hold_derive())
 		return name;
-	return TextDatumGetCString(rs_view_call("unambiguous_name", 1, &own).value);
+	return TextDatumGetCString(rs_derive_call("unambiguous_name", 1, &own).value);
 }
 
-static const RsViewMethods methods = {
+static const RsDeriveMethods methods = {
 	.load = rs_bind_sources,
 	.prepare = rs_prepare_runs,
 	.run = rs_run,
@@ -96,15 +96,15 @@ static const RsViewMethods methods = {
 	.is_target = rs_is_derived,
 	.check_queue = rs_check_target_queue,
 	.refuse_reentry = rs_refuse_reentry,
-	.supervise = rs_supervise_views,
-	.reset_stats = rs_view_stats_clear,
+	.supervise = rs_supervise_derive,
+	.reset_stats = rs_derive_stats_clear,
 };
 
 void
-rs_view_init(void)
+rs_derive_init(void)
 {
-	rs_views = &methods;
-	rs_view_testing_init();
+	rs_derive = &methods;
+	rs_derive_testing_init();
 	rs_entrance_init();
 	rs_ddl_guard_init();
 	rs_query_init();

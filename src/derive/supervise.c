@@ -41,10 +41,10 @@ collapse_backlogs(void)
 	pgstat_report_activity(STATE_RUNNING, "collapsing ruststream_internal.change");
 	SetCurrentStatementStartTimestamp();
 	StartTransactionCommand();
-	if (rs_hold_views() && rs_has_derived_rows())
+	if (rs_hold_derive() && rs_has_derived_rows())
 	{
 		allow_timeouts();
-		(void) rs_view_call_as_extension("collapse_backlogs", 0, NULL);
+		(void) rs_derive_call_as_extension("collapse_backlogs", 0, NULL);
 		ignore_timeouts();
 	}
 	CommitTransactionCommand();
@@ -70,7 +70,7 @@ reconcile_next_table(void)
 }
 
 int
-rs_supervise_views(bool is_woken)
+rs_supervise_derive(bool is_woken)
 {
 	if (is_woken)
 		collapse_backlogs();

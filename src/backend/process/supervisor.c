@@ -72,7 +72,7 @@ static List *subscriptions = NIL;
 static bool may_have_deleted = true;
 
 static TimestampTz read_again_at = 0;
-static TimestampTz views_due_at = 0;
+static TimestampTz derive_due_at = 0;
 static TimestampTz last_prune = 0;
 
 /* ------------------------------------------------------- reading subscriptions */
@@ -311,13 +311,13 @@ share_subscriptions(void)
 
 /* -------------------------------------------------------------------- views */
 
-/* Let the views do a step, and set views_due_at.  Return true if the next one is due now. */
+/* Let the views do a step, and set derive_due_at.  Return true if the next one is due now. */
 static bool
-supervise_views(bool is_woken)
+supervise_derive(bool is_woken)
 {
-	int msec = rs_views->supervise(is_woken);
+	int msec = rs_derive->supervise(is_woken);
 
-	views_due_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
+	derive_due_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
 	return msec == 0;
 }
 
@@ -443,13 +443,13 @@ rs_supervisor_main(Datum arg)
 			share_subscriptions();
 		if (is_wanted)
 			leaves_at = TimestampTzPlusMilliseconds(rs_steady_now(), rs_idle_timeout);
-		if ((must_read || views_due_at <= rs_steady_now()) && supervise_views(must_read))
+		if ((must_read || derive_due_at <= rs_steady_now()) && supervise_derive(must_read))
 			continue;
 		until = prune_failures();
 		/* If we left now, the launcher would start another supervisor only for that check. */
 		if (until <= rs_steady_now())
 			continue;
-		until = Min(until, Min(read_again_at, views_due_at));
+		until = Min(until, Min(read_again_at, derive_due_at));
 		pgstat_report_stat(true);
 		if (rs_supervisor_leaves(leaves_at <= rs_steady_now(), until))
 			proc_exit(0);

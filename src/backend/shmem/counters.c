@@ -51,7 +51,7 @@ set_to_zero(RsCounters *counters)
 		pg_atomic_write_u64(&counters->rate[i], 0);
 	rs_histogram_clear(&counters->waiting);
 	rs_histogram_clear(&counters->running);
-	rs_views->reset_stats(&counters->view);
+	rs_derive->reset_stats(&counters->derive);
 	counters->reset_at = GetCurrentTimestamp();
 }
 
@@ -89,9 +89,9 @@ get_counters(int32 subscription)
 		return NULL;
 	}
 
-	SpinLockAcquire(&counters->view.mutex);
-	memset(counters->view.data, 0, sizeof(counters->view.data));
-	SpinLockRelease(&counters->view.mutex);
+	SpinLockAcquire(&counters->derive.mutex);
+	memset(counters->derive.data, 0, sizeof(counters->derive.data));
+	SpinLockRelease(&counters->derive.mutex);
 	set_to_zero(counters);
 	rs_score_clear(counters, /* is_resume */ false);
 	pg_atomic_write_u64(&counters->served_at, 0);
@@ -218,12 +218,12 @@ counters_of(int32 subscription)
 	return counters;
 }
 
-RsViewStats *
-rs_stats_of_view(int32 subscription)
+RsDeriveStats *
+rs_derive_stats_of(int32 subscription)
 {
 	RsCounters *counters = counters_of(subscription);
 
-	return counters != NULL ? &counters->view : NULL;
+	return counters != NULL ? &counters->derive : NULL;
 }
 
 void

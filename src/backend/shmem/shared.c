@@ -207,7 +207,7 @@ shmem_startup(void)
 			rs_histogram_init(&counters->running);
 			SpinLockInit(&counters->health_mutex);
 			SpinLockInit(&counters->failing.mutex);
-			SpinLockInit(&counters->view.mutex);
+			SpinLockInit(&counters->derive.mutex);
 			SpinLockInit(&counters->round.mutex);
 			SpinLockInit(&counters->pruning.mutex);
 		}

@@ -334,11 +334,11 @@ typedef struct RsCounters
 	slock_t health_mutex;
 	rs_health health; /* see score.c */
 
-	RsFailing failing;   /* has its own lock */
-	RsSharedRound round; /* has its own lock */
-	RsPruning pruning;   /* has its own lock */
-	RsViewStats view;    /* has its own lock */
-	rs_view_load load;   /* guarded by RsShared.load_mutex */
+	RsFailing failing;    /* has its own lock */
+	RsSharedRound round;  /* has its own lock */
+	RsPruning pruning;    /* has its own lock */
+	RsDeriveStats derive; /* has its own lock */
+	rs_view_load load;    /* guarded by RsShared.load_mutex */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */

@@ -19,14 +19,14 @@
 /* --------------------------------------------------------------- counters.c */
 
 /* The part of a subscription's counters that only derive/ understands.  It begins as zeros. */
-typedef struct RsViewStats
+typedef struct RsDeriveStats
 {
 	slock_t mutex;
 	int64 data[32];
-} RsViewStats;
+} RsDeriveStats;
 
 /* Find or add that part.  Return NULL if the subscription gets no counters. */
-extern RsViewStats *rs_stats_of_view(int32 subscription);
+extern RsDeriveStats *rs_derive_stats_of(int32 subscription);
 
 /* Call rs_load_add for the subscription that this process serves, if it has counters. */
 extern void rs_stats_add_load(rs_load run);

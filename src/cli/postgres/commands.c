@@ -416,12 +416,12 @@ check_installed(const request *asked, const PGresult *versions)
 {
 	bool has_schema = text_at(versions, 0, "schema") != NULL;
 	bool is_plain = has_schema && text_at(versions, 0, "extension") == NULL;
-	bool needs_views = strcmp(asked->command->name, "explain") == 0;
+	bool needs_derive = strcmp(asked->command->name, "explain") == 0;
 
 	/* The plain SQL edition gives its own error, because CREATE EXTENSION alone would fail. */
-	if (needs_views && !is_plain && text_at(versions, 0, "derive") == NULL)
+	if (needs_derive && !is_plain && text_at(versions, 0, "derive") == NULL)
 	{
-		print_error(asked, EXIT_NO_DATABASE, NO_VIEWS, NO_VIEWS_HINT, "");
+		print_error(asked, EXIT_NO_DATABASE, NO_DERIVE, NO_DERIVE_HINT, "");
 		return EXIT_NO_DATABASE;
 	}
 	if (!has_schema)

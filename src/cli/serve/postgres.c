@@ -331,7 +331,7 @@ verify(postgres *me, const char *const values[])
 
 /* Return the overview of a database that has views. */
 static json_t *
-overview_with_views(postgres *me, const char *const values[])
+overview_with_derive(postgres *me, const char *const values[])
 {
 	json_t *views = query(me, rs_postgres_views_sql, values);
 	json_t *overview;
@@ -392,18 +392,18 @@ query_if_installed(postgres *me, question asked, const char *const values[])
 		" 'views', pg_catalog.to_regclass('ruststream.sources') IS NOT NULL)";
 	json_t *installed = query(me, sql, values);
 	bool has_queues = json_is_true(json_object_get(installed, "queues"));
-	bool has_views = json_is_true(json_object_get(installed, "views"));
+	bool has_derive = json_is_true(json_object_get(installed, "views"));
 
 	if (text_of(installed, "error") != NULL)
 		return installed;
 	json_decref(installed);
-	if (!has_views && (asked == ASK_VIEW || asked == DO_REFRESH || asked == DO_VERIFY))
-		return not_installed(NO_VIEWS, NO_VIEWS_HINT);
+	if (!has_derive && (asked == ASK_VIEW || asked == DO_REFRESH || asked == DO_VERIFY))
+		return not_installed(NO_DERIVE, NO_DERIVE_HINT);
 	if (!has_queues)
 		return not_installed(NOT_INSTALLED, NOT_INSTALLED_HINT);
 
-	if (asked == ASK_OVERVIEW && has_views)
-		return overview_with_views(me, values);
+	if (asked == ASK_OVERVIEW && has_derive)
+		return overview_with_derive(me, values);
 	if (asked == ASK_TASKS || asked == ASK_DEAD_LETTERS || asked >= DO_PAUSE)
 		return query_with_access(me, asked, values);
 	assert(statements[asked] != NULL);

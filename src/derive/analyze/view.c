@@ -523,10 +523,10 @@ check_read(RsView *view, const RsRead *read, Oid owner)
 static void
 check_table(Oid owner, Oid table, bool must_own)
 {
-	(void) rs_view_call_as_extension("check_table", 3,
-									 (NullableDatum[]){{ObjectIdGetDatum(owner)},
-													   {ObjectIdGetDatum(table)},
-													   {BoolGetDatum(must_own)}});
+	(void) rs_derive_call_as_extension("check_table", 3,
+									   (NullableDatum[]){{ObjectIdGetDatum(owner)},
+														 {ObjectIdGetDatum(table)},
+														 {BoolGetDatum(must_own)}});
 }
 
 static void

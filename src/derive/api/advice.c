@@ -304,7 +304,7 @@ RS_QUEUE_FUNCTION(rs_sql_explain)
 	const Analysis *analysis;
 	ListCell *cell;
 
-	rs_require_views();
+	rs_require_derive();
 	InitMaterializedSRF(fcinfo, 0);
 	if (PG_ARGISNULL(0) || rs_is_partial(PG_GETARG_OID(0)))
 		return (Datum) 0;

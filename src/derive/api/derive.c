@@ -113,8 +113,8 @@ find_subscription(Oid target)
 	row = rs_derived_row_of_target(target);
 	if (row != NULL)
 		return DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID));
-	restored = rs_view_call_as_extension("subscription_of_target", 1,
-										 &(NullableDatum){ObjectIdGetDatum(target)});
+	restored = rs_derive_call_as_extension("subscription_of_target", 1,
+										   &(NullableDatum){ObjectIdGetDatum(target)});
 	return restored.isnull ? 0 : DatumGetInt32(restored.value);
 }
 
@@ -296,9 +296,9 @@ settings_for_runs(const RsView *view, NullableDatum path)
 	foreach (cell, view->settings)
 		(void) accumArrayResult(named, CStringGetTextDatum(strVal(lfirst(cell))), false, TEXTOID,
 								CurrentMemoryContext);
-	return rs_view_call("add_view_settings", 2,
-						(NullableDatum[]){rs_view_call("session_settings", 1, &path),
-										  {makeArrayResult(named, CurrentMemoryContext)}});
+	return rs_derive_call("add_view_settings", 2,
+						  (NullableDatum[]){rs_derive_call("session_settings", 1, &path),
+											{makeArrayResult(named, CurrentMemoryContext)}});
 }
 
 /* The part of derive that runs the view.  "key_origin" is NULL unless the key was just inferred. */
@@ -316,7 +316,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	if (key_origin != NULL)
 		remarks = lappend(remarks, makeString(pstrdup(key_origin)));
 	rs_follow(id, false);
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"configure_derived", 2,
 		(NullableDatum[]){{Int32GetDatum(id)}, settings_for_runs(view, path)});
 	/* Runs would find a duplicate of a table's key too, but this reports it to the caller. */
@@ -421,7 +421,7 @@ RS_QUEUE_FUNCTION(rs_sql_derive)
 	int32 existing;
 	Oid owner;
 
-	rs_require_views();
+	rs_require_derive();
 	rs_refuse_reentry();
 	PreventCommandIfReadOnly("ruststream.derive");
 	if (view == NULL || (!PG_ARGISNULL(VIEW) && get_rel_relkind(view->oid) == RELKIND_MATVIEW))
@@ -463,7 +463,7 @@ RS_QUEUE_FUNCTION(rs_sql_derive)
 	if (owner != GetUserId() && !rs_is_in_place(&wanted))
 		hand_over_table(wanted.target, owner, is_created);
 	if (existing != 0 && present_owner(existing) != owner)
-		(void) rs_view_call_as_extension(
+		(void) rs_derive_call_as_extension(
 			"change_owner", 2,
 			(NullableDatum[]){{Int32GetDatum(existing)}, {ObjectIdGetDatum(owner)}});
 
@@ -473,7 +473,7 @@ RS_QUEUE_FUNCTION(rs_sql_derive)
 	wanted.subscription = subscribe(fcinfo->args, label_of(wanted.target), &wanted);
 	rs_end_code();
 	define(&wanted, view, path, key_origin);
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"store_target_lag", 2,
 		(NullableDatum[]){{Int32GetDatum(wanted.subscription)}, fcinfo->args[TARGET_LAG]});
 	rs_leave_owner();

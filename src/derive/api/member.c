@@ -45,7 +45,7 @@ rs_refuse_reassigned(int32 id)
 
 	if (row == NULL || !DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_IS_REASSIGNED)))
 		return;
-	name = rs_views->unambiguous_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
+	name = rs_derive->unambiguous_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 			errmsg("subscription \"%s\" is paused", name),
 			errdetail("REASSIGN OWNED gave it to a new owner."),
@@ -65,12 +65,12 @@ rs_lock_relations(const RsSubscription *subscription)
 NullableDatum
 rs_call_for(int32 id, const char *function)
 {
-	return rs_view_call_as_extension(function, 1, &(NullableDatum){Int32GetDatum(id)});
+	return rs_derive_call_as_extension(function, 1, &(NullableDatum){Int32GetDatum(id)});
 }
 
 void
 rs_follow(int32 id, bool may_lock)
 {
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"follow", 2, (NullableDatum[]){{Int32GetDatum(id)}, {BoolGetDatum(may_lock)}});
 }

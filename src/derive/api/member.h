@@ -13,7 +13,7 @@
 
 #include "derive/define/define.h"
 
-/* wait_for.c.  The method "wait_for" of RsViewMethods. */
+/* wait_for.c.  The method "wait_for" of RsDeriveMethods. */
 extern void rs_wait_for_runs(NullableDatum subscription, Interval *timeout);
 
 /* derive.c.  Raise 42501 if a view's owner is not the caller, and its workers could not connect. */

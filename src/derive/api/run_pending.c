@@ -117,7 +117,7 @@ RS_QUEUE_FUNCTION(rs_sql_run_pending)
 
 	check_session();
 	name = rs_resolve_name(fcinfo->args[0]);
-	(void) rs_view_call("refuse_orphans", 1, &name);
+	(void) rs_derive_call("refuse_orphans", 1, &name);
 	ids = find_own(name.isnull ? NULL : TextDatumGetCString(name.value));
 	compiled = palloc0(sizeof(RsCompiled *) * list_length(ids));
 	rs_flush_changes();

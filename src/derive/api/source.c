@@ -72,14 +72,14 @@ RS_QUEUE_FUNCTION(rs_sql_add_source)
 		PG_RETURN_NULL();
 	rs_refuse_reentry();
 	subscription = rs_load_as_member(PG_GETARG_INT32(ID));
-	(void) rs_view_call_as_extension("check_table", 3,
-									 (NullableDatum[]){{ObjectIdGetDatum(subscription->owner)},
-													   arguments[SOURCE],
-													   {BoolGetDatum(true)}});
-	settings = rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension("check_table", 3,
+									   (NullableDatum[]){{ObjectIdGetDatum(subscription->owner)},
+														 arguments[SOURCE],
+														 {BoolGetDatum(true)}});
+	settings = rs_derive_call_as_extension(
 		"settings_for", 3,
 		(NullableDatum[]){arguments[ID], arguments[SOURCE],
-						  rs_view_call("session_settings", 1, &arguments[PATH])});
+						  rs_derive_call("session_settings", 1, &arguments[PATH])});
 	key = rs_key_of_function(subscription->handler.function)->columns;
 	if (!key_query.isnull)
 	{
@@ -90,10 +90,10 @@ RS_QUEUE_FUNCTION(rs_sql_add_source)
 		recorded = (NullableDatum){check_key_query(subscription, query, settings.value)};
 		key_types = (NullableDatum){query->types};
 	}
-	(void) rs_view_call_as_extension("define_source", 8,
-									 (NullableDatum[]){arguments[ID], arguments[SOURCE], recorded,
-													   arguments[COLUMNS], key_query, key_types,
-													   arguments[BACKFILL], settings});
+	(void) rs_derive_call_as_extension("define_source", 8,
+									   (NullableDatum[]){arguments[ID], arguments[SOURCE], recorded,
+														 arguments[COLUMNS], key_query, key_types,
+														 arguments[BACKFILL], settings});
 	PG_RETURN_VOID();
 }
 

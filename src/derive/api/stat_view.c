@@ -42,9 +42,9 @@ static const char *const reason_words[] = {
 };
 
 static void
-put_metrics(ReturnSetInfo *result, int32 subscription, const RsViewMetrics *metrics, double busy)
+put_metrics(ReturnSetInfo *result, int32 subscription, const RsDeriveMetrics *metrics, double busy)
 {
-	const RsViewWork *work = &metrics->work;
+	const RsDeriveWork *work = &metrics->work;
 	Interval total_time = {.time = metrics->total_time};
 	Datum values[METRICS_COLUMNS] = {
 		Int32GetDatum(subscription),         Int64GetDatum(work->runs),
@@ -70,13 +70,13 @@ rs_sql_view_metrics(PG_FUNCTION_ARGS)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
 		int32 subscription = counters->subscription;
-		RsViewMetrics metrics;
+		RsDeriveMetrics metrics;
 		double busy;
 
 		if (counters->database != MyDatabaseId ||
 			rs_subscription_visibility(subscription) == RS_SEES_NOTHING)
 			continue;
-		busy = rs_view_stats_read(&counters->view, &metrics);
+		busy = rs_derive_stats_read(&counters->derive, &metrics);
 		/* No lock is held, so the entry may have gone to another subscription in the meantime. */
 		pg_read_barrier();
 		if (counters->database == MyDatabaseId && counters->subscription == subscription)
@@ -101,7 +101,7 @@ rs_sql_state_for_reader(PG_FUNCTION_ARGS)
 		pg_class_aclcheck_ext(target, GetUserId(), ACL_SELECT, &is_missing) != ACLCHECK_OK ||
 		rs_namespace_aclcheck(schema, GetUserId(), ACL_USAGE) != ACLCHECK_OK)
 		PG_RETURN_NULL();
-	answer = rs_view_call_as_extension("state_of_target", 1, fcinfo->args);
+	answer = rs_derive_call_as_extension("state_of_target", 1, fcinfo->args);
 	fcinfo->isnull = answer.isnull;
 	return answer.value;
 }

@@ -91,23 +91,23 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 	int links; /* how often the horizon is still to be renewed: see first_awaited() */
 
 	deadline = rs_steady_now() + rs_interval_microseconds(timeout, "timeout", 0, RS_MAX_INTERVAL);
-	if (!rs_has_views())
+	if (!rs_has_derive())
 	{
 		if (subscription.isnull)
 			return;
 		/* For a wrong name, its own error says more than that of the missing extension. */
 		(void) rs_follower(TextDatumGetCString(subscription.value));
 	}
-	rs_require_views();
+	rs_require_derive();
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	restart_transaction();
-	(void) rs_hold_views(); /* the next call reports if they were dropped */
-	awaited[0] = rs_view_call("awaited", 1, (NullableDatum[]){rs_resolve_name(subscription)});
+	(void) rs_hold_derive(); /* the next call reports if they were dropped */
+	awaited[0] = rs_derive_call("awaited", 1, (NullableDatum[]){rs_resolve_name(subscription)});
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"check_awaited", 2, (NullableDatum[]){awaited[0], {ObjectIdGetDatum(GetUserId())}});
 	/* Read the horizon after the check, which may have asked for a refresh. */
 	restart_transaction();
@@ -117,10 +117,10 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 		NullableDatum name;
 		bool is_late;
 
-		(void) rs_hold_views();
+		(void) rs_hold_derive();
 		/* Prepare before looking, so that no commit in between is missed. */
 		rs_wait_for_settlement_begin();
-		name = rs_view_call_as_extension("first_awaited", 2, awaited);
+		name = rs_derive_call_as_extension("first_awaited", 2, awaited);
 		if (name.isnull)
 		{
 			/* A run may have passed awaited work down a chain, under a newer origin_xid. */
@@ -136,8 +136,8 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 			refuse_without_workers(TextDatumGetCString(name.value));
 		if (is_late || rs_steady_now() >= explain_at)
 		{
-			(void) rs_view_call("explain_wait", 2,
-								(NullableDatum[]){name, {IntervalPGetDatum(timeout), !is_late}});
+			(void) rs_derive_call("explain_wait", 2,
+								  (NullableDatum[]){name, {IntervalPGetDatum(timeout), !is_late}});
 			explain_at = rs_steady_now() + EXPLAIN_USEC;
 		}
 		await(&current, rs_subscription_id(TextDatumGetCString(name.value), true));

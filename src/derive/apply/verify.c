@@ -245,7 +245,7 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	 * differs yet.  A refresh fills them again.
 	 */
 	if (repairs && compiled->has_partials)
-		(void) rs_view_call_as_extension(
+		(void) rs_derive_call_as_extension(
 			"request_refresh", 3,
 			(NullableDatum[]){{Int32GetDatum(compiled->subscription->id)},
 							  {0, true},

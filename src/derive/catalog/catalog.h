@@ -10,7 +10,7 @@
 
 #include "backend/catalog/catalog.h"
 
-#define RS_VIEW_EXTENSION "ruststream_derive"
+#define RS_DERIVE_EXTENSION "ruststream_derive"
 
 /* The first columns of ruststream_internal.source. */
 enum
@@ -57,18 +57,18 @@ enum
 /* -------------------------------------------------------------- extension.c */
 
 /* Return true if this database has the extension, in any version.  Needs a transaction. */
-extern bool rs_has_views(void);
+extern bool rs_has_derive(void);
 
 /* Do the same, and keep the extension from being dropped until the transaction ends. */
-extern bool rs_hold_views(void);
+extern bool rs_hold_derive(void);
 
 /* Raise 55000 unless this database has the extension, in the version of the library. */
-extern void rs_require_views(void);
+extern void rs_require_derive(void);
 
 /* Like rs_call_own and rs_call_as_extension, for the functions of src/derive/sql. */
-extern NullableDatum rs_view_call(const char *name, int count, const NullableDatum *arguments);
-extern NullableDatum rs_view_call_as_extension(const char *name, int count,
-											   const NullableDatum *arguments);
+extern NullableDatum rs_derive_call(const char *name, int count, const NullableDatum *arguments);
+extern NullableDatum rs_derive_call_as_extension(const char *name, int count,
+												 const NullableDatum *arguments);
 
 /* ----------------------------------------------------------------- tables.c */
 
@@ -129,7 +129,7 @@ extern char *rs_quoted_names(const List *names);
 
 /* ------------------------------------------------------------------- load.c */
 
-/* The methods "load" and "check_queue" of RsViewMethods. */
+/* The methods "load" and "check_queue" of RsDeriveMethods. */
 extern void rs_bind_sources(const RsRow *row, RsSubscription *subscription);
 extern void rs_check_target_queue(const RsSubscription *subscription);
 

@@ -89,7 +89,7 @@ extern void rs_prepare_for_writes(Oid owner);
 extern void rs_begin_writes(void);
 extern void rs_end_writes(void);
 
-/* Register the transaction callbacks.  Called by rs_view_init. */
+/* Register the transaction callbacks.  Called by rs_derive_init. */
 extern void rs_entrance_init(void);
 
 #endif /* RUSTSTREAM_ENTRANCE_H */

@@ -25,17 +25,17 @@ find_extension(void)
 
 	if (!OidIsValid(get_relname_relid("derived", schema)))
 		return InvalidOid;
-	return get_extension_oid(RS_VIEW_EXTENSION, true);
+	return get_extension_oid(RS_DERIVE_EXTENSION, true);
 }
 
 bool
-rs_has_views(void)
+rs_has_derive(void)
 {
 	return OidIsValid(find_extension());
 }
 
 bool
-rs_hold_views(void)
+rs_hold_derive(void)
 {
 	Oid extension = find_extension();
 
@@ -49,34 +49,34 @@ rs_hold_views(void)
 static void
 require_any_version(void)
 {
-	if (!rs_has_views())
+	if (!rs_has_derive())
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("extension \"%s\" is not installed in this database", RS_VIEW_EXTENSION),
-				errhint("Run CREATE EXTENSION %s.", RS_VIEW_EXTENSION));
+				errmsg("extension \"%s\" is not installed in this database", RS_DERIVE_EXTENSION),
+				errhint("Run CREATE EXTENSION %s.", RS_DERIVE_EXTENSION));
 }
 
 void
-rs_require_views(void)
+rs_require_derive(void)
 {
 	require_any_version();
-	rs_require_served_version(RS_VIEW_EXTENSION);
+	rs_require_served_version(RS_DERIVE_EXTENSION);
 }
 
 NullableDatum
-rs_view_call(const char *name, int count, const NullableDatum *arguments)
+rs_derive_call(const char *name, int count, const NullableDatum *arguments)
 {
 	require_any_version();
-	return rs_call_member(RS_VIEW_EXTENSION, name, count, arguments);
+	return rs_call_member(RS_DERIVE_EXTENSION, name, count, arguments);
 }
 
 NullableDatum
-rs_view_call_as_extension(const char *name, int count, const NullableDatum *arguments)
+rs_derive_call_as_extension(const char *name, int count, const NullableDatum *arguments)
 {
 	NullableDatum result;
 
 	require_any_version();
 	rs_begin_code(RS_CODE_OURS);
-	result = rs_call_member_as_owner(RS_VIEW_EXTENSION, name, count, arguments);
+	result = rs_call_member_as_owner(RS_DERIVE_EXTENSION, name, count, arguments);
 	rs_end_code();
 	return result;
 }

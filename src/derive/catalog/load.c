@@ -58,7 +58,7 @@ rs_bind_sources(const RsRow *row, RsSubscription *subscription)
 	const RsRow *derived = rs_derived_row(subscription->id);
 	ListCell *cell;
 
-	rs_require_views();
+	rs_require_derive();
 	check_run_settings(row);
 	subscription->relations = list_make1_oid(get_relname_relid("change", rs_objects()->schema));
 	foreach (cell, rs_source_rows(subscription->id))
@@ -92,6 +92,6 @@ rs_check_target_queue(const RsSubscription *subscription)
 								 {BoolGetDatum(subscription->policy.transactional), false},
 								 {BoolGetDatum(subscription->dead_letter_group != NULL), false}};
 
-	if (rs_is_derived(subscription->queue.relid) && rs_hold_views())
-		(void) rs_view_call_as_extension("check_target_queue", lengthof(arguments), arguments);
+	if (rs_is_derived(subscription->queue.relid) && rs_hold_derive())
+		(void) rs_derive_call_as_extension("check_target_queue", lengthof(arguments), arguments);
 }

@@ -24,7 +24,7 @@
 static List *
 find_rows(const char *table, AttrNumber column, RegProcedure equal, Datum key)
 {
-	if (!rs_has_views())
+	if (!rs_has_derive())
 		return NIL;
 	return rs_catalog_find_by_name(table, column, equal, key);
 }
@@ -144,6 +144,6 @@ rs_check_member(int32 id)
 					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
 				errhint("Use role %s, or a role that inherits its privileges.",
 						rs_subscription_owner_name(row)));
-	rs_require_views();
+	rs_require_derive();
 	return row;
 }

@@ -47,7 +47,7 @@ start_executor(QueryDesc *query, int flags)
 }
 
 void
-rs_view_testing_init(void)
+rs_derive_testing_init(void)
 {
 	previous_hook = ExecutorStart_hook;
 	ExecutorStart_hook = start_executor;

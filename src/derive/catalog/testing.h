@@ -14,13 +14,13 @@
 #include "backend/backend.h"
 
 #ifdef RUSTSTREAM_FAILPOINTS
-extern void rs_view_testing_init(void);
+extern void rs_derive_testing_init(void);
 extern void rs_set_test_clock(void);
 extern int rs_key_limit;
 extern int rs_load_limit;
 #define RS_LIMITED(keys) Min(keys, rs_key_limit)
 #else
-#define rs_view_testing_init() ((void) 0)
+#define rs_derive_testing_init() ((void) 0)
 #define rs_set_test_clock() ((void) 0)
 #define RS_LIMITED(keys) (keys)
 #define rs_load_limit RS_LOAD_LIMIT

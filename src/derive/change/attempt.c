@@ -130,7 +130,7 @@ rs_end_postponement(RsRun *run)
 void
 rs_report_unreadable(RsRun *run)
 {
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"request_refresh", 3,
 		(NullableDatum[]){{Int32GetDatum(run->compiled->subscription->id)},
 						  {CStringGetTextDatum("a recorded value is no longer valid for its type")},

@@ -120,7 +120,7 @@ typedef struct RsWriter
 
 extern const RsWriter *rs_writing_run;
 
-/* Register the transaction callbacks.  Called by rs_view_init. */
+/* Register the transaction callbacks.  Called by rs_derive_init. */
 extern void rs_buffer_init(void);
 
 /* ------------------------------------------------------------- reconcile.c */
@@ -137,7 +137,7 @@ extern int rs_reconcile_step(void);
 /* Raise 55000 if a locked table's partition key has code that must not run here as this role. */
 extern void rs_reconcile_check_key(Oid table, Oid role);
 
-/* Install the callback and the hook.  Called by rs_view_init. */
+/* Install the callback and the hook.  Called by rs_derive_init. */
 extern void rs_reconcile_init(void);
 
 /* --------------------------------------------------------------- removal.c */
@@ -145,7 +145,7 @@ extern void rs_reconcile_init(void);
 /* Record the rows that a TRUNCATE is about to remove, for a subscription's trigger on a table. */
 extern void rs_record_truncate(const char *subscription, Relation table);
 
-/* Install the hook for TRUNCATE, DROP and DETACH of partitions.  Called by rs_view_init. */
+/* Install the hook for TRUNCATE, DROP and DETACH of partitions.  Called by rs_derive_init. */
 extern void rs_removal_init(void);
 
 #endif /* RUSTSTREAM_CHANGE_H */

@@ -178,7 +178,7 @@ rs_hash_key(const TupleTableSlot *key)
 char *
 rs_failure_id(Oid source, Datum texts)
 {
-	NullableDatum id = rs_view_call_as_extension(
+	NullableDatum id = rs_derive_call_as_extension(
 		"failure_id", 2,
 		(NullableDatum[]){{ObjectIdGetDatum(source), !OidIsValid(source)}, {texts, texts == 0}});
 

@@ -136,11 +136,11 @@ cast_results(Query *parsed, void *arg)
 	}
 	for (int i = 0; i < query->key->natts; i++)
 		wanted = lappend_oid(wanted, TupleDescAttr(query->key, i)->atttypid);
-	(void) rs_view_call_as_extension("check_types", 4,
-									 (NullableDatum[]){{CStringGetTextDatum("key_query")},
-													   {rs_list_array(types, REGTYPEOID)},
-													   {rs_list_array(collations, OIDOID)},
-													   {rs_list_array(wanted, REGTYPEOID)}});
+	(void) rs_derive_call_as_extension("check_types", 4,
+									   (NullableDatum[]){{CStringGetTextDatum("key_query")},
+														 {rs_list_array(types, REGTYPEOID)},
+														 {rs_list_array(collations, OIDOID)},
+														 {rs_list_array(wanted, REGTYPEOID)}});
 	foreach (cell, parsed->targetList)
 	{
 		TargetEntry *result = lfirst(cell);

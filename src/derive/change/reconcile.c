@@ -92,9 +92,9 @@ end_transaction(XactEvent event, void *arg)
 	named_subscription = 0;
 	reconciles_at_commit = false;
 	if (is_wanted && event == XACT_EVENT_PRE_COMMIT && !IsolationUsesXactSnapshot() &&
-		!XactReadOnly && rs_has_views())
+		!XactReadOnly && rs_has_derive())
 	{
-		(void) rs_view_call_as_extension("reconcile_free_tables", 1, &subscription);
+		(void) rs_derive_call_as_extension("reconcile_free_tables", 1, &subscription);
 		/*
 		 * Creating a trigger has called the functions in its table's PARTITION BY clause.  The
 		 * server closed the cursors before that, so any new one would outlast its snapshot.
@@ -183,7 +183,7 @@ rs_reconcile_step(void)
 	NullableDatum result;
 
 	/* Most databases have no such row, and need not compile the functions. */
-	if (!rs_hold_views() || !rs_has_pending_rows())
+	if (!rs_hold_derive() || !rs_has_pending_rows())
 		return -1;
 
 	/* An error ends the process, and so need not restore the hook or the flag. */
@@ -191,7 +191,7 @@ rs_reconcile_step(void)
 	object_access_hook = refuse_slow_calls;
 	is_in_step = true;
 	result =
-		rs_view_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
+		rs_derive_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
 	is_in_step = false;
 	object_access_hook = next_access_hook;
 	if (!result.isnull)
@@ -200,7 +200,7 @@ rs_reconcile_step(void)
 		return 0;
 	}
 	previous = 0;
-	result = rs_view_call_as_extension("reconcile_delay", 0, NULL);
+	result = rs_derive_call_as_extension("reconcile_delay", 0, NULL);
 	return result.isnull ? -1 : DatumGetInt32(result.value);
 }
 
@@ -213,9 +213,9 @@ drops_extension(const Node *command)
 	const DropStmt *drop = (const DropStmt *) command;
 
 	if (!IsA(command, DropStmt) || drop->removeType != OBJECT_EXTENSION || XactReadOnly ||
-		!rs_has_views() || !has_privs_of_role(GetUserId(), rs_objects()->owner))
+		!rs_has_derive() || !has_privs_of_role(GetUserId(), rs_objects()->owner))
 		return false;
-	return list_member(drop->objects, makeString(pstrdup(RS_VIEW_EXTENSION))) ||
+	return list_member(drop->objects, makeString(pstrdup(RS_DERIVE_EXTENSION))) ||
 		   (drop->behavior == DROP_CASCADE &&
 			list_member(drop->objects, makeString(pstrdup("ruststream"))));
 }
@@ -253,7 +253,7 @@ prepare_drop(DropBehavior behavior)
 		lock_listed_tables("pending", RS_PENDING_RELATION);
 	}
 	else if (rs_has_pending_rows())
-		(void) rs_view_call_as_extension("drop_pending_triggers", 0, NULL);
+		(void) rs_derive_call_as_extension("drop_pending_triggers", 0, NULL);
 	LockRelationOid(rs_objects()->subscription, AccessExclusiveLock);
 }
 

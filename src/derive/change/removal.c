@@ -161,7 +161,7 @@ sources_above(Oid relid)
 	List *sources = NIL;
 	ListCell *cell;
 
-	if (!rs_has_views() || is_being_dropped(get_relname_relid("derived", rs_objects()->schema)))
+	if (!rs_has_derive() || is_being_dropped(get_relname_relid("derived", rs_objects()->schema)))
 		return NIL;
 	tables = rs_table_and_ancestors(relid);
 	foreach (cell, tables)

@@ -203,11 +203,11 @@ rs_count_wait(int32 subscription)
 static void
 do_measured_work(RsRun *run)
 {
-	RsViewStats *volatile stats = NULL;
+	RsDeriveStats *volatile stats = NULL;
 
 	if (OidIsValid(run->compiled->target))
-		stats = rs_stats_of_view(run->compiled->subscription->id);
-	rs_view_stats_begin(stats);
+		stats = rs_derive_stats_of(run->compiled->subscription->id);
+	rs_derive_stats_begin(stats);
 	PG_TRY();
 	{
 		run->result.has_run = do_next_work(run);
@@ -215,13 +215,13 @@ do_measured_work(RsRun *run)
 	PG_CATCH();
 	{
 		/* A run that fails has used the server too. */
-		rs_view_stats_end(stats, &(RsViewWork){.runs = 1});
+		rs_derive_stats_end(stats, &(RsDeriveWork){.runs = 1});
 		PG_RE_THROW();
 	}
 	PG_END_TRY();
 	run->work.runs = run->result.has_run ? 1 : 0;
 	run->work.changes = run->changed_rows;
-	rs_view_stats_end(stats, &run->work);
+	rs_derive_stats_end(stats, &run->work);
 }
 
 static void

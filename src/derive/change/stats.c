@@ -15,12 +15,12 @@
 
 #define PERIOD (USECS_PER_MINUTE / RS_BUSY_PERIODS)
 
-static RsViewMetrics *
-metrics_of(RsViewStats *stats)
+static RsDeriveMetrics *
+metrics_of(RsDeriveStats *stats)
 {
-	StaticAssertDecl(sizeof(RsViewMetrics) <= sizeof(stats->data), "RsViewStats is too small");
+	StaticAssertDecl(sizeof(RsDeriveMetrics) <= sizeof(stats->data), "RsDeriveStats is too small");
 
-	return (RsViewMetrics *) stats->data;
+	return (RsDeriveMetrics *) stats->data;
 }
 
 /* Return the beginning of the oldest period that still counts. */
@@ -32,7 +32,7 @@ window_start(TimestampTz now)
 
 /* Add the time of the run in progress.  A long run is divided among its periods. */
 static void
-add_running_time(RsViewMetrics *metrics, TimestampTz now)
+add_running_time(RsDeriveMetrics *metrics, TimestampTz now)
 {
 	TimestampTz from = Max(metrics->running_since, window_start(now));
 
@@ -52,7 +52,7 @@ add_running_time(RsViewMetrics *metrics, TimestampTz now)
 }
 
 void
-rs_view_stats_begin(RsViewStats *stats)
+rs_derive_stats_begin(RsDeriveStats *stats)
 {
 	TimestampTz now = rs_steady_now();
 
@@ -65,10 +65,10 @@ rs_view_stats_begin(RsViewStats *stats)
 }
 
 void
-rs_view_stats_end(RsViewStats *stats, const RsViewWork *work)
+rs_derive_stats_end(RsDeriveStats *stats, const RsDeriveWork *work)
 {
 	TimestampTz now = rs_steady_now();
-	RsViewMetrics *metrics;
+	RsDeriveMetrics *metrics;
 
 	if (stats == NULL)
 		return;
@@ -91,9 +91,9 @@ rs_view_stats_end(RsViewStats *stats, const RsViewWork *work)
 }
 
 void
-rs_view_stats_clear(RsViewStats *stats)
+rs_derive_stats_clear(RsDeriveStats *stats)
 {
-	RsViewMetrics empty = {.running_since = rs_steady_now()};
+	RsDeriveMetrics empty = {.running_since = rs_steady_now()};
 
 	SpinLockAcquire(&stats->mutex);
 	empty.running_pid = metrics_of(stats)->running_pid;
@@ -102,7 +102,7 @@ rs_view_stats_clear(RsViewStats *stats)
 }
 
 double
-rs_view_stats_read(RsViewStats *stats, RsViewMetrics *metrics)
+rs_derive_stats_read(RsDeriveStats *stats, RsDeriveMetrics *metrics)
 {
 	TimestampTz now = rs_steady_now();
 	int64 busy = 0;

@@ -30,22 +30,22 @@ typedef enum RsRefreshReason
 } RsRefreshReason;
 
 /* The work of one run, or the sum of many. */
-typedef struct RsViewWork
+typedef struct RsDeriveWork
 {
 	int64 runs;
 	int64 full_refreshes;   /* finished ones */
 	RsRefreshReason reason; /* that of the newest full refresh, which may not have finished */
 	int64 changes;
 	int64 rows_written;
-} RsViewWork;
+} RsDeriveWork;
 
 /* The last minute is divided into this many periods. */
 #define RS_BUSY_PERIODS 12
 
 /* Times are in microseconds, on the clock of rs_steady_now. */
-typedef struct RsViewMetrics
+typedef struct RsDeriveMetrics
 {
-	RsViewWork work;
+	RsDeriveWork work;
 	int64 total_time;
 	struct
 	{
@@ -54,22 +54,22 @@ typedef struct RsViewMetrics
 	} busy[RS_BUSY_PERIODS];
 	int running_pid; /* the process of the run in progress, or 0 */
 	TimestampTz running_since;
-} RsViewMetrics;
+} RsDeriveMetrics;
 
 /*
  * Begin and end the measurement of a run, while holding its RS_LOCK_RUN.  If work->runs is 0, the
  * run has found nothing to do, and does not count.  "stats" may be NULL.  They raise no error.
  */
-extern void rs_view_stats_begin(RsViewStats *stats);
-extern void rs_view_stats_end(RsViewStats *stats, const RsViewWork *work);
+extern void rs_derive_stats_begin(RsDeriveStats *stats);
+extern void rs_derive_stats_end(RsDeriveStats *stats, const RsDeriveWork *work);
 
 /* Set the metrics to zero.  A run in progress counts from now on. */
-extern void rs_view_stats_clear(RsViewStats *stats);
+extern void rs_derive_stats_clear(RsDeriveStats *stats);
 
 /*
  * Copy the metrics, including the time of a run in progress.  Return the share of the last minute
  * that runs have taken, from 0 to 1.
  */
-extern double rs_view_stats_read(RsViewStats *stats, RsViewMetrics *metrics);
+extern double rs_derive_stats_read(RsDeriveStats *stats, RsDeriveMetrics *metrics);
 
 #endif /* RUSTSTREAM_DERIVE_STATS_H */

@@ -368,7 +368,7 @@ struct RsRun
 	int64 due_keys;    /* those that it has found, or taken from the set */
 	bool is_requested; /* its work is for an entry for which rs_is_request holds */
 
-	RsViewWork work; /* for ruststream.stat_view */
+	RsDeriveWork work; /* for ruststream.stat_view */
 };
 
 /* Note a reason why this run computes the whole view, or asks for a refresh. */

@@ -198,8 +198,8 @@ store_sources(const RsDerived *derived, bool is_call)
 
 		if (list_member_oid(derived->view->tables, DatumGetObjectId(relation)))
 			continue;
-		(void) rs_view_call_as_extension("remove_traced_source", 2,
-										 (NullableDatum[]){id, {relation}});
+		(void) rs_derive_call_as_extension("remove_traced_source", 2,
+										   (NullableDatum[]){id, {relation}});
 		is_stale = true;
 	}
 	foreach (cell, derived->sources)
@@ -212,7 +212,7 @@ store_sources(const RsDerived *derived, bool is_call)
 									 {BoolGetDatum(is_call)}};
 
 		is_stale |= DatumGetBool(
-			rs_view_call_as_extension("define_traced_source", lengthof(arguments), arguments)
+			rs_derive_call_as_extension("define_traced_source", lengthof(arguments), arguments)
 				.value);
 	}
 	return is_stale;
@@ -227,7 +227,7 @@ store_definition(const RsDerived *derived, bool is_stale)
 
 	for (int i = 0; i < run_key->natts; i++)
 		types = lappend_oid(types, TupleDescAttr(run_key, i)->atttypid);
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"store_derived", 15,
 		(NullableDatum[]){
 			{Int32GetDatum(definition->subscription)},
@@ -261,7 +261,7 @@ outlast_writers(int32 subscription, const RsView *view)
 	if (RS_DEFECT("switch_beside_old_writers"))
 		return;
 	foreach (cell, view->tables)
-		(void) rs_view_call_as_extension(
+		(void) rs_derive_call_as_extension(
 			"add_pending", 2,
 			(NullableDatum[]){{Int32GetDatum(subscription)}, {ObjectIdGetDatum(lfirst_oid(cell))}});
 }
@@ -339,7 +339,7 @@ define(int32 subscription, const RsDefinition *wanted, bool *is_new)
 		/* Only a call of derive creates triggers that were dropped, which needs redefine. */
 		if (wanted == NULL)
 			derived = describe_stored(stored, stored);
-		else if (!DatumGetBool(rs_view_call_as_extension("lacks_triggers", 1, &id).value))
+		else if (!DatumGetBool(rs_derive_call_as_extension("lacks_triggers", 1, &id).value))
 			derived = describe_stored(stored, wanted);
 	}
 	if (derived == NULL)
@@ -453,10 +453,10 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	rs_enter_as_owner(subscription->owner);
 	if (view != NULL)
 		watch_view(view);
-	(void) rs_view_call_as_extension("follow", 2, (NullableDatum[]){id, {BoolGetDatum(true)}});
+	(void) rs_derive_call_as_extension("follow", 2, (NullableDatum[]){id, {BoolGetDatum(true)}});
 	if (stored != NULL)
 		derived = define(subscription->id, NULL, NULL);
-	(void) rs_view_call_as_extension("check_sources", 1, &id);
+	(void) rs_derive_call_as_extension("check_sources", 1, &id);
 	if (derived != NULL)
 	{
 		rs_find_cheap_rereads(derived);

@@ -79,7 +79,7 @@ extern void rs_tune(RsCompiled *compiled);
 
 /* ------------------------------------------------------------- ddl_guard.c */
 
-/* Install the hook for commands.  Called by rs_view_init. */
+/* Install the hook for commands.  Called by rs_derive_init. */
 extern void rs_ddl_guard_init(void);
 
 #endif /* RUSTSTREAM_DEFINE_H */

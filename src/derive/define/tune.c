@@ -94,7 +94,7 @@ switch_if_useful(RsRun *run, void *arg)
 
 	/* After a switch, runs wait for the open writers.  Slow runs are better than none. */
 	if (rs_prefers_deltas(compiled->tuning->derived) &&
-		!DatumGetBool(rs_view_call_as_extension("has_long_writer", 1, &id).value))
+		!DatumGetBool(rs_derive_call_as_extension("has_long_writer", 1, &id).value))
 		rs_derived_choose_again(compiled->subscription->id);
 }
 
@@ -150,8 +150,8 @@ rs_tune(RsCompiled *compiled)
 	if (!derived->definition.has_deltas)
 		choose_again(compiled);
 	foreach (cell, grown_partials(derived))
-		(void) rs_view_call_as_extension("analyze_partial", 1,
-										 &(NullableDatum){ObjectIdGetDatum(lfirst_oid(cell))});
+		(void) rs_derive_call_as_extension("analyze_partial", 1,
+										   &(NullableDatum){ObjectIdGetDatum(lfirst_oid(cell))});
 	PopActiveSnapshot();
 	AtEOXact_GUC(false, nest_level);
 }

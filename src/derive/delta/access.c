@@ -35,7 +35,7 @@ rs_is_partial(Oid relation)
 {
 	return get_rel_relkind(relation) == RELKIND_MATVIEW &&
 		   get_rel_namespace(relation) == get_namespace_oid(RS_INTERNAL_SCHEMA, true) &&
-		   rs_has_views();
+		   rs_has_derive();
 }
 
 /* Each statement of the server gets here, so other kinds of relations must cost no lookup. */
@@ -104,7 +104,7 @@ refreshes_partial(const Node *command)
 	const RefreshMatViewStmt *refresh = (const RefreshMatViewStmt *) command;
 	const RangeVar *name;
 
-	if (!IsA(command, RefreshMatViewStmt) || refresh->skipData || !rs_has_views())
+	if (!IsA(command, RefreshMatViewStmt) || refresh->skipData || !rs_has_derive())
 		return false;
 	name = refresh->relation;
 	/* The partial aggregate may be gone since it was listed. */

@@ -111,12 +111,12 @@ create_partial(const RsBlock *block)
 		types = lappend_oid(types, ((RsPartialColumn *) lfirst(cell))->type);
 		collations = lappend_oid(collations, ((RsPartialColumn *) lfirst(cell))->collation);
 	}
-	(void) rs_view_call_as_extension("create_partial", 5,
-									 (NullableDatum[]){{CStringGetTextDatum(block->name)},
-													   {rs_list_array(types, REGTYPEOID)},
-													   {rs_list_array(collations, OIDOID)},
-													   {Int32GetDatum(block->groups)},
-													   {BoolGetDatum(has_hidden_values(block))}});
+	(void) rs_derive_call_as_extension("create_partial", 5,
+									   (NullableDatum[]){{CStringGetTextDatum(block->name)},
+														 {rs_list_array(types, REGTYPEOID)},
+														 {rs_list_array(collations, OIDOID)},
+														 {Int32GetDatum(block->groups)},
+														 {BoolGetDatum(has_hidden_values(block))}});
 }
 
 void
@@ -126,7 +126,7 @@ rs_partials_create(RsDerived *derived)
 
 	if (rs_partials_fit(derived))
 		return;
-	(void) rs_view_call_as_extension(
+	(void) rs_derive_call_as_extension(
 		"drop_partials", 1, (NullableDatum[]){{Int32GetDatum(derived->definition.subscription)}});
 	foreach (cell, rs_blocks_of(derived))
 		create_partial(lfirst(cell));

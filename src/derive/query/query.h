@@ -292,7 +292,7 @@ extern void rs_statement_settle(RsStatement *statement);
  */
 extern bool rs_succeeds(void (*work)(void *arg), void *arg);
 
-/* Install the hook of the parser.  Called by rs_view_init. */
+/* Install the hook of the parser.  Called by rs_derive_init. */
 extern void rs_query_init(void);
 
 #endif /* RUSTSTREAM_QUERY_H */

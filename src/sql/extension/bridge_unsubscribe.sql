@@ -16,7 +16,7 @@ RETURNS void
 LANGUAGE plpgsql -- without SET, because the caller's search path finds a target
 AS $$
 DECLARE
-	-- This query also takes the lock of rs_hold_views, so ruststream_derive cannot be dropped after the test below.
+	-- This query also takes the lock of rs_hold_derive, so ruststream_derive cannot be dropped after the test below.
 	addressed pg_catalog.text := (
 		SELECT v.label FROM ruststream_internal.visible_subscription AS v WHERE v.address OPERATOR(pg_catalog.=) $1);
 BEGIN

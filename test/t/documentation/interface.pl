@@ -141,9 +141,9 @@ find(
 		my $text = slurp_file($_) =~ s{/\*.*?\*/}{}gsr;
 
 		push @called, grep { !$is_owners{$_} } $text =~ /\bruststream_internal\.(\w+)\(/g;
-		# rs_call_own and rs_view_call need no privilege for the function itself.
+		# rs_call_own and rs_derive_call need no privilege for the function itself.
 		push @called,
-		  map { @{ $callees{$_} } } grep { !$is_owners{$_} } $text =~ /\b(?:rs_call_own|rs_view_call)\(\s*"(\w+)"/g;
+		  map { @{ $callees{$_} } } grep { !$is_owners{$_} } $text =~ /\b(?:rs_call_own|rs_derive_call)\(\s*"(\w+)"/g;
 	},
 	"$source/src");
 

@@ -142,6 +142,6 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	if (name != NULL)
 		wait_for_tasks(name, *PG_GETARG_INTERVAL_P(1));
 	else
-		rs_views->wait_for(fcinfo->args[0], PG_GETARG_INTERVAL_P(1));
+		rs_derive->wait_for(fcinfo->args[0], PG_GETARG_INTERVAL_P(1));
 	PG_RETURN_VOID();
 }
