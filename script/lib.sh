@@ -39,6 +39,12 @@ refuse() {
 	[ $# -eq 0 ] || die "unknown argument: $1 (see $0 --help)"
 }
 
+# COMMAND | show_progress: print a dot per second until a silent command has finished.
+show_progress() {
+	while read -rt 1 || [ $? -gt 128 ]; do printf .; done
+	say
+}
+
 # ---------------------------------------------------------------- packages
 
 as_root() {
@@ -69,6 +75,7 @@ want() {
 apt_update() {
 	[ -z "$APT_UPDATED" ] || return 0
 	APT_UPDATED=yes
+	say 'Updating the package lists ...'
 	as_root env DEBIAN_FRONTEND=noninteractive apt-get -qq update ||
 		warn 'apt-get update failed; continuing with the existing package lists'
 }
@@ -108,8 +115,8 @@ install_missing() {
 	log=$(mktemp)
 	# The installation has its own session, so it finishes if this script is interrupted.  Otherwise
 	# the next run of apt-get would configure the remaining packages, and start their servers.
-	if ! as_root setsid --fork --wait bash -c "$(declare -f install_without_servers)"'
-		install_without_servers "$@"' - "${MISSING[@]}" >"$log" 2>&1 </dev/null; then
+	if ! { as_root setsid --fork --wait bash -c "$(declare -f install_without_servers)"'
+		install_without_servers "$@"' - "${MISSING[@]}" >"$log" 2>&1 </dev/null; } | show_progress; then
 		tail -n 40 "$log" >&2
 		rm -f "$log"
 		die 'could not install the packages'
