@@ -310,13 +310,13 @@ def test_the_documentation(db, python, tmp_path):
     assert python("-m", "pytest", "-q", "test_shop.py").wait() == 0
 
 
-def test_the_readme(db, python, tmp_path):
+def test_the_first_task_has_one_commit(db, python, tmp_path):
     """The task's row and its invoice are written by the same transaction."""
-    page = (Path(__file__).parents[2] / "README.md").read_text()
-    task, enqueue = re.search(r"```python\n(.*?)```", page, re.S)[1].split("\n\n")
-    module = f"import pg_ruststream\n{task}\n"
-    (tmp_path / "shop.py").write_text(module)
-    db.execute(re.search(r"CREATE TABLE invoice .*", page)[0])
+    page = (Path(__file__).parents[2] / "docs/python/python.md").read_text()
+    shop, buy, *_ = re.findall(r"^```python\n(.*?)^```", page, re.M | re.S)
+    (tmp_path / "shop.py").write_text(shop)
+    (tmp_path / "buy.py").write_text(buy)
+    db.execute(re.search(r"^```sql\n(.*?)^```", page, re.M | re.S)[1])
     db.execute("ALTER TABLE invoice ADD xid xid8 DEFAULT pg_current_xact_id()")
     assert python("-m", "pg_ruststream", "apply", "shop").wait() == 0
     db.execute(
@@ -326,7 +326,7 @@ def test_the_readme(db, python, tmp_path):
         CREATE TRIGGER note_end AFTER UPDATE ON ruststream_tasks.task FOR EACH ROW
             WHEN (NEW.outcome = 'completed') EXECUTE FUNCTION note_end()"""
     )
-    exec(module + enqueue, {"__name__": "shop", "connection": db.connection})
+    assert python("buy.py").wait() == 0
     python("-m", "pg_ruststream", "work", "shop")
     db.until("(SELECT count(*) = 1 FROM invoice JOIN ended USING (xid))")
 

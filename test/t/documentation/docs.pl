@@ -157,13 +157,14 @@ foreach my $file (@files)
 	is(tidy(shift @seen), tidy($_->[1]), "$name: output of $_->[0]") foreach @expected;
 }
 
-# Many readers paste the README as the superuser, into a database of their application.
+# Many readers paste the first examples as the superuser, into a database of their application.
+my ($first_view) = slurp_file(source_dir() . '/docs/derive/derive.md') =~ /^## (.*?)^## /ms;
 my ($status, undef, $error) = $node->psql(
 	'postgres',
 	join '',
 	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream_derive CASCADE;\n",
-	slurp_file(source_dir() . '/README.md') =~ /^```sql\n(.*?)^```$/msg);
-is($status, 0, "a superuser can paste the README into an ordinary role's database") or diag($error);
+	(slurp_file(source_dir() . '/README.md') . $first_view) =~ /^```sql\n(.*?)^```$/msg);
+is($status, 0, "a superuser can paste the README and the first view into an ordinary role's database") or diag($error);
 
 is_deeply(\@with_tabs, [], 'no SQL has a tab, which psql would take as a request to complete a word');
 
