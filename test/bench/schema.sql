@@ -13,7 +13,7 @@ ALTER TABLE task SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_thre
 -- One row for each processed task, with the time.  The benchmark computes the rates from it.
 CREATE TABLE result (
 	task bigint NOT NULL,
-	amount int NOT NULL,
+	amount int NOT NULL DEFAULT 0,
 	at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
