@@ -5,6 +5,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use JSON::PP;
+use Session;
 use Test::More;
 
 my $file = url() =~ s/^sqlite://r;
@@ -248,6 +249,26 @@ for my $form ([], [qw(--form advisory_lock --lock-key key-{id})])
 		is("$code $errors", "0 ruststream: delivered 300, of which 0 failed\n", 'a drain meets no error');
 		is(outcomes() . ' ' . sql('SELECT count(*) FROM effect'), 'completed 300', 'each task completes');
 	};
+
+	for my $case ([ 'changes the handler', q{handler = 'INSERT INTO effect (id) VALUES (42)'}, '42' ],
+		[ 'pauses the subscription', 'paused = 1', '' ])
+	{
+		my ($name, $change, $effect) = @$case;
+
+		scenario "a claim waits for a migration that $name (@$form)" => sub {
+			new_queue(@$form);
+			subscribe('--handler', $EFFECT);
+			publish();
+			my $migration = Session->new(qw(sqlite3 -batch -bail), $file);
+			$migration->do("BEGIN IMMEDIATE; ALTER TABLE effect ADD note; UPDATE ruststream_subscription SET $change");
+			my $drain = start({}, 'work', url(), qw(--drain --trace));
+			eventually { ClientTest::contents("$drain->{files}.out") =~ /begin/i };
+			$migration->do('COMMIT');
+			$migration->close;
+			is((finish($drain))[0], 0, 'the drain succeeds');
+			is(sql('SELECT id FROM effect'), $effect, 'the old handler does not run');
+		};
+	}
 }
 
 scenario 'a lock key is only a column of integers' => sub {
