@@ -9,12 +9,14 @@ from io import StringIO
 from unittest.mock import patch
 from urllib.parse import quote
 
+from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
 from django.db import connection
-from django.test import TestCase
+from django.test import RequestFactory, TestCase
 
+from pg_ruststream.django.models import StoredTask
 from pg_ruststream.django.views import query
 
 TASKS = "/admin/ruststream/storedtask/"
@@ -102,6 +104,17 @@ class Admin(TestCase):
             for names, ids in (ALL, with_details), (VIEWS, without):
                 self.permit(names)
                 self.assertEqual(list(self.rows(f"{TASKS}?q={quote(text)}")), ids, text)
+
+    def test_only_view_details_searches_for_the_autocomplete(self):
+        # Unlike a list, the autocomplete does not have its term in the parameter q.
+        model_admin = admin.site.get_model_admin(StoredTask)
+        request = RequestFactory().get("/admin/autocomplete/?term=ada@")
+        for names, ids in (ALL, [1]), (VIEWS, []):
+            self.permit(names)
+            request.user = User.objects.get(pk=self.user.pk)  # without the cache
+            tasks = model_admin.get_queryset(request)
+            found, _ = model_admin.get_search_results(request, tasks, "ada@")
+            self.assertEqual([task.pk for task in found], ids)
 
     def test_a_task_links_to_a_list_without_other_tasks(self):
         self.assertContains(self.client.get(f"{TASKS}4/change/"), f'{TASKS}?q=%234"')
