@@ -667,6 +667,8 @@ BEGIN
 	-- Survey in a transaction of its own.  A long handler would keep all sessions from raising the floor.
 	IF state.step = 'claim' AND locks_rows AND ruststream_internal.look_is_due(s.id, delay_ms => 0) THEN
 		IF state.level = 'read committed' THEN
+			-- After a slow commit, the next look would be due before any claim.  A crash may lose the memo.
+			PERFORM set_config('synchronous_commit', 'off', true);
 			PERFORM ruststream_internal.raise_floor(s.id, s.queue, ruststream_internal.floor_scope(s, queue));
 		END IF;
 		state.level := 'read committed';

@@ -255,6 +255,26 @@ sql(q{CALL ruststream.drain('watched')}, $newcomer);
 is(sql("SELECT outcome FROM watched WHERE id = $waiting"), 'completed', 'a worker does not wait for another survey');
 sql('COMMIT', $writer);
 
+# The trigger stands for a synchronous standby that lags by more than the pause between two surveys.
+raise_floors('watched');
+sql(<<'SQL');
+CREATE FUNCTION wait_for_standby() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_sleep(0.3) WHERE NEW.kind = 'floor' AND current_setting('synchronous_commit') <> 'off';
+	RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER lagging AFTER INSERT ON ruststream_internal.memo INITIALLY DEFERRED
+	FOR EACH ROW EXECUTE FUNCTION wait_for_standby();
+SELECT pg_sleep(0.3)
+SQL
+$waiting = publish('watched');
+$node->psql(
+	'postgres',
+	q{SET statement_timeout = '20 s'; CALL ruststream.drain('watched')},
+	extra_params => [qw(-U app)]);
+is(sql("SELECT outcome FROM watched WHERE id = $waiting"), 'completed', 'slow commits do not keep a worker surveying');
+sql('DROP FUNCTION wait_for_standby CASCADE');
+
 publish('keyless', $long_ago);
 sql('COMMIT', $snapshot);
 ok(repeat_until(<<'SQL'), 'after the end of the snapshot, claims delete the memo and the backdated times');
