@@ -93,6 +93,14 @@ for my $form (sort keys %FORM)
 	  or diag($err);
 }
 
+new_queue('lease', after => $ODD);
+publish('lease', $_, 'k') for qw(one two);
+must('subscribe', $url, qw(s jobs --transactional off --handler), 'INSERT INTO effect (id) VALUES (@@autocommit)');
+($code, $out, $err) = run('work', $url, '--drain');
+sql($DEFAULTS);
+is(sql('SELECT GROUP_CONCAT(id) FROM effect'), '1,1', 'without a transaction, autocommit is on after each reset')
+  or diag($err);
+
 # ---------------------------------------------------------------- connections
 
 new_queue('row_lock');

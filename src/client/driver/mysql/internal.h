@@ -39,8 +39,8 @@ typedef struct rs_mysql_session
 	const char *database;         /* of the URL, in the server's spelling */
 	const char *handler_settings; /* a SET statement that restores its first settings */
 	const char *our_settings;     /* a SET statement for all other statements */
-	const char *find_defaults;    /* a query for the server's defaults, as one text */
-	const char *defaults;         /* its first result */
+	const char *find_defaults;    /* a query for the defaults as one text, and autocommit */
+	const char *defaults;         /* the first such text */
 	rs_mysql_quoting quoting;     /* in the first SQL mode */
 	size_t max_packet;            /* max_allowed_packet */
 	bool has_own_collation;       /* the first collation is not the default of utf8mb4 */

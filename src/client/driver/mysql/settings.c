@@ -74,16 +74,18 @@ remember(rs_mysql_session *session, const rs_value *first)
 				 " /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
 				 " idle_write_transaction_timeout = 0 */",
 				 transaction, transaction, first[FIRST_LIMITS].text);
-	session->find_defaults =
-		rs_print(&session->arena, "SELECT " DEFAULTS " LIMIT 1", session->product->limits);
+	session->find_defaults = rs_print(&session->arena, "SELECT " DEFAULTS ", @@autocommit LIMIT 1",
+									  session->product->limits);
 }
 
-/* Turn autocommit on, unless the server's last response has shown that it is. */
+/*
+ * Turn autocommit on.  The server's status flags cannot show whether that is needed: in a new or
+ * reset session, MySQL reports autocommit even if its default is off.
+ */
 static bool
 use_autocommit(rs_session *base)
 {
-	return (rs_mysql_of(base)->db->server_status & SERVER_STATUS_AUTOCOMMIT) != 0 ||
-		   rs_mysql_run(base, "SET SESSION autocommit = 1");
+	return rs_mysql_run(base, "SET SESSION autocommit = 1");
 }
 
 /*
@@ -166,6 +168,7 @@ rs_mysql_reset(rs_session *base)
 	rs_arena arena = {0};
 	rs_rows found = {.arena = &arena};
 	bool is_same;
+	bool has_autocommit;
 
 	assert(session->group_lock == NULL);
 	if (session->has_init_connect)
@@ -177,6 +180,7 @@ rs_mysql_reset(rs_session *base)
 	session->own_commits = 0;
 	is_same = rs_prepare_connection(base) && rs_mysql_read(base, session->find_defaults, &found) &&
 			  strcmp(found.row[0][0].text, session->defaults) == 0;
+	has_autocommit = is_same && is_true(&found.row[0][1]);
 	rs_arena_free(&arena);
-	return is_same && use_autocommit(base) && rs_mysql_set_up(base);
+	return is_same && (has_autocommit || use_autocommit(base)) && rs_mysql_set_up(base);
 }
