@@ -355,6 +355,20 @@ for my $form (sort keys %FORM)
 		'1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
 }
 
+{
+	local $ENV{LOCPATH} = tempdir(CLEANUP => 1);
+	system(qw(localedef -i de_DE -f ISO-8859-1), "$ENV{LOCPATH}/de_DE") == 0 or die "localedef has failed\n";
+	sql('CREATE TABLE price (id INT PRIMARY KEY, amount DOUBLE); INSERT INTO price VALUES (1, 2.5)');
+	must('attach', $url, qw(price --id id --payload amount --delete-finished --create-index));
+	must(
+		'subscribe', $url,
+		qw(p price --on-error discard --handler),
+		'UPDATE other SET n = 10 * LEAST(:payload, 9) WHERE id = 1');
+	local @ENV{qw(LC_ALL LC_NUMERIC)} = ('', 'de_DE');
+	is(system(program('mysql_call'), $url, 'p'), 0, 'a program whose locale has a decimal comma runs a handler');
+	is(sql('SELECT n FROM other WHERE id = 1'), 25, '.. which gets the right number');
+}
+
 # ------------------------------------------------------------- odd ids, held rows
 
 for my $case (

@@ -3,13 +3,15 @@
  * mysql_call.c
  *	  A worker whose callback uses the connection to MySQL or MariaDB.  mysql.t runs it.
  *
- *	  mysql_call URL SUBSCRIPTION STATEMENT ..
+ *	  mysql_call URL SUBSCRIPTION [STATEMENT ..]
  *
  * It drains the queue.  Each call of the callback executes the next statement, and fails if the
- * statement fails.
+ * statement fails.  Without statements, the subscription's own handler runs.  Like many
+ * applications, it uses the locale of its environment.
  *
  *-------------------------------------------------------------------------
  */
+#include <locale.h>
 #include <mysql.h>
 
 #include "client/ruststream.h"
@@ -34,12 +36,12 @@ main(int argc, char **argv)
 	ruststream_worker *worker = NULL;
 	ruststream_code code;
 
-	if (argc < 4)
+	if (argc < 3 || setlocale(LC_NUMERIC, "") == NULL)
 		return 2;
 	next_statement = argv + 3;
 	code = ruststream_open(argv[1], &db);
 	if (code == RUSTSTREAM_OK)
-		code = ruststream_worker_open(db, argv[2], handle, NULL, &worker);
+		code = ruststream_worker_open(db, argv[2], argc > 3 ? handle : NULL, NULL, &worker);
 	if (code == RUSTSTREAM_OK)
 		code = ruststream_worker_run(worker, RUSTSTREAM_DRAIN);
 	ruststream_worker_close(worker);

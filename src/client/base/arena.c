@@ -214,7 +214,12 @@ rs_copy_value(rs_arena *arena, const rs_value *value)
 	if (value->kind == RS_INTEGER)
 		copy.text = copy_integer(arena, value->integer);
 	else
+	{
+		locale_t previous = rs_use_c_locale();
+
 		copy.text = rs_print(arena, "%.17g", value->real);
+		(void) uselocale(previous);
+	}
 	copy.length = rs_text(copy.text).length;
 	return copy;
 }

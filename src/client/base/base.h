@@ -12,6 +12,7 @@
 #define RUSTSTREAM_BASE_H
 
 #include <assert.h>
+#include <locale.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -193,6 +194,11 @@ extern bool rs_make_ascii(char *text);
 
 /* Return true if the text is JSON in UTF-8.  If not, *problem is the number of bytes read. */
 extern bool rs_is_json(const char *text, size_t length, size_t *problem);
+
+/* ----------------------------------------------------------------- locale.c */
+
+/* Switch this thread to the locale "C".  Return the previous one, which uselocale() restores. */
+extern locale_t rs_use_c_locale(void);
 
 /* -------------------------------------------------------------- log_limit.c */
 

@@ -114,8 +114,10 @@ char *
 rs_program_delay(char *text, rs_answer *answer)
 {
 	char *end;
+	locale_t previous = rs_use_c_locale();
 	double seconds = strtod(text, &end);
 
+	(void) uselocale(previous);
 	if (end == text || !(seconds >= 0 && seconds < 3.2e9))
 		return text;
 	answer->has_delay = true;

@@ -130,7 +130,12 @@ write_literal(const splitter *from, const rs_value *value, bool is_json)
 	else if (value->kind == RS_INTEGER)
 		(void) fprintf(from->out, "%lld", (long long) value->integer);
 	else if (value->kind == RS_REAL)
+	{
+		locale_t previous = rs_use_c_locale();
+
 		(void) fprintf(from->out, "%.17e", value->real);
+		(void) uselocale(previous);
+	}
 	else if (value->is_number)
 		(void) fputs(value->text, from->out);
 	else if (value->kind == RS_BYTES && !is_json)
