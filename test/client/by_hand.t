@@ -241,6 +241,7 @@ on_server(
 	[ 'unsigned ids in a comparison', 'UPDATE account SET balance = 77 WHERE owner = :id', @UNSIGNED ],
 	[ 'unsigned ids in a sum', record(':id - 1', ':id % 10'), @UNSIGNED ],
 	[ 'negative ids', record('1-:id', ':id DIV 2'), ids => [qw(-9223372036854775806 -1 0)], payloads => [qw(a b c)] ],
+	[ 'two minus signs are no comment', 'UPDATE account SET balance = balance--:id WHERE id = 2' ],
 	[
 		'ids that are texts', 'INSERT INTO result (value) VALUES (:id)',
 		ids => [ "a'b", 'c\d' ],

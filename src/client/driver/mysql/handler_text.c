@@ -164,14 +164,13 @@ write_parameter(splitter *from, rs_token token, bool follows_json_value)
 	if (!rs_check_memory(from->base, from->arena) ||
 		!rs_find_argument(from->base, token.start, token.length, &argument))
 		return false;
-	/* The spaces keep a literal from merging with its neighbours, as in "LIMIT:attempt". */
-	(void) fprintf(from->out, " %s", arrows.before);
+	(void) fputs(arrows.before, from->out);
 	if (from->arguments == NULL)
 		(void) fputs(needs_type ? "CONVERT(? USING utf8mb4)" : "?", from->out);
 	else if (!write_literal(from, &from->arguments[argument],
 							follows_json_value || arrows.before[0] != '\0'))
 		return false;
-	(void) fprintf(from->out, "%s ", arrows.after);
+	(void) fputs(arrows.after, from->out);
 	return true;
 }
 
@@ -189,8 +188,15 @@ write_statement(splitter *from)
 		if (token.kind == RS_TOKEN_ARGUMENT || *token.start == '?')
 		{
 			(void) fwrite(rest, 1, (size_t) (token.start - rest), from->out);
+			/*
+			 * Spaces keep a literal from merging with its neighbours, as in "LIMIT:attempt".  But
+			 * after two minus signs, a space would begin a comment.
+			 */
+			if (token.start == rest || token.start[-1] != '-')
+				(void) fputc(' ', from->out);
 			if (!write_parameter(from, token, follows_json_value))
 				return false;
+			(void) fputc(' ', from->out);
 			rest = from->cursor;
 		}
 		follows_json_value = rs_is_keyword(previous, "json_value") && *token.start == '(';
