@@ -249,8 +249,8 @@ def test_a_lone_task_costs_one_slice_and_prolongs_no_wait(db, work, monkeypatch)
         db.until(lambda: len(polls) >= seen + 3)
         publish(db, "q", n)
         db.until(lambda: sum(wait <= 0 for _, _, wait in returns) == n)
-    assert [wait for _, _, wait in returns[-3:]] == [-0.1] * 3
-    assert returns[-1][1].wait == 0.1
+    assert [wait for _, _, wait in returns[-3:]] == [-0.01] * 3
+    assert returns[-1][1].wait == 0.01
 
 
 @long
