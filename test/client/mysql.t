@@ -355,6 +355,16 @@ for my $form (sort keys %FORM)
 		'1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
 }
 
+new_queue('lease');
+sql(<<'SQL');
+INSERT INTO jobs (payload) VALUES ('x');
+DELIMITER //
+CREATE PROCEDURE half () BEGIN START TRANSACTION; INSERT INTO effect (id) VALUES (1); SIGNAL SQLSTATE '45000'; END//
+SQL
+must('subscribe', $url, qw(s jobs --on-error discard --transactional off));
+system(program('mysql_call'), $url, 's', 'CALL half()');
+is(left(), '00', "a callback's procedure that fails in its own transaction is undone");
+
 {
 	local $ENV{LOCPATH} = tempdir(CLEANUP => 1);
 	system(qw(localedef -i de_DE -f ISO-8859-1), "$ENV{LOCPATH}/de_DE") == 0 or die "localedef has failed\n";

@@ -119,6 +119,7 @@ extern bool rs_mysql_commit_and_chain(rs_session *base);
 extern bool rs_mysql_rollback(rs_session *base);
 extern bool rs_mysql_savepoint(rs_session *base);
 extern bool rs_mysql_rollback_to(rs_session *base);
+extern void rs_mysql_refresh_status(rs_session *base);
 extern const char *rs_mysql_left_open(rs_session *base);
 extern bool rs_mysql_check_writes(rs_session *base);
 extern bool rs_mysql_has_ended_transaction(rs_session *base, bool had_transient_failure);

@@ -108,9 +108,11 @@ rs_mysql_refuse_end(rs_session *base, const char *what)
 bool
 rs_mysql_check_failure(rs_session *base)
 {
-	if (kind_of(mysql_errno(base->native)) != RS_TRANSIENT)
-		return true;
-	return rs_mysql_fail(base, NULL);
+	if (kind_of(mysql_errno(base->native)) == RS_TRANSIENT)
+		return rs_mysql_fail(base, NULL);
+	/* The callback may have closed a failed statement, which clears the error number. */
+	rs_mysql_refresh_status(base);
+	return true;
 }
 
 /* Reset the error number before a statement.  If the session is lost, fail with its last error. */

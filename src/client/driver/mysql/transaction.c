@@ -125,9 +125,22 @@ rs_mysql_note_kept_writes(rs_session *base)
 	*base->error = error;
 }
 
+/*
+ * Get current status flags.  An error carries none, although a procedure may have begun a
+ * transaction before it failed.  If this statement fails, the next one reports that.
+ */
+void
+rs_mysql_refresh_status(rs_session *base)
+{
+	if (!rs_mysql_of(base)->is_lost)
+		(void) mysql_query(base->native, "DO 0");
+}
+
 const char *
 rs_mysql_left_open(rs_session *base)
 {
+	if (mysql_errno(base->native) != 0)
+		rs_mysql_refresh_status(base);
 	if (has_status(base, SERVER_STATUS_IN_TRANS))
 		return "25000";
 	return NULL;
@@ -140,7 +153,7 @@ rs_mysql_rollback(rs_session *base)
 	bool done;
 
 	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
-	if (session->may_be_open || rs_mysql_left_open(base) != NULL)
+	if (session->may_be_open || has_status(base, SERVER_STATUS_IN_TRANS))
 		done = rs_mysql_run(base, ROLLBACK);
 	else
 		done = rs_mysql_run_promptly(base, ROLLBACK);
