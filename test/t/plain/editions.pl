@@ -68,8 +68,8 @@ $nodes[0]->safe_psql('template1', 'CREATE EXTENSION ruststream');
 $nodes[1]->safe_psql('template1', slurp_file(plain_script()));
 
 # The clock decides which claim surveys the floor, so surveys must not count for the blocks of a claim.
-my $without_surveys = q{CREATE OR REPLACE FUNCTION ruststream_internal.raise_floor(
-	subscription_id integer, queue regclass, scope bigint, is_poll boolean) RETURNS void LANGUAGE sql AS ''};
+my $without_surveys = q{CREATE OR REPLACE FUNCTION ruststream_internal.renew_floor(
+	subscription_id integer, queue regclass, scope bigint) RETURNS interval RETURN NULL::interval};
 
 # Reduce the output of psql to statements, rows and SQLSTATEs.  Keep the notices of the test's own functions.
 sub regress_results
