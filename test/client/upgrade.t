@@ -68,12 +68,15 @@ sub restores
 	  or plan skip_all => 'there is no program for dumps';
 	my ($old, $new) = map { $mysql->url($_) =~ s{/app\?}{/$_?}r } qw(source target);
 	my $omit = documented('editions/client-reference.md', qr/`(--ignore-table=.*?)`/) =~ s/DATABASE/source/r;
+	my $option =
+	  $mysql->is_mariadb ? '--skip-ssl' : documented('editions/client-reference.md', qr/`(--set-gtid-purged=.*?)`/);
 	my $restore = sub {
-		my $dump = join ' ', $dumper, '--no-defaults', ($mysql->is_mariadb ? '--skip-ssl' : ()), '-S', $mysql->socket,
+		my $dump = join ' ', $dumper, '--no-defaults', $option, '-S', $mysql->socket,
 		  qw(-u source --no-tablespaces), @_, 'source';
 		my $shell = join ' ', $mysql->client(qw(-u target target));
 		$mysql->sql('DROP DATABASE IF EXISTS target; CREATE DATABASE target');
-		return scalar `($dump | $shell) 2>&1`;
+		# Return only the errors of the restore.  MySQL 9.7's dumper complains about any ordinary account.
+		return scalar `$dump | $shell 2>&1`;
 	};
 	my $repairs = sub {
 		like(
