@@ -240,7 +240,7 @@ SQL
 			"broken|column $column of queue public.moved was replaced",
 			"status shows a replaced $column" . ($start_copy ? " in a copy, after $start_copy" : ''));
 		like(messages($_), qr/^55000.*was replaced.*Copy the values/s, ".. and $_ fails") for $claim, $subscribe;
-		rows("UPDATE moved SET $column = former; ALTER TABLE moved DROP former; $create");
+		rows("UPDATE moved SET $column = former; ALTER TABLE moved DROP former CASCADE; $create");
 		is(rows($claim), "$id|t", '.. and after the remedy, only the waiting task runs');
 	}
 	rows("SELECT ruststream.unsubscribe('moved'); DROP TABLE moved");
