@@ -195,6 +195,9 @@ as_analyst($wait);
 is(wrong_shops($_), 0, "$_ follows a migration and later changes") for @results;
 like(as_analyst($methods), qr/by_deltas\|deltas\n.*by_keys\|keys$/, 'the views keep their methods');
 is(as_analyst('SELECT DISTINCT state, last_error FROM ruststream.status'), 'running|', 'the views are healthy');
-is(join('', slurp_file($node->logfile) =~ /^.*\b(?:WARNING|ERROR):.*\n/mg), '', 'the new server logs no problem');
+# The schedule's runs are due if the upgrade took long enough.
+my @problems =
+  grep { !/copied schedule "tick" has runs/ } slurp_file($node->logfile) =~ /^.*\b(?:WARNING|ERROR):.*\n/mg;
+is(join('', @problems), '', 'the new server logs no problem');
 
 done_testing();
