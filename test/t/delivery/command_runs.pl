@@ -231,7 +231,8 @@ foreach my $case (
 
 # The guide's steps to stop all work of a role
 
-my ($stop) = slurp_file(source_dir() . '/docs/operations/privileges.md') =~ /<<'SQL'\n(ALTER ROLE .*?)^SQL$/ms;
+my ($stop) =
+  slurp_file(source_dir() . '/docs/operations/privileges.md') =~ /^## Stopping all work.*?<<'SQL'\n(.*?)^SQL$/ms;
 start('worker', 'SELECT pg_sleep(3600)');
 wait_until($node, "SELECT count(*) = 1 $sleeper");
 $node->safe_psql('postgres', $stop =~ s/reports/app/gr);
