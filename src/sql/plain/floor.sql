@@ -166,13 +166,18 @@ END $$;
  *
  * A B-tree scan can begin and stop at a column only if all earlier columns are compared for equality.  So a single
  * priority has its own statement.  The key is compared with an array, which leaves it in the order: see {of_key}.
+ * Before PostgreSQL 17, an ordered scan can use an array only for its first column.  So after a group, the key is
+ * compared with a range, which costs the key's index pages, but no rows.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.first_template()
 RETURNS text
-LANGUAGE sql IMMUTABLE
+LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-WITH search (template) AS (SELECT $template$
+WITH key (in_array, in_range) AS (SELECT
+	'AND q.{ordering_group} = ANY (ARRAY[ ordering_group ])',
+	'AND q.{ordering_group} >= ordering_group AND q.{ordering_group} <= ordering_group'),
+search (template) AS (SELECT $template$
 			IF r.first_priority = r.last_priority THEN
 				SELECT {order_values} INTO priority, due, id FROM {table} AS q
 					WHERE {own_rows} %1$s AND q.{priority} = r.first_priority
@@ -202,7 +207,8 @@ BEGIN
 		END IF;
 		IF ordering_group_text IS NULL THEN $template$ || format(s.template, '', 'ORDER BY {order}') || $template$
 		[[partition_key: ELSE $template$
-			|| format(s.template, 'AND q.{ordering_group} = ANY (ARRAY[ ordering_group ])', '{key_order}')
+			|| format(s.template, CASE WHEN current_setting('server_version_num')::integer >= 170000 THEN k.in_array
+				ELSE format('[[!group: %s]] [[group: %s]]', k.in_array, k.in_range) END, '{key_order}')
 			|| $template$ ]]
 		END IF;
 		IF FOUND THEN
@@ -216,7 +222,7 @@ BEGIN
 		due := r.last_due;
 	END IF;
 END$template$
-FROM search AS s;
+FROM key AS k, search AS s;
 $$;
 
 /*

@@ -54,6 +54,14 @@ sub entries_read
 		FROM pg_index WHERE indrelid = '$queue'::regclass GROUP BY indrelid");
 }
 
+sub blocks_read
+{
+	my ($index) = @_;
+
+	sql('SELECT pg_stat_force_next_flush()');
+	return sql("SELECT pg_stat_get_blocks_fetched($index)");
+}
+
 # Check the result of a function, and that it reads fewer entries than the 1,000 ended tasks of one key.
 sub is_cheap
 {
@@ -70,7 +78,7 @@ my %keyed = (keyed => '', coalescing => 'coalescing => true');
 %keyed = (%keyed, fair => 'fair => true', overlapping => 'workers_per_key => 2') if long_run();
 my @keyed = sort keys %keyed;
 my @handled = qw(handled row_lock advisory_lock watched);
-my @floored = (qw(keyless backlog grouped morgue stamped), @keyed, @handled);
+my @floored = (qw(keyless backlog grouped grouped_keys morgue stamped), @keyed, @handled);
 
 sql(q{CREATE FUNCTION handler(payload jsonb) RETURNS void LANGUAGE sql AS ''});
 make_queue($_) for qw(keyless backlog stamped secured);
@@ -94,10 +102,11 @@ SQL
 make_queue('grouped', queue => 'groups => true', subscription => q{dead_letter => 'morgue', max_attempts => 5});
 sql(q{SELECT ruststream.subscribe('morgue', 'grouped', NULL)});
 add_ended('grouped', 'morgue');
+make_queue('grouped_keys', queue => 'groups => true, partition_key => true');
 sql('ALTER TABLE stamped ALTER retry_after SET DEFAULT now(); ALTER TABLE secured ENABLE ROW LEVEL SECURITY');
 
 due('backlog');
-claim($_) for qw(keyless stamped secured grouped morgue), @keyed;
+claim($_) for qw(keyless stamped secured grouped grouped_keys morgue), @keyed;
 sql("CALL ruststream.work('0', '$_')") for @handled;
 is( sql('SELECT name FROM floors WHERE (memo).scope IS NOT NULL ORDER BY name'),
 	join("\n", sort @floored),
@@ -115,6 +124,14 @@ for my $queue ('keyless', @keyed)
 	is_cheap($queue, \&due, "{$queue}", 'wait finds a new task');
 	is_cheap($queue, \&deliver, $id, 'a worker delivers it');
 }
+# Here the key is not the first column of its index, as in Python's table.
+my $key_index = sql(
+	q{SELECT indexrelid FROM pg_index
+	WHERE indrelid = 'grouped_keys'::regclass AND pg_get_indexdef(indexrelid) ~ 'group_name, partition_key, priority'});
+my $with_key = publish('grouped_keys', q{'grouped_keys'}, q{partition_key => 'new'});
+$before = blocks_read($key_index);
+is(deliver('grouped_keys'), $with_key, 'a worker delivers the task of a new key in a group');
+cmp_ok(blocks_read($key_index) - $before, '<', 30, '.. and reads no index pages of the other keys');
 for my $queue (@handled)
 {
 	my $id = publish($queue, $queue =~ /lock/ ? q{partition_key => 'a'} : ());
