@@ -5,6 +5,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(run must start finish appears);
 use File::Temp qw(tempdir);
+use IPC::Open2;
 use MysqlTest;
 use Test::More;
 
@@ -202,6 +203,26 @@ for my $form (sort keys %FORM)
 	ok(wait_for($LEFT, '02'), 'a worker makes a new connection when the old one has gone silent');
 	stop_worker($worker);
 	kill 'KILL', $forwarder;
+	unlink $socket, "$socket-silent";
+}
+
+# The same during a callback that then fails.
+{
+	my ($socket, $forwarder) = $server->forward;
+	new_queue('lease');
+	must('subscribe', $url, qw(s jobs --batch-size 2 --transactional off --on-error discard --lease 3s));
+	sql("INSERT INTO jobs (payload) VALUES ('wait'), ('whole_once')");
+	my $pid = IPC::Open2::open2(
+		my $from, my $to,
+		ClientTest::program('batch_call'),
+		"mysql://root\@/app?socket=$socket&connect_timeout=2", 's');
+	1 until (readline($from) // die "batch_call has ended\n") eq "waiting\n";
+	kill 'USR1', $forwarder;
+	close $to;
+	appears("$socket-silent");
+	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), 'a failed callback does not wait for a silent connection');
+	kill 'KILL', $pid, $forwarder;
+	waitpid $pid, 0;
 }
 
 # Child processes must not inherit the client's authenticated connections.  Return the number of open sockets, and how

@@ -225,8 +225,8 @@ END
 }
 
 # Return a socket whose connections are forwarded to the server, and the forwarding process.  At the first
-# START TRANSACTION after SIGUSR1, the process stops forwarding on existing connections and creates the file SOCKET-silent.
-# It waits for that statement because the client has no timeout inside a transaction.
+# START TRANSACTION or DO 0 after SIGUSR1, the process stops forwarding on existing connections and creates the file
+# SOCKET-silent.  It waits for such a statement because the client has no timeout inside a transaction.
 sub forward
 {
 	my ($self) = @_;
@@ -252,7 +252,7 @@ sub forward
 				}
 				elsif ($other{$from} && sysread $from, my $bytes, 65536)
 				{
-					if ($is_signalled && $bytes =~ /START TRANSACTION/)
+					if ($is_signalled && $bytes =~ /START TRANSACTION|DO 0/)
 					{
 						$is_signalled = 0;
 						$open = IO::Select->new($listening);

@@ -100,6 +100,7 @@ extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
 extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
+extern void rs_mysql_refresh_status(rs_session *base);
 extern bool rs_mysql_check_prepares(rs_session *base, const char *text);
 extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text,
 							 const rs_value *values, int count, rs_rows *rows);
@@ -119,7 +120,6 @@ extern bool rs_mysql_commit_and_chain(rs_session *base);
 extern bool rs_mysql_rollback(rs_session *base);
 extern bool rs_mysql_savepoint(rs_session *base);
 extern bool rs_mysql_rollback_to(rs_session *base);
-extern void rs_mysql_refresh_status(rs_session *base);
 extern const char *rs_mysql_left_open(rs_session *base);
 extern bool rs_mysql_check_writes(rs_session *base);
 extern bool rs_mysql_has_ended_transaction(rs_session *base, bool had_transient_failure);

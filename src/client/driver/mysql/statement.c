@@ -105,6 +105,21 @@ rs_mysql_refuse_end(rs_session *base, const char *what)
 					"the handler %s its delivery's transaction", what);
 }
 
+/*
+ * Get current status flags.  An error carries none, although a procedure may have begun a
+ * transaction before it failed.  Keep the session's error, unless the connection is lost.
+ */
+void
+rs_mysql_refresh_status(rs_session *base)
+{
+	rs_error error = *base->error;
+
+	if (rs_mysql_of(base)->is_lost)
+		return;
+	if (!rs_mysql_run_promptly(base, "DO 0") && !rs_mysql_of(base)->is_lost)
+		*base->error = error;
+}
+
 bool
 rs_mysql_check_failure(rs_session *base)
 {

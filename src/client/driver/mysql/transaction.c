@@ -125,17 +125,6 @@ rs_mysql_note_kept_writes(rs_session *base)
 	*base->error = error;
 }
 
-/*
- * Get current status flags.  An error carries none, although a procedure may have begun a
- * transaction before it failed.  If this statement fails, the next one reports that.
- */
-void
-rs_mysql_refresh_status(rs_session *base)
-{
-	if (!rs_mysql_of(base)->is_lost)
-		(void) mysql_query(base->native, "DO 0");
-}
-
 const char *
 rs_mysql_left_open(rs_session *base)
 {
