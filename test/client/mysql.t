@@ -365,6 +365,21 @@ must('subscribe', $url, qw(s jobs --on-error discard --transactional off));
 system(program('mysql_call'), $url, 's', 'CALL half()');
 is(left(), '00', "a callback's procedure that fails in its own transaction is undone");
 
+my $insert = 'INSERT INTO effect (id) VALUES (1)';
+sql(q{INSERT INTO jobs (payload) VALUES ('x')});
+system(program('mysql_call'), $url, 's', "SET wait_timeout = 1; BEGIN; $insert;WAIT", $insert);
+is(left(), '01', 'a callback that loses its connection in its own transaction is called again');
+
+new_queue('lease');
+sql(q{INSERT INTO jobs (payload) VALUES ('x')});
+must('subscribe', $url, qw(s jobs));
+is(system(program('mysql_call'), $url, 's', ('SELECT 1; DO 0') x 12, $insert),
+	0, 'a callback that leaves a result unread does not block its worker');
+like(
+	sql('SELECT message FROM ruststream_failure'),
+	qr/out of sync/,
+	'.. and after many tries, its failure names the cause');
+
 {
 	local $ENV{LOCPATH} = tempdir(CLEANUP => 1);
 	system(qw(localedef -i de_DE -f ISO-8859-1), "$ENV{LOCPATH}/de_DE") == 0 or die "localedef has failed\n";

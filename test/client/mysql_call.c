@@ -3,20 +3,23 @@
  * mysql_call.c
  *	  A worker whose callback uses the connection to MySQL or MariaDB.  mysql.t runs it.
  *
- *	  mysql_call URL SUBSCRIPTION [STATEMENT ..]
+ *	  mysql_call URL SUBSCRIPTION [STATEMENTS ..]
  *
- * It drains the queue.  Each call of the callback executes the next statement, and fails if the
- * statement fails.  Without statements, the subscription's own handler runs.  Like many
- * applications, it uses the locale of its environment.
+ * It drains the queue.  Each call of the callback executes the next argument, whose statements are
+ * separated by semicolons, and fails if one of them fails.  It reads no results.  The word WAIT
+ * waits until the server has closed the connection, and fails.  Without statements, the
+ * subscription's own handler runs.  Like many applications, it uses the locale of its environment.
  *
  *-------------------------------------------------------------------------
  */
 #include <locale.h>
 #include <mysql.h>
+#include <poll.h>
+#include <string.h>
 
 #include "client/ruststream.h"
 
-static char **next_statement;
+static char **next_argument;
 
 static ruststream_outcome
 handle(ruststream_delivery *delivery, void *arg)
@@ -24,8 +27,18 @@ handle(ruststream_delivery *delivery, void *arg)
 	MYSQL *connection = ruststream_connection(delivery->handle);
 
 	(void) arg;
-	if (*next_statement == NULL || mysql_query(connection, *next_statement++) != 0)
+	if (*next_argument == NULL)
 		return RUSTSTREAM_FAIL;
+	for (char *text = strtok(*next_argument++, ";"); text != NULL; text = strtok(NULL, ";"))
+	{
+		if (strcmp(text, "WAIT") == 0)
+		{
+			(void) poll(&(struct pollfd){.fd = (int) mysql_get_socket(connection)}, 1, -1);
+			return RUSTSTREAM_FAIL;
+		}
+		if (mysql_query(connection, text) != 0)
+			return RUSTSTREAM_FAIL;
+	}
 	return RUSTSTREAM_ACK;
 }
 
@@ -38,7 +51,7 @@ main(int argc, char **argv)
 
 	if (argc < 3 || setlocale(LC_NUMERIC, "") == NULL)
 		return 2;
-	next_statement = argv + 3;
+	next_argument = argv + 3;
 	code = ruststream_open(argv[1], &db);
 	if (code == RUSTSTREAM_OK)
 		code = ruststream_worker_open(db, argv[2], argc > 3 ? handle : NULL, NULL, &worker);

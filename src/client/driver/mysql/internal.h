@@ -54,6 +54,7 @@ typedef struct rs_mysql_session
 	bool needs_set_up; /* before the next transaction, because our settings are not restored */
 	char *group_lock;  /* the named lock of a partition key, held until the transaction ends */
 	int fifo_misses;   /* consecutive claims of a FIFO group that found one of its rows locked */
+	rs_error loss;     /* if is_lost, the error that has shown it */
 
 	/* Since the session was opened or reset. */
 	bool is_used;        /* an SQL handler has run */
@@ -96,6 +97,7 @@ extern bool rs_mysql_reset(rs_session *base);
 extern bool rs_mysql_refuses_call(unsigned code);
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
 extern bool rs_mysql_check_failure(rs_session *base);
+extern bool rs_mysql_fail_as_lost(rs_session *base);
 extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
 extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);

@@ -10,6 +10,7 @@
 #include <errmsg.h>
 #include <errno.h>
 #include <poll.h>
+#include <sys/socket.h>
 
 /* Errors of MySQL that the headers of MariaDB do not name. */
 #define MYSQL_SESSION_KILLED 3169
@@ -61,6 +62,24 @@ hint_of(unsigned code)
 	return NULL;
 }
 
+/*
+ * Give up the connection because of the session's error, which later statements report again.
+ * Stop reading, because libmariadb may otherwise wait for a result while it closes a statement.
+ */
+bool
+rs_mysql_fail_as_lost(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	if (!session->is_lost)
+	{
+		session->is_lost = true;
+		session->loss = *base->error;
+		(void) shutdown((int) mysql_get_socket(session->db), SHUT_RD);
+	}
+	return rs_fail_as(base, RS_LOST);
+}
+
 /* Report the last error of a statement, or, if it is NULL or has none, that of the connection. */
 bool
 rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
@@ -82,7 +101,6 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 	kind = kind_of(code);
 	if (session->is_lost || kind == RS_LOST)
 	{
-		session->is_lost = true;
 		kind = RS_LOST;
 		ours = RUSTSTREAM_UNAVAILABLE;
 	}
@@ -94,6 +112,8 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 		rs_raise(base, ours, state, hint_of(code), "%.900s", message);
 	else
 		rs_raise(base, ours, state, hint_of(code), "%.900s (error %u)", message, code);
+	if (kind == RS_LOST)
+		return rs_mysql_fail_as_lost(base);
 	return rs_fail_as(base, kind);
 }
 
@@ -107,17 +127,21 @@ rs_mysql_refuse_end(rs_session *base, const char *what)
 
 /*
  * Get current status flags.  An error carries none, although a procedure may have begun a
- * transaction before it failed.  Keep the session's error, unless the connection is lost.
+ * transaction before it failed.  Keep the session's error.
+ *
+ * If the connection is lost, keep the last flags, too.  libmariadb clears them, but we must know
+ * that a handler's transaction was open, because its writes are gone.
  */
 void
 rs_mysql_refresh_status(rs_session *base)
 {
+	MYSQL *db = base->native;
+	unsigned flags = db->server_status;
 	rs_error error = *base->error;
 
-	if (rs_mysql_of(base)->is_lost)
-		return;
-	if (!rs_mysql_run_promptly(base, "DO 0") && !rs_mysql_of(base)->is_lost)
-		*base->error = error;
+	if (!rs_mysql_run_promptly(base, "DO 0"))
+		db->server_status = flags;
+	*base->error = error;
 }
 
 bool
@@ -130,7 +154,7 @@ rs_mysql_check_failure(rs_session *base)
 	return true;
 }
 
-/* Reset the error number before a statement.  If the session is lost, fail with its last error. */
+/* Reset the error number before a statement.  If the session is lost, fail with the cause. */
 static bool
 check_usable(rs_session *base)
 {
@@ -138,7 +162,7 @@ check_usable(rs_session *base)
 	if (!rs_mysql_of(base)->is_lost)
 		return true;
 	if (base->error->code != RUSTSTREAM_UNAVAILABLE)
-		rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the connection was lost");
+		rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "%s", rs_mysql_of(base)->loss.message);
 	return rs_fail_as(base, RS_LOST);
 }
 
@@ -221,10 +245,9 @@ rs_mysql_run_promptly(rs_session *base, const char *text)
 	while (ready == -1 && errno == EINTR);
 	if (ready != 0)
 		return mysql_read_query_result(base->native) == 0 || rs_mysql_fail(base, NULL);
-	rs_mysql_of(base)->is_lost = true;
 	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the server has not answered for %u s",
 			 seconds);
-	return rs_fail_as(base, RS_LOST);
+	return rs_mysql_fail_as_lost(base);
 }
 
 /* ---------------------------------------------------- prepared statements */

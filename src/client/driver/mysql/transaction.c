@@ -150,12 +150,11 @@ rs_mysql_rollback(rs_session *base)
 		rs_mysql_note_kept_writes(base);
 	if (done && !has_status(base, SERVER_STATUS_AUTOCOMMIT))
 		done = rs_mysql_run(base, AUTOCOMMIT_ON);
-	session->is_lost |= !done;
+	if (!done)
+		(void) rs_mysql_fail_as_lost(base);
 	session->may_be_open = false;
 	rs_mysql_release_group_lock(base);
-	if (done)
-		return true;
-	return rs_fail_as(base, RS_LOST);
+	return done;
 }
 
 /* Run a statement that needs the savepoint, which is gone if the transaction has ended. */
