@@ -63,6 +63,8 @@ typedef struct rs_mysql_session
 
 #define rs_mysql_of(base) ((rs_mysql_session *) (base))
 
+#define RS_MYSQL_AUTOCOMMIT_ON "SET SESSION autocommit = 1"
+
 #define RS_MYSQL_ARGUMENTS_HINT                                                                    \
 	"Make the handler's CALL fit the procedure, and subscribe again. Arguments go by position."
 

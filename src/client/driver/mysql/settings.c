@@ -85,7 +85,7 @@ remember(rs_mysql_session *session, const rs_value *first)
 static bool
 use_autocommit(rs_session *base)
 {
-	return rs_mysql_run(base, "SET SESSION autocommit = 1");
+	return rs_mysql_run(base, RS_MYSQL_AUTOCOMMIT_ON);
 }
 
 /*

@@ -12,7 +12,6 @@
  */
 #include "client/driver/mysql/internal.h"
 
-#define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
 #define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
 #define ROLLBACK_TO "ROLLBACK TO SAVEPOINT ruststream_claim"
 
@@ -60,7 +59,7 @@ bool
 rs_mysql_commit(rs_session *base)
 {
 	/* Turning autocommit on commits the transaction. */
-	const char *text = AUTOCOMMIT_ON;
+	const char *text = RS_MYSQL_AUTOCOMMIT_ON;
 
 	if (has_status(base, SERVER_STATUS_AUTOCOMMIT))
 	{
@@ -149,7 +148,7 @@ rs_mysql_rollback(rs_session *base)
 	if (done && mysql_warning_count(session->db) > 0)
 		rs_mysql_note_kept_writes(base);
 	if (done && !has_status(base, SERVER_STATUS_AUTOCOMMIT))
-		done = rs_mysql_run(base, AUTOCOMMIT_ON);
+		done = rs_mysql_run(base, RS_MYSQL_AUTOCOMMIT_ON);
 	if (!done)
 		(void) rs_mysql_fail_as_lost(base);
 	session->may_be_open = false;
