@@ -370,6 +370,10 @@ sql(q{INSERT INTO jobs (payload) VALUES ('x')});
 system(program('mysql_call'), $url, 's', "SET wait_timeout = 1; BEGIN; $insert;WAIT", $insert);
 is(left(), '01', 'a callback that loses its connection in its own transaction is called again');
 
+sql(q{DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('x')});
+system(program('mysql_call'), $url, 's', "BEGIN; $insert; SELECT 1;CANCEL; COMMIT", $insert);
+isnt(left(), '02', '.. and cannot commit on a connection that the library has given up');
+
 new_queue('lease');
 sql(q{INSERT INTO jobs (payload) VALUES ('x')});
 must('subscribe', $url, qw(s jobs));

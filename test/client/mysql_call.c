@@ -6,9 +6,12 @@
  *	  mysql_call URL SUBSCRIPTION [STATEMENTS ..]
  *
  * It drains the queue.  Each call of the callback executes the next argument, whose statements are
- * separated by semicolons, and fails if one of them fails.  It reads no results.  The word WAIT
- * waits until the server has closed the connection, and fails.  Without statements, the
- * subscription's own handler runs.  Like many applications, it uses the locale of its environment.
+ * separated by semicolons, and fails if one of them fails.  It reads no results.  Without
+ * statements, the subscription's own handler runs.  Like many applications, it uses the locale of
+ * its environment.  Two words can take the place of a statement:
+ *
+ *	  WAIT      wait until the server has closed the connection, and fail
+ *	  CANCEL    call the library, and only then read the last statement's result
  *
  *-------------------------------------------------------------------------
  */
@@ -36,7 +39,12 @@ handle(ruststream_delivery *delivery, void *arg)
 			(void) poll(&(struct pollfd){.fd = (int) mysql_get_socket(connection)}, 1, -1);
 			return RUSTSTREAM_FAIL;
 		}
-		if (mysql_query(connection, text) != 0)
+		if (strcmp(text, "CANCEL") == 0)
+		{
+			(void) ruststream_cancel(delivery->handle, "jobs", "0", NULL, &(bool){false});
+			mysql_free_result(mysql_store_result(connection));
+		}
+		else if (mysql_query(connection, text) != 0)
 			return RUSTSTREAM_FAIL;
 	}
 	return RUSTSTREAM_ACK;

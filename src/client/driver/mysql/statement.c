@@ -64,7 +64,8 @@ hint_of(unsigned code)
 
 /*
  * Give up the connection because of the session's error, which later statements report again.
- * Stop reading, because libmariadb may otherwise wait for a result while it closes a statement.
+ * Shut its socket down.  Otherwise libmariadb may wait for a result while it closes a statement,
+ * and a callback could still commit a transaction that we take for rolled back.
  */
 bool
 rs_mysql_fail_as_lost(rs_session *base)
@@ -75,7 +76,7 @@ rs_mysql_fail_as_lost(rs_session *base)
 	{
 		session->is_lost = true;
 		session->loss = *base->error;
-		(void) shutdown((int) mysql_get_socket(session->db), SHUT_RD);
+		(void) shutdown((int) mysql_get_socket(session->db), SHUT_RDWR);
 	}
 	return rs_fail_as(base, RS_LOST);
 }
