@@ -358,7 +358,8 @@ on_server(
 		'CREATE PROCEDURE',
 		'DROP PROCEDURE IF EXISTS made; CREATE PROCEDURE made () SET @word = :payload; CALL made(); '
 		  . record(
-			q{(SELECT CONCAT(@word, SQL_MODE) FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA = 'app' AND ROUTINE_NAME = 'made')}
+			'@word',
+			q{(SELECT CONVERT(SQL_MODE USING utf8mb4) FROM information_schema.ROUTINES WHERE ROUTINE_SCHEMA = 'app' AND ROUTINE_NAME = 'made')}
 		  ),
 		off => 1
 	],
