@@ -117,7 +117,6 @@ connect_session(rs_session *base, const rs_url *url, bool is_brief)
 	" @@sql_safe_updates, ', foreign_key_checks = ', @@foreign_key_checks, ', " timeout            \
 	" = ', @@" timeout ", ', time_zone = ', QUOTE(@@time_zone))"
 
-/* MariaDB before 11.1 lacks MySQL's names of some variables. */
 static const rs_mysql_product mysql = {
 	.name = "MySQL",
 	.oldest_version = 80001,
@@ -128,11 +127,30 @@ static const rs_mysql_product mysql = {
 
 static const rs_mysql_product mariadb = {
 	.name = "MariaDB",
+	.oldest_version = 110102,
+	.transaction_prefix = "transaction",
+	.limits = LIMITS("max_statement_time"),
+	.begin_writing = "SET SESSION autocommit = 0, transaction_read_only = 0",
+};
+
+/* Only these versions get the old names.  Later ones warn about them, which a handler would see. */
+static const rs_mysql_product old_mariadb = {
+	.name = "MariaDB",
 	.oldest_version = 100600,
 	.transaction_prefix = "tx",
 	.limits = LIMITS("max_statement_time"),
 	.begin_writing = "SET SESSION autocommit = 0, tx_read_only = 0",
 };
+
+static const rs_mysql_product *
+product_of(const rs_mysql_session *session)
+{
+	if (!session->is_mariadb)
+		return &mysql;
+	if (mysql_get_server_version(session->db) < mariadb.oldest_version)
+		return &old_mariadb;
+	return &mariadb;
+}
 
 bool
 rs_mysql_open(rs_session *base, bool is_brief)
@@ -147,7 +165,7 @@ rs_mysql_open(rs_session *base, bool is_brief)
 		return false;
 	session->thread_id = mysql_thread_id(session->db);
 	session->is_mariadb = mariadb_connection(session->db) != 0;
-	session->product = session->is_mariadb ? &mariadb : &mysql;
+	session->product = product_of(session);
 	if (mysql_get_server_version(session->db) < session->product->oldest_version)
 		return rs_refuse(base, "Use MariaDB 10.6 or later, or MySQL 8.0.1 or later.",
 						 "the server is %s %.60s, which cannot skip locked rows",

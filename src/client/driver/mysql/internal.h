@@ -17,7 +17,7 @@
 typedef struct rs_mysql_product
 {
 	const char *name;
-	unsigned long oldest_version;   /* the first with SKIP LOCKED */
+	unsigned long oldest_version;   /* the first with SKIP LOCKED and with these variables */
 	const char *transaction_prefix; /* of the variables for the isolation level and READ ONLY */
 	const char *limits; /* an expression for the part of a SET that restores limits and time zone */
 	const char *begin_writing; /* turns off autocommit and READ ONLY */
