@@ -116,7 +116,7 @@ on_each_engine
 
 	# Let a minute pass.
 	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
-	like($status->('hook'), qr/^failing: .*resume.*503/, 'all answers are 503 or 429');
+	like($status->('hook'), qr/^failing: .*resume.*(?:503|429)/, 'all answers are 503 or 429');
 	like($status->('nightly'), qr/^failing: .*no sales/, 'a rare run has died');
 	unlike(must('status', $url, 'nightly'), qr/no sales.*no sales/s, 'the text has the error only once');
 	is($status->('poison'), 'running', 'one task that always fails is no outage');
