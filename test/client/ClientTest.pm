@@ -8,6 +8,7 @@ use Exporter 'import';
 use File::Basename qw(dirname);
 use File::Temp qw(tempdir);
 use IO::Handle;
+use List::Util qw(min);
 use POSIX qw(WNOHANG);
 use Time::HiRes qw(sleep time);
 
@@ -133,10 +134,11 @@ sub eventually(&)
 	my ($condition) = @_;
 	my $until = deadline();
 
-	until ($condition->())
+	# The pauses grow, because a condition often starts a program.
+	for (my $pause = 0.02; !$condition->(); $pause = min(0.1, 1.25 * $pause))
 	{
 		confess 'the wait has timed out' if time() > $until;
-		sleep 0.02;
+		sleep $pause;
 	}
 	return 1;
 }

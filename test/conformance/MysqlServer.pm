@@ -16,6 +16,7 @@ use File::Temp qw(tempdir);
 use IO::Select;
 use IO::Socket::INET;
 use IO::Socket::UNIX;
+use List::Util qw(min);
 use Time::HiRes qw(sleep time);
 
 use Session;
@@ -325,11 +326,11 @@ sub wait_for
 	my ($self, $text, $wanted) = @_;
 	my $until = time() + 60;
 
-	while ((my $found = $self->sql($text)) ne $wanted)
+	for (my $pause = 0.02; (my $found = $self->sql($text)) ne $wanted; $pause = min(0.1, 1.25 * $pause))
 	{
 		die "waited for \"$wanted\" but found \"$found\": $text\n" if time() > $until;
 		# InnoDB refreshes its list of transactions only after 0.1 s without a reader.
-		sleep($text =~ /innodb_trx/i ? 0.11 : 0.02);
+		sleep($text =~ /innodb_trx/i ? 0.11 : $pause);
 	}
 	return 1;
 }
