@@ -1,8 +1,11 @@
 """Fixtures for python.pl: a database of each edition on the server in PGHOST."""
 
 import asyncio
+import multiprocessing
 import os
+import runpy
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -28,6 +31,21 @@ SESSION_STATE = """
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: only the long run has this test")
+
+
+def apply_app(directory, url):
+    """Run the command "apply app" in a fork, which has imported the libraries already."""
+
+    def run():
+        os.chdir(directory)
+        sys.path.insert(0, str(directory))
+        sys.argv[1:] = "apply", "app", "--database", url
+        runpy.run_module("pg_ruststream", run_name="__main__")
+
+    process = multiprocessing.get_context("fork").Process(target=run)
+    process.start()
+    process.join()
+    assert process.exitcode == 0
 
 
 @pytest.fixture(scope="session", params=["extension", "plain"])

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import psutil
 import psycopg
 import pytest
-from conftest import PATIENCE
+from conftest import PATIENCE, apply_app
 
 import pg_ruststream
 
@@ -76,7 +76,7 @@ class Application:
 
     def define(self, code):
         (self.directory / "app.py").write_text(PRELUDE + textwrap.dedent(code))
-        assert self.command("apply").wait() == 0
+        apply_app(self.directory, self.url)
 
     def work(self, *options):
         return self.command("work", *options)

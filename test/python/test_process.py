@@ -16,7 +16,7 @@ from urllib.parse import urljoin
 
 import psycopg
 import pytest
-from conftest import PATIENCE, SESSION_STATE
+from conftest import PATIENCE, SESSION_STATE, apply_app
 
 import pg_ruststream
 
@@ -66,8 +66,8 @@ def python(db, url, tmp_path):
 
 
 @pytest.fixture
-def worker(python):
-    assert python("-m", "pg_ruststream", "apply", "app").wait() == 0
+def worker(python, url, tmp_path):
+    apply_app(tmp_path, url)
     return lambda *more, **options: python(
         "-m", "pg_ruststream", "work", "app", *more, **options
     )
@@ -133,7 +133,7 @@ def test_late_commits_and_kills_leave_no_debounced_key_stale(
     db.execute(
         "CREATE TABLE copy AS SELECT key, 0 AS version FROM generate_series(0, 199) key"
     )
-    assert python("-m", "pg_ruststream", "apply", "app").wait() == 0
+    apply_app(tmp_path, url)
     copy = pg_ruststream.task(name="app.copy", debounce=window)(lambda key: None)
 
     def start():
