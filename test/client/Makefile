@@ -9,7 +9,7 @@ engines := $(shell $(MAKE) -s -C $(client) drivers)
 packages := jansson libcurl libcrypto $(patsubst sqlite,sqlite3,$(patsubst mysql,libmariadb,$(filter-out postgres,$(engines))))
 COMPILE := $(CC) -std=c11 -D_GNU_SOURCE -Wall -Wextra -pedantic -g -pthread -I../../src $(shell $(PKG_CONFIG) --cflags $(packages)) $(FLAGS)
 LIBRARIES := $(shell $(PKG_CONFIG) --libs $(packages))
-sources = $(filter-out $(if $(filter mysql,$(engines)),,mysql_%),$(wildcard *.c))
+sources = $(filter-out prefault.c $(if $(filter mysql,$(engines)),,mysql_%),$(wildcard *.c))
 
 all: $(sources:%.c=$(BUILD)/%)
 
