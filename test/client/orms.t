@@ -16,9 +16,6 @@ system(qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --no-compile --
 	"$top/packages", 'django>=5.2,<7', 'sqlalchemy>=2,<3', 'alembic>=1.13,<2') == 0
   or die "pip has failed\n";
 $ENV{PYTHONPATH} = "$top/packages:.";
-# Compile each module only once, but not into the source tree.
-$ENV{PYTHONPYCACHEPREFIX} = "$top/bytecode";
-delete $ENV{PYTHONDONTWRITEBYTECODE};
 
 sub sql { return Sqlite::sql("$place/app.db", $_[0]); }
 sub command { return "cd '$place' && /usr/bin/python3 '$FindBin::Bin/orm_$orm.py' $_[0]"; }

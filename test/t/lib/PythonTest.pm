@@ -17,6 +17,20 @@ our @EXPORT = qw(adapt_to_plain django_requirements python_with run_pytest);
 # Django 6 needs Python 3.12.  An older Python gets Django 5.2, whose tasks are in a separate package.
 sub django_requirements { return ('django>=5.2,<7', 'django-tasks>=0.12,<0.13; python_version < "3.12"'); }
 
+# Install the requirements that a file does not list yet, and add them to it.  pip would take seconds to do nothing.
+sub install_once
+{
+	my ($python, $list, @requirements) = @_;
+	my %is_installed = map { $_ => 1 } -e $list ? split /\n/, slurp_file($list) : ();
+	my @missing = grep { !$is_installed{$_} } @requirements or return;
+
+	system_or_bail($python,
+		qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check),
+		@missing);
+	append_to_file($list, join '', map { "$_\n" } @missing);
+	return;
+}
+
 # Return the path of a Python that has ruststream, psycopg and these further requirements of pip.
 # It also sees Debian's packages, such as pip and pytest, because installing them again takes seconds.
 # "test/matrix python" names another Python, which has these packages too, in RUSTSTREAM_PYTHON.
@@ -34,13 +48,7 @@ sub python_with
 			qw(-m venv --without-pip --system-site-packages), $directory);
 		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
 	}
-	system_or_bail($python,
-		qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check),
-		@requirements)
-	  if @requirements;
-	# Compile each module only once, but not into the source tree.
-	$ENV{PYTHONPYCACHEPREFIX} = "$directory/bytecode";
-	delete $ENV{PYTHONDONTWRITEBYTECODE};
+	install_once($python, "$directory/installed.txt", @requirements);
 	# Python would import the extension's ruststream.so from the source tree.
 	chdir $directory or die $!;
 	return $python;
