@@ -1,6 +1,7 @@
 """Fixtures for python.pl: a database of each edition on the server in PGHOST."""
 
 import asyncio
+import inspect
 import multiprocessing
 import os
 import runpy
@@ -9,6 +10,8 @@ import sys
 import tempfile
 import threading
 import time
+import zlib
+from collections import defaultdict
 from pathlib import Path
 
 import psycopg
@@ -31,6 +34,25 @@ SESSION_STATE = """
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: only the long run has this test")
+    config.addinivalue_line("markers", "other_edition: only the release run has it")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Choose one edition for each long case, by its name, and mark the other.
+
+    A test that takes the argument `edition` depends on it, so it keeps both.
+    """
+    cases = defaultdict(dict)
+    for item in items:
+        edition = hasattr(item, "callspec") and item.callspec.params.get("edition")
+        depends = "edition" in inspect.signature(item.function).parameters
+        if edition and item.get_closest_marker("long") and not depends:
+            cases[item.path, item.name.replace(edition, "")][edition] = item
+    for (_, name), editions in cases.items():
+        if len(editions) == 2:
+            other = "plain" if zlib.crc32(name.encode()) % 2 else "extension"
+            editions[other].add_marker("other_edition")
 
 
 def apply_app(directory, url):

@@ -54,13 +54,15 @@ sub python_with
 	return $python;
 }
 
-# Return pytest's options that choose the tests.  The long run has all tests that the main run does not have.
+# Return the markers that choose the tests.  The long run has all tests that the main run does not have, except for
+# those of python_editions.pl.
 sub selection
 {
-	return ('-m', 'not long') unless long_run();
+	return 'other_edition' if $FindBin::Script eq 'python_editions.pl';
+	return 'not long' unless long_run();
 
 	my ($main_tests) = run_command([ source_dir() . '/test/select', 'main' ]);
-	return $main_tests =~ /^tap \Q$FindBin::Script\E$/m ? ('-m', 'long') : ();
+	return $main_tests =~ /^tap \Q$FindBin::Script\E$/m ? 'long and not other_edition' : 'not other_edition';
 }
 
 # Run files of test/python on a new server, and report each of their tests.
@@ -78,8 +80,7 @@ sub run_pytest
 	# Another file installs pytest-django, which has fixtures with the names of ours.
 	local $ENV{PYTEST_DISABLE_PLUGIN_AUTOLOAD} = 1;
 
-	my @selection = selection();
-	my $passed = IPC::Run::run([ $python, qw(-m pytest -v --tb=short -p no:cacheprovider), @selection, @files ],
+	my $passed = IPC::Run::run([ $python, qw(-m pytest -v --tb=short -p no:cacheprovider -m), selection(), @files ],
 		'<', \undef, '>&', \my $output);
 
 	while ($output =~ /^\S*?(test_\w+\.py::\S+) ([A-Z]+)/mg)
