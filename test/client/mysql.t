@@ -394,7 +394,8 @@ like(
 		qw(p price --on-error discard --handler),
 		'UPDATE other SET n = 10 * LEAST(:payload, 9) WHERE id = 1');
 	local @ENV{qw(LC_ALL LC_NUMERIC)} = ('', 'de_DE');
-	local $ENV{ASAN_OPTIONS} = 'detect_leaks=0';    # The C library leaks its copy of LOCPATH.
+	# The C library leaks its copy of LOCPATH.
+	local $ENV{ASAN_OPTIONS} = ($ENV{ASAN_OPTIONS} // '') . ':detect_leaks=0';
 	is(system(program('mysql_call'), $url, 'p'), 0, 'a program whose locale has a decimal comma runs a handler');
 	is(sql('SELECT n FROM other WHERE id = 1'), 25, '.. which gets the right number');
 }

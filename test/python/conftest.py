@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import logging
 import multiprocessing
 import os
 import runpy
@@ -34,6 +35,7 @@ SESSION_STATE = """
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: only the long run has this test")
+    config.addinivalue_line("markers", "both_editions: of security or the one commit")
     config.addinivalue_line("markers", "other_edition: only the release run has it")
 
 
@@ -41,14 +43,17 @@ def pytest_configure(config):
 def pytest_collection_modifyitems(items):
     """Choose one edition for each long case, by its name, and mark the other.
 
-    A test that takes the argument `edition` depends on it, so it keeps both.
+    A test keeps both if it takes the argument `edition`, or has the mark both_editions.
     """
     cases = defaultdict(dict)
     for item in items:
         edition = hasattr(item, "callspec") and item.callspec.params.get("edition")
-        depends = "edition" in inspect.signature(item.function).parameters
-        if edition and item.get_closest_marker("long") and not depends:
-            cases[item.path, item.name.replace(edition, "")][edition] = item
+        marks = {mark.name for mark in item.iter_markers()}
+        if not edition or "long" not in marks or "both_editions" in marks:
+            continue
+        if "edition" not in inspect.signature(item.function).parameters:
+            name = item.originalname + item.callspec.id.replace(edition, "")
+            cases[item.path, name][edition] = item
     for (_, name), editions in cases.items():
         if len(editions) == 2:
             other = "plain" if zlib.crc32(name.encode()) % 2 else "extension"
@@ -56,10 +61,15 @@ def pytest_collection_modifyitems(items):
 
 
 def apply_app(directory, url):
-    """Run the command "apply app" in a fork, which has imported the libraries already."""
+    """Run the command "apply app" in a fork, which has imported the libraries already.
+
+    Its messages go to the file log in the directory.
+    """
 
     def run():
         os.chdir(directory)
+        sys.stderr = open("log", "a")
+        logging.root.handlers.clear()  # pytest's
         sys.path.insert(0, str(directory))
         sys.argv[1:] = "apply", "app", "--database", url
         runpy.run_module("pg_ruststream", run_name="__main__")

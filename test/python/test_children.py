@@ -461,6 +461,7 @@ def test_the_programs_of_a_crashed_task_end(app):
 
 
 @long
+@pytest.mark.both_editions
 def test_a_kill_in_a_commit_that_succeeds_is_no_failure(db, app):
     app.define(
         """

@@ -443,6 +443,7 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
     db.until(lambda: 2 in db.done())
 
 
+@pytest.mark.both_editions
 def test_a_subtask_cannot_write_in_the_transaction_of_the_next_task(db, work):
     is_lent = asyncio.Event()
     strays = []

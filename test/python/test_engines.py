@@ -50,6 +50,7 @@ def insert(db):
 
 
 @async_engines
+@pytest.mark.both_editions
 def test_a_session_commits_only_with_the_ack(db, stack, insert, work):
     work(stack.database())
     insert.enqueue(db.connection, 1)
@@ -98,6 +99,7 @@ def test_a_queue_with_row_locks(db, stack, work):
 
 
 @engines
+@pytest.mark.both_editions
 def test_a_refused_ack_undoes_the_writes(db, stack, work):
     steal = "UPDATE ruststream_tasks.task SET locked_until = now() + '1 h' WHERE id = 1"
     insert = stack.inserter(lambda: db.execute(steal))

@@ -84,6 +84,7 @@ def test_a_stale_save_changes_no_task(db):
     ]
 
 
+@pytest.mark.both_editions
 def test_column_privileges(db):
     with psycopg.connect(dbname="postgres", autocommit=True) as admin:
         if not admin.execute("SELECT to_regrole('publisher')").fetchone()[0]:

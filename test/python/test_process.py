@@ -310,6 +310,7 @@ def test_the_documentation(db, python, tmp_path):
     assert python("-m", "pytest", "-q", "test_shop.py").wait() == 0
 
 
+@pytest.mark.both_editions
 def test_the_first_task_has_one_commit(db, python, tmp_path):
     """The task's row and its invoice are written by the same transaction."""
     page = (Path(__file__).parents[2] / "docs/python/python.md").read_text()

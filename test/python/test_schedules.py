@@ -316,6 +316,7 @@ def test_refusals(db, report):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
 def test_other_roles_schedule_for_the_owner(db, url, report):
     with psycopg.connect(dbname=db.connection.info.dbname) as admin:
         admin.execute("CREATE ROLE web; GRANT USAGE ON SCHEMA ruststream_tasks TO web")

@@ -141,6 +141,7 @@ def test_sync_and_async_tasks_have_one_effect(db, work):
 
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["", ", form => 'lease'"], ids=["locks", "leases"])
+@pytest.mark.both_editions
 def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
     ways = ["COMMIT", "COMMIT; BEGIN", "ROLLBACK; BEGIN", "method", "nest", "SELECT"]
     db.execute(
@@ -173,6 +174,7 @@ def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
 def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, caplog):
     db.execute(
         "SELECT ruststream.create_queue('q');"
@@ -196,6 +198,7 @@ def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, capl
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
 def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
     db.execute(
         "SELECT ruststream.create_queue('q');"

@@ -1,4 +1,5 @@
 # The Python library, installed by pip, on both editions.  The tests are in test/python.
+# Most long cases run on one edition here, and on the other in python_editions.pl.
 #
 # Other files get the same virtual environment from PythonTest::python_with, with their further packages.
 use strict;
