@@ -106,7 +106,10 @@ on_each_engine
 	$add->('poison', 4);
 	$start_run->($_) for qw(nightly hung);
 	my $worker = start({}, 'work', $url);
-	answer($_) for 503, 429, 503;
+	# Parallel requests can fail in any order, and the status shows the last error.
+	answer(429);
+	eventually { $sql->(q{SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 'hook'}) };
+	answer(503) for 1, 2;
 	eventually
 	{
 		$counter->('hook', '`delayed`') == 3 && $counter->('poison', 'failed') > 3 && $counter->('nightly', 'failed')
@@ -116,7 +119,7 @@ on_each_engine
 
 	# Let a minute pass.
 	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
-	like($status->('hook'), qr/^failing: .*resume.*(?:503|429)/, 'all answers are 503 or 429');
+	like($status->('hook'), qr/^failing: .*resume.*503/, 'all answers are 503 or 429');
 	like($status->('nightly'), qr/^failing: .*no sales/, 'a rare run has died');
 	unlike(must('status', $url, 'nightly'), qr/no sales.*no sales/s, 'the text has the error only once');
 	is($status->('poison'), 'running', 'one task that always fails is no outage');
