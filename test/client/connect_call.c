@@ -31,7 +31,7 @@ static bool is_sqlite;
 static atomic_int calls;
 static int rollbacks;
 static atomic_bool refuses;
-static atomic_bool has_refused;
+static atomic_int refusals;
 static atomic_bool is_extension_reported;
 
 /* Execute a statement.  Return its first value, 0 if there is none, and -1 after an error. */
@@ -78,7 +78,7 @@ prepare(void *arg, void *connection)
 	(*(atomic_int *) arg)++;
 	if (refuses)
 	{
-		has_refused = true;
+		refusals++;
 		return false;
 	}
 	if (!is_sqlite)
@@ -119,14 +119,18 @@ outlast_extension(ruststream_delivery *delivery, void *arg)
 	return RUSTSTREAM_ACK;
 }
 
+/*
+ * The thread that extends leases records a failure only after it has closed the refused connection.
+ * So wait for its next try, which shows that it has recorded the first.
+ */
 static ruststream_outcome
 refuse_extension(ruststream_delivery *delivery, void *arg)
 {
 	(void) delivery;
 	(void) arg;
-	has_refused = false;
+	refusals = 0;
 	refuses = true;
-	AWAIT(has_refused);
+	AWAIT(refusals >= 2);
 	refuses = false;
 	return RUSTSTREAM_ACK;
 }
