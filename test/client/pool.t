@@ -136,13 +136,22 @@ cmp_ok(app(q{CALL ruststream_internal.serve('a', 7, NULL)}),
 
 if (!has_extension())
 {
+	fresh();
+	app(q{SELECT ruststream.subscribe('a', ruststream.create_queue('a', 'lease'), 'handle', workers => 1)});
+	publish('a', 0);
+	app(q{CALL ruststream_internal.serve('a', 7, NULL)});
 	$worker = work();
 	await_calls('due_handlers', 3);
 	$slices = calls('serve');
-	for my $n (2 .. 4)
+	for my $n (1 .. 3)
 	{
-		publish('a', 0);
-		eventually { app(completed('a')) == $n };
+		# A slow poll that has seen the task due would start a second time slice.  So hold the task, which its lease
+		# hides from later polls, until such a poll has ended.
+		publish('a', $n);
+		eventually { app($WAITING) eq $n };
+		await_calls('due_handlers', 1);
+		open_gate($n);
+		eventually { app(completed('a')) == $n + 1 };
 		await_calls('due_handlers', 2);
 	}
 	is(calls('serve') - $slices, 3, 'a lone task costs one time slice');
