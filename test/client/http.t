@@ -382,7 +382,8 @@ sub outage
 	my $worker = work(['own'], 1, qw(--timeout 1h));
 	my $request = receive();
 	ask('ALTER USER sender ACCOUNT LOCK');
-	ask("KILL $_") for split /,/, ask("SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'sender'");
+	# The list can include a closed session, which may have ended meanwhile.
+	eval { ask("KILL $_") } for split /,/, ask("SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'sender'");
 	$mysql->wait_for('SELECT COUNT(*) FROM jobs WHERE locked_until < UTC_TIMESTAMP()', 1);
 	ask('ALTER USER sender ACCOUNT UNLOCK');
 	is_not_repeated($worker, $request, 'a running request is not sent again after an outage');
