@@ -192,7 +192,7 @@ subtest mysql => sub {
 		disconnect => sub {
 			# A session may end before it is killed.
 			eval { ask("KILL $_") }
-			  for split /,/, ask(q{SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'rotating'});
+			  for split /\n/, ask(q{SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'rotating'});
 		}
 	};
 	ask("CREATE USER $_ IDENTIFIED BY 'secret0'; GRANT ALL ON app.* TO $_") for qw(rotating successor);
