@@ -346,10 +346,15 @@ SKIP:
 	new_queue('lease');
 	sql("CREATE PROCEDURE handle (IN id BIGINT, IN payload LONGTEXT) BEGIN INSERT INTO effect (id, payload) VALUES (id, payload); DO SLEEP(IF(payload = 'slow', 30, 0)); END//"
 		  =~ s/^/DELIMITER \/\/\n/r . "\nGRANT EXECUTE ON PROCEDURE app.handle TO works//");
-	must('subscribe', $url, 's', 'jobs', '--handler', 'CALL handle(:id, :payload)',
-		'--timeout', '500ms', '--retry-delay', '1h');
-	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'slow'), ('s', 'quick')");
-	($code, $out, $err) = run('work', 'mysql://works@/app?socket=' . $server->socket, '--drain');
+	# The quick task has no timeout, because a busy machine could exceed it.
+	$err = '';
+	for my $case (['quick'], [qw(slow --timeout 500ms)])
+	{
+		my ($payload, @options) = @$case;
+		must('subscribe', $url, qw(s jobs --retry-delay 1h --handler), 'CALL handle(:id, :payload)', @options);
+		sql("INSERT INTO jobs (group_name, payload) VALUES ('s', '$payload')");
+		$err .= (run('work', 'mysql://works@/app?socket=' . $server->socket, '--drain'))[2];
+	}
 	is(sql("$LEFT; SELECT payload FROM effect"), "11\nquick", 'the documented privileges suffice for a worker')
 	  or diag($err);
 	like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, '.. and to cancel a handler');
