@@ -28,11 +28,12 @@ END $$;
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 SQL
 
+# Wait for the supervisor too, because after a command it starts in parallel with the workers.
 sub workers_in
 {
 	my ($database, $count) = @_;
-	return "SELECT count(*) = $count FROM pg_stat_activity WHERE datname = '$database'"
-	  . " AND backend_type = 'ruststream worker' AND state = 'idle'";
+	my $idle = "FROM pg_stat_activity WHERE datname = '$database' AND state = 'idle' AND backend_type =";
+	return "SELECT count(*) = $count AND EXISTS (SELECT $idle 'ruststream supervisor') $idle 'ruststream worker'";
 }
 
 # All processes of ours, sorted by name.
