@@ -85,6 +85,9 @@ SQL
 	my $is_done = "NOT EXISTS (SELECT FROM q WHERE partition_key > 'large' AND processed_at IS NULL)";
 	$edition eq 'plain' ? $ask->(work_until($is_done)) : wait_until($node, "SELECT $is_done", 't', $database);
 	$ask->("SELECT ruststream.pause('q')");
+	# A delivery that has begun before the pause still writes to the log.
+	wait_until($node,
+		"SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = '$database' AND backend_type = 'ruststream worker'");
 	is($ask->("SELECT count(*) FROM log WHERE key = 'large' AND n < (SELECT max(n) FROM log WHERE key <> 'large')"),
 		9, "$edition, $form: a worker gives the large tenant one turn per round");
 
