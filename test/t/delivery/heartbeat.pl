@@ -152,10 +152,11 @@ wait_for_empty($node, 'jobs', 'the rows are acked');
 is($node->safe_psql('postgres', "SELECT string_agg(id::text, ' ' ORDER BY id) FROM done"),
 	'1 2 3', 'each row was acked once');
 is(join(' ', map { begun($_) } 1 .. 3), '1 1 2', 'a row that asked for a retry was delivered twice, the others once');
-is( $node->safe_psql(
-		'postgres', "SELECT lease_lost || ' ' || failed FROM ruststream.stat_subscription WHERE subscription = 'jobs'"),
-	'0 1',
-	'no lease was lost, and only the retry is a failure');
+# A worker counts the retry after its commit, and another worker may have acked the row by then.
+wait_for(
+	$node,
+	"SELECT lease_lost || ' ' || failed FROM ruststream.stat_subscription WHERE subscription = 'jobs'",
+	'no lease was lost, and only the retry is a failure', '0 1');
 is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE $heartbeat AND pid = $pid"),
 	'1', 'the same heartbeat has extended all leases');
 wait_for(
