@@ -179,6 +179,8 @@ is(failure(33), '08007', 'the delivery has failed, and its SQLSTATE says that th
 note_job(34, 'ack');
 wait_for_empty($node, 'app.jobs', 'the next task with an autonomous statement ends');
 is(notes(34), '34 alone, 34 own', 'its autonomous statement is committed');
+# The terminated process leaves its caller before it leaves pg_stat_activity.
+wait_until($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE pid = $helper");
 my $next = pids('autonomous');
 isnt($next, $helper, 'another process has executed it');
 
