@@ -281,6 +281,8 @@ sub test_dead_run
 	sql(q{CREATE FUNCTION nightly() RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'bad deployment'; END $$;
 		SELECT ruststream.schedule('nightly', '0 3 29 2 *', 'nightly', max_attempts => 1), ruststream.run_now('nightly')});
 	serve_until('nightly', sprintf $result, 'failed');
+	# A worker scores the run after its commit, and then counts it.  The clock must not jump before that.
+	serve_until('nightly', "SELECT failed > 0 FROM ruststream.stat_subscription WHERE subscription = 'nightly'");
 	pass_minutes(2);
 	shows('nightly', qr/^failing\|.*bad deployment/, 'one dead run is an outage');
 	sql("SELECT ruststream.resume('nightly')");
