@@ -12,7 +12,7 @@ use Test::More;
 my $node = new_node('deployments',
 	conf =>
 	  "autovacuum = off\nruststream.workers = off\nlog_statement = none\ndeadlock_timeout = 200ms\ntimezone = 'America/Lima'"
-);
+	  . "\nlog_lock_waits = on");
 $node->safe_psql('postgres',
 	'CREATE ROLE app LOGIN; CREATE DATABASE plain OWNER app; GRANT CREATE ON SCHEMA public TO app');
 $node->safe_psql('plain', slurp_file(plain_script()), extra_params => [ '-U', 'app' ]);
@@ -64,8 +64,10 @@ sub test_locks
 
 	rows($attach);
 	rows('BEGIN; LOCK seen');
+	my $offset = -s $node->logfile;
 	start_blocked($open, 'INSERT INTO orders DEFAULT VALUES; TABLE seen');
-	wait_until($node, "SELECT bool_or(waitstart < clock_timestamp() - interval '300 ms') FROM pg_locks");
+	# The session logs this line after its only check for deadlocks.
+	$node->wait_for_log(qr/process $open->{pg_pid} still waiting for AccessShareLock/, $offset);
 	like(messages($detach), qr/^40P01/, 'the tries find a deadlock that the other session no longer looks for');
 	rows('ROLLBACK');
 	$open->pg_result;
