@@ -52,6 +52,8 @@ sub require_standby
 {
 	$node->safe_psql('postgres', "ALTER SYSTEM SET synchronous_standby_names = '$_[0]'");
 	$node->reload;
+	# Commits follow this setting only after the checkpointer has read it, which it does before a checkpoint.
+	$node->safe_psql('postgres', 'CHECKPOINT');
 	return;
 }
 
