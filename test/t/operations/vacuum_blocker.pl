@@ -36,6 +36,16 @@ sub hold
 	return ($session, $session->query_safe('SELECT pg_backend_pid() AS secret'));
 }
 
+# End a session and its snapshot.  quit alone does not wait for the server's process.
+sub release
+{
+	my ($session) = @_;
+
+	$session->query_safe('COMMIT');
+	$session->quit;
+	return;
+}
+
 # Check the explanation of a subscription in one edition, or in both.
 sub explains
 {
@@ -75,7 +85,7 @@ for my $edition (@editions)
 		'hasty',
 		qr/snapshot of process $pid, application "backup" \([\d:]+ old\): claims may be slower until it finishes$/,
 		'an older one is named', $edition);
-	$own->quit;
+	release($own);
 
 	(my $foreign, $pid) = hold($edition, 'stranger');
 	pass_transactions(1);
@@ -85,7 +95,7 @@ for my $edition (@editions)
 		'patient',
 		qr/^(?!.*secret).*snapshot of process $pid, application "backup" \(\d+ transactions old\)/,
 		'an older one is named without its time and its query', $edition);
-	$foreign->quit;
+	release($foreign);
 }
 
 $elsewhere->query_safe('SELECT pg_current_xact_id()');
