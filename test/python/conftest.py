@@ -178,7 +178,7 @@ def work(db, url):
     started = []
 
     def start(database=url, **options):
-        pg_ruststream.apply(url)
+        pg_ruststream.apply(f"{url} application_name=apply")
         worker = pg_ruststream.Worker(database, **{"concurrency": 1} | options)
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()

@@ -169,7 +169,9 @@ def test_tasks_wait_for_the_smaller_pool(db, stack, work, ours, theirs):
             f"EXISTS (SELECT {SESSIONS} AND state = 'idle in transaction'"
             " AND state_change < now() - interval '50 ms')"
         )
-        counts.extend(db.column(f"SELECT count(*) {SESSIONS}"))
+        # The session of apply may still be exiting.
+        sessions = f"{SESSIONS} AND application_name <> 'apply'"
+        counts.extend(db.column(f"SELECT count(*) {sessions}"))
 
     insert = stack.inserter(inside, before=threading.Barrier(5, timeout=20).wait)
     engine = stack.database(pool_size=theirs, max_overflow=0, pool_timeout=0.02)
