@@ -877,6 +877,14 @@ def test_after_an_outage_no_worker_takes_the_tasks_of_another(db, app):
         logs._INTERVAL = dispatcher._RECOVERY = 1000
         queue(lease="4 s")
 
+        def step(self, original=dispatcher.Dispatcher.step):
+            original(self)
+            now = time.monotonic()
+            if now - self.unreachable_since.get("default", now) > 2:
+                open(f"outage of {os.getpid()}", "w").close()
+
+        dispatcher.Dispatcher.step = step
+
         @task
         def mail(n):
             note(n)
@@ -886,9 +894,11 @@ def test_after_an_outage_no_worker_takes_the_tasks_of_another(db, app):
     app.enqueue("mail", 1)
     owner = app.work()
     app.until_notes(1)
-    app.work()
+    other = app.work()
     app.until_log("serving default with", 2)
     with outage(db):
+        # A worker ignores an outage unless it has seen it for half a lease.
+        db.until((app.directory / f"outage of {other.pid}").exists)
         db.until(lambda: db.tasks("locked_until < now()") == [True])
         owner.send_signal(signal.SIGSTOP)  # The other worker returns first.
     app.until_log("serving default again")
