@@ -194,6 +194,9 @@ def test_a_locked_lost_or_refused_row_does_not_harm_its_set(db, work, url, gate)
     pg_ruststream.queue(lease="3 s")
     waiting = task(max_attempts=1)(gate.enter)
     work(concurrency=5)
+    # The worker still extends each second, but the locked row's lease cannot expire.
+    db.until("count(*) > 0 FROM ruststream.external_workers")
+    db.execute("SELECT ruststream.alter_subscription('default', lease => '1 h')")
     db.execute(
         "ALTER TABLE ruststream_tasks.task ADD CHECK (id <> 3 OR outcome <> 'completed')"
     )
