@@ -60,6 +60,8 @@ def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate, caplog):
     note = "INSERT INTO done SELECT pg_backend_pid() FROM pg_sleep(0.01)"
     pg_ruststream.handler("q")(lambda row: begin().execute(note))
     plain = task(name="plain")(lambda: begin().execute(note))
+    barrier = threading.Barrier(2, timeout=PATIENCE)
+    meet = task(name="meet")(lambda connection: barrier.wait())
 
     @task(timeout=0.1, max_attempts=1)
     def hang(connection):
@@ -74,6 +76,9 @@ def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate, caplog):
     work(f"{url} application_name=worker", concurrency=30, pool_size=2)
     hang.enqueue_many(db.connection, [()] * 3)
     db.until(lambda: caplog.text.count("cannot be stopped") == 3)
+    # Open both connections, because a slow second one could miss all the short tasks.
+    meet.enqueue_many(db.connection, [()] * 2)
+    db.until(lambda: db.tasks("outcome").count("completed") == 2)
     # The threads still hang in the first pass, and return before the second.
     for total in 30, 60:
         with db.connection.transaction():
