@@ -115,7 +115,7 @@ def test_a_refused_ack_undoes_the_writes(db, stack, work):
 def test_misbehaving_tasks_leave_nothing(db, stack, work):
     from sqlalchemy import text
 
-    @pg_ruststream.task(max_attempts=1, timeout=1)
+    @pg_ruststream.task(max_attempts=1)
     async def misbehave(session, how):
         await session.execute(text("INSERT INTO done VALUES (-1)"))
         if how.islower():
@@ -123,11 +123,14 @@ def test_misbehaving_tasks_leave_nothing(db, stack, work):
         else:
             await session.execute(text(how))
 
+    # On a busy machine, the other ways could exceed a timeout too.
+    limited = pg_ruststream.task(name="limited", max_attempts=1, timeout=1)
+    hang = limited(misbehave.function)
     insert = stack.inserter()
     work(stack.database(), concurrency=1)
     ways = "commit", "rollback", "COMMIT", "ROLLBACK", "SELECT pg_sleep(60)"
     for how in *ways, "SELECT pg_terminate_backend(pg_backend_pid())", "SELECT 1 / 0":
-        misbehave.enqueue(db.connection, how)
+        (hang if "pg_sleep" in how else misbehave).enqueue(db.connection, how)
     insert.enqueue(db.connection, 1)
     db.until(ENDED)
     assert db.done() == [1]
