@@ -75,6 +75,7 @@ def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
     db.until(lambda: "called exit" in "".join(db.failures()))
 
 
+@pytest.mark.both_editions
 def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
     @pg_ruststream.task(max_attempts=1)
     async def fail(connection):
@@ -87,6 +88,7 @@ def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
     assert (db.done(), db.dead()) == ([], ["default"])
 
 
+@pytest.mark.both_editions
 def test_an_exit_after_a_rollback_is_not_repeated(db, work):
     pg_ruststream.queue(retry_delay="1 ms")
 

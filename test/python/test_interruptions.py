@@ -66,6 +66,7 @@ def add_conflicts(db, code, count):
 
 
 @pytest.mark.parametrize("max_attempts, code", [(1, "40P01"), (2, "55P03")])
+@pytest.mark.both_editions
 def test_a_conflict_in_the_ack_is_no_failure(db, work, url, max_attempts, code):
     starts = []
 

@@ -132,6 +132,7 @@ def test_outcomes_and_priorities(db, connection):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
 def test_a_task_that_does_not_run_is_never_acked(db, connection):
     async def coroutine(connection):
         pass

@@ -249,6 +249,7 @@ def test_the_log_names_each_dead_task_once(db, work, caplog):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
 def test_row_locks(db, work, caplog):
     db.execute(
         "SELECT ruststream.create_queue('q');"
@@ -372,6 +373,7 @@ def test_a_lost_session_counts_as_an_attempt(db, work, url):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
 def test_reconnects_and_waits_on_one_connection(db, work, url):
     barrier = threading.Barrier(4)
     meet = pg_ruststream.task(lambda connection: barrier.wait())
