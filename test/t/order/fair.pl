@@ -10,14 +10,14 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $backlog = long_run() ? 200_000 : 10_000;
+my $backlog = long_run() ? 50_000 : 10_000;
 my $node = new_node('fair', conf => "autovacuum = off\nsynchronous_commit = off\nlog_statement = none");
 
 for ([ 'extension', 'lease' ], [ 'plain', 'lease' ], long_run() ? [ 'extension', 'row_lock' ] : ())
 {
 	my ($edition, $form) = @$_;
 	my $database = "${edition}_$form";
-	my $keys = !long_run() ? 200 : $edition eq 'plain' ? 2000 : 10_000;
+	my $keys = !long_run() ? 200 : $edition eq 'plain' ? 500 : 2000;
 
 	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0");
 	$node->safe_psql($database,

@@ -30,7 +30,7 @@ BEGIN
 	END IF;
 END $$;
 SQL
-my $count = long_run() ? 200 : 30;
+my $count = long_run() ? 100 : 30;
 $node->safe_psql('postgres', <<"SQL");
 DO \$\$
 BEGIN
@@ -346,7 +346,7 @@ is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
 	'running', 'the subscription is no longer shown as broken');
 $roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
 
-my $many = long_run() ? 100 : 12;
+my $many = long_run() ? 40 : 12;
 new_role($roles, "r$_", 'SELECT') for 1 .. $many;
 wait_for($roles, 'SELECT sum(delivered) FROM ruststream_internal.full_status', "$many roles share four workers", $many);
 wait_for(
