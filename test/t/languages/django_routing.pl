@@ -47,6 +47,16 @@ class Unmanaged(models.Model):
     class Meta:
         managed = False
 
+class Legacy(models.Model):
+    class Meta:
+        managed = False
+
+class Unmigrated(models.Model):
+    pass
+
+class Report(models.Model):
+    pass
+
 class OnlyRead(models.Model):
     pass
 
@@ -106,10 +116,11 @@ def release_and_write():
 
 @each(Order, done="billed_at")
 def bill(order):
-    for model in Order, Unmanaged, cache.cache_model_class:
+    for model in Order, Note, Unmanaged, Refused, Report, cache.cache_model_class:
         assert router.db_for_read(model) == "default", model
-    for model in OnlyRead, Refused, Elsewhere:
-        assert router.db_for_read(model) == router.db_for_read(model, instance=order) == "replica", model
+    assert router.db_for_read(Elsewhere).startswith("replica")
+    for model in OnlyRead, Legacy, Unmigrated:
+        assert router.db_for_read(model) == router.db_for_read(model, instance=order) == "warehouse", model
     Note.objects.create(text=f"each sees {order.note.text}")
 
 @on_change(Refused, fields=["id"])
@@ -154,9 +165,18 @@ $node->safe_psql('postgres', 'INSERT INTO shop_refused DEFAULT VALUES');
 
 my ($host, $port) = ($standby->host, $standby->port);
 append_to_file("$project/settings.py", <<"PYTHON");
+import itertools
+
 class Router:
+    replicas = itertools.cycle(["replica", "replica2"])
+
     def db_for_read(self, model, **hints):
-        return "replica"
+        if model._meta.model_name in ("onlyread", "legacy", "unmigrated", "report"):
+            return "warehouse"
+        return next(self.replicas)
+
+    def allow_migrate(self, db, app_label, model_name=None, **hints):
+        return model_name != "unmigrated"
 
     def db_for_write(self, model, **hints):
         if model._meta.model_name == "refused":
@@ -166,10 +186,11 @@ class Router:
 
 class LastRouter:
     def db_for_write(self, model, **hints):
-        if model._meta.model_name not in ("order", "onlyread"):
+        if model._meta.model_name not in ("order", "note", "onlyread"):
             return "default"
 
-DATABASES["replica"] = DATABASES["default"] | {"HOST": "$host", "PORT": $port}
+for alias in "replica", "replica2", "warehouse":
+    DATABASES[alias] = DATABASES["default"] | {"HOST": "$host", "PORT": $port}
 DATABASE_ROUTERS += [Router(), LastRouter()]
 PYTHON
 

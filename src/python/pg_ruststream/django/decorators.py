@@ -7,12 +7,14 @@ import inspect
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cache
 from typing import Any, Unpack
 
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS
 from django.db import connection as wrapper
 from django.db import models, router
+from django.db.utils import ConnectionRouter
 from django.utils import timezone
 
 from ..api import applying, definitions, tasks
@@ -24,6 +26,9 @@ from ..logs import log
 from .adapter import call
 
 _INTEGERS = {"smallint", "integer", "bigint"}
+
+# A router may choose among its replicas at random, and Django cannot list them.
+_REPLICA_SAMPLES = 200
 
 # The model whose function is running.
 _followed: ContextVar[Any] = ContextVar("the followed model", default=None)
@@ -44,16 +49,41 @@ def _chosen_for_write(model: Any, **hints: Any) -> str | None:
     return None
 
 
+def _chosen_for_read(model: Any, **hints: Any) -> str:
+    """Return the database from which the project would read a model without our router."""
+    project = ConnectionRouter([own for own in router.routers if own is not _ROUTER])
+    return str(project.db_for_read(model, **hints))
+
+
+@cache
+def _usual_replicas(followed: Any) -> set[str]:
+    """Return the databases among which the project chooses to read a followed model."""
+    return {_chosen_for_read(followed) for _ in range(_REPLICA_SAMPLES)}
+
+
+def _is_in_default(model: Any, followed: Any, hints: dict[str, Any]) -> bool:
+    """Return true if the project's routers show that default has the rows of a model."""
+    # The database cache passes an imitation of a model, which lacks this attribute.
+    concrete = getattr(model._meta, "concrete_model", model)
+    if concrete is followed._meta.concrete_model:
+        return True
+    if written := _chosen_for_write(model, **hints):
+        if written != DEFAULT_DB_ALIAS:
+            return False
+        # Many routers return default for all writes, even if the table is not there.
+        if concrete._meta.managed and router.allow_migrate_model(written, concrete):
+            return True
+    # The followed model is in default, so each database that serves it is a replica.
+    read = _chosen_for_read(model, **hints)
+    return read == _chosen_for_read(followed) or read in _usual_replicas(followed)
+
+
 class _PrimaryRouter:
     """Keeps these functions from reading a replica, which may still lack the change."""
 
     def db_for_read(self, model: Any, **hints: Any) -> str | None:
-        if not (followed := _followed.get()):
-            return None
-        # The database cache passes an imitation of a model, which lacks this attribute.
-        concrete = getattr(model._meta, "concrete_model", model)
-        is_followed = concrete is followed._meta.concrete_model
-        if is_followed or _chosen_for_write(model, **hints) == DEFAULT_DB_ALIAS:
+        followed = _followed.get()
+        if followed and _is_in_default(model, followed, hints):
             return DEFAULT_DB_ALIAS
         return None
 
