@@ -64,6 +64,32 @@ def test_a_new_child_gets_the_last_password(db, app, rotating, tmp_path):
     assert db.failures() == []
 
 
+@pytest.mark.parametrize("options", [[], ["--engine", "app:engine"]])
+def test_a_refused_password_closes_no_other_connection(db, app, rotating, options):
+    app.define(
+        """
+        from sqlalchemy import create_engine
+        url = "postgresql+psycopg://rotating:first@/python_extension"
+        engine = create_engine(url + "?options=-crole%3Dapp")
+
+        @task
+        def step(connection, n):
+            note(os.getpid())
+            gate()
+        """
+    )
+    app.url += " user=rotating password=first options=-crole=app"
+    app.enqueue("step", 1)
+    app.work("--concurrency", "2", *options)
+    [connected] = app.until_notes(1)
+
+    rotating.change("second")
+    app.enqueue("step", 2, 3)
+    app.until_log("a task waits for a connection")
+    app.open()
+    assert app.until_notes(2) == [connected, connected]
+
+
 def test_the_event_of_an_engine(db, work, rotating, deliver):
     from sqlalchemy import create_engine, event
 

@@ -58,6 +58,11 @@ def is_wrong_password(error: Exception) -> bool:
     return bool(_WRONG_PASSWORD.search(str(error)))
 
 
+def may_be_full(error: Exception) -> bool:
+    """Return false if a connection was refused for a reason that no free slot would fix."""
+    return not _LASTING.search(f"{error} {error.__cause__}")
+
+
 def check_client_statement(backend_pid: int) -> str:
     """Return the statement that sets CHECK_CLIENT for a session, unless a pooler has it.
 

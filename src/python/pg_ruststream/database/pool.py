@@ -165,14 +165,22 @@ class Pooled(Adapter):
         self.url = make_conninfo(**with_connect_timeout(conninfo_to_dict(url)))
         self.interrupted: set[Any] = set()
         self.pool: Any = None  # from open to close
-        self.last_password = last_password = LastPassword()
+        self.last_password = LastPassword()
+        self.connect_error: Exception | None = None  # of the latest try
+        pooled = self
 
         class Connection(psycopg.Connection[Any]):
             @classmethod
             def connect(cls, conninfo: str = "", **options: Any) -> Any:
-                return last_password.connect(
-                    lambda given: psycopg.connect(conninfo, **given), options
-                )
+                try:
+                    connection = pooled.last_password.connect(
+                        lambda given: psycopg.connect(conninfo, **given), options
+                    )
+                except psycopg.Error as error:
+                    pooled.connect_error = error
+                    raise
+                pooled.connect_error = None
+                return connection
 
         self.connection_class = Connection
 
@@ -196,7 +204,11 @@ class Pooled(Adapter):
 
     def take(self) -> Any:
         """Return a connection.  The caller has a permit, so it waits only for the server."""
-        return self.pool.getconn(_CONNECT_SECONDS)
+        try:
+            return self.pool.getconn(_CONNECT_SECONDS)
+        except PoolTimeout as timeout:
+            # The pool connects in its own threads, and only logs their errors.
+            raise timeout from self.connect_error
 
     def put_back(self, connection: Any) -> None:
         """Return a connection to the pool, without waiting for the server."""

@@ -221,7 +221,8 @@ class Children(Executor):
         elif isinstance(message, Refusal):
             self.errors.add("a task waits for a connection", message.reason)
             child.is_refused = True
-            self.free_connection()
+            if message.may_be_full:
+                self.free_connection()
         else:
             self.receive(message)
 

@@ -95,6 +95,7 @@ class Refusal(NamedTuple):
 
     job: int
     reason: str
+    may_be_full: bool  # Closing another connection could help.
 
 
 class Closing(NamedTuple):

@@ -15,6 +15,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from ..database.adapters import Adapter, AsyncAdapter, Blocking, run_blocking
+from ..database.network import may_be_full
 from ..database.pool import Permits, wait
 from ..execution.attempts import Attempt, Observer
 from ..execution.deliveries import LEASE_LOST, label
@@ -91,7 +92,7 @@ class Execution(Observer):
         self.runner.send(Deadline(self.job.job, at))
 
     def on_refusal(self, error: Exception) -> bool:
-        self.runner.send(Refusal(self.job.job, str(error)))
+        self.runner.send(Refusal(self.job.job, str(error), may_be_full(error)))
         return True
 
     async def may_ack(self, attempt: Attempt) -> bool:
