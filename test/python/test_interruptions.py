@@ -36,6 +36,28 @@ def test_a_shutdown_ends_the_only_attempt_unless_it_has_not_begun(db, work):
     assert "interrupted" not in db.why(2)
 
 
+@pytest.mark.both_editions
+def test_an_interruption_does_not_change_a_finished_row(db, work):
+    starts = []
+
+    @task
+    async def mail():
+        starts.append(None)
+        await asyncio.Event().wait()
+
+    worker = work(grace=0, concurrency=2)
+    mail.enqueue_many(db.connection, [(), ()])
+    db.until(lambda: len(starts) == 2)
+    db.execute("SELECT ruststream.cancel('ruststream_tasks.task', 1)")
+    cancelled = db.tasks("task::text", "id = 1")
+    # The worker records the interruptions in this order.
+    jobs = sorted(worker.executor.jobs.values(), key=lambda job: job.delivery.id)
+    for job in jobs:
+        worker.executor.request_stop(job, Reason.SHUTDOWN)
+    db.until(lambda: "interrupted" in db.why(2))
+    assert db.tasks("task::text", "id = 1") == cancelled
+
+
 def test_another_task_of_the_key_does_not_hide_a_crash(db, work, url):
     starts = []
     mail = task(max_attempts=1)(lambda n: starts.append(n))

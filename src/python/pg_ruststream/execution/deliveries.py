@@ -86,6 +86,7 @@ class Subscription:
     max_retry_delay: float  # in seconds
     can_check_client: bool
     headers_column: str | None
+    processed_at_column: str | None
 
     def handler(self, delivery: Delivery, may_import: bool = True) -> Handler:
         """Return the handler of a delivery, or raise an error if there is none."""
@@ -206,10 +207,15 @@ class Subscription:
         added = json.dumps({_INTERRUPTED: f"{count} {cause}"})
         column = Identifier(self.headers_column).as_string(None)
         id = Identifier(self.id_column).as_string(None)
+        condition = f"{id} = {quote(delivery.id)}"
+        # The task may have been cancelled, or have committed just before the interruption.
+        if self.processed_at_column:
+            processed_at = Identifier(self.processed_at_column).as_string(None)
+            condition += f" AND {processed_at} IS NULL"
         return (
             f"UPDATE {self.table} SET {column} = ruststream_internal.change_headers("
             f"{column}::pg_catalog.json, {quote([_INTERRUPTED])}, {quote(added)})"
-            f" WHERE {id} = {quote(delivery.id)}"
+            f" WHERE {condition}"
         )
 
     def storable(self, text: str) -> str:
@@ -232,12 +238,12 @@ _DESCRIBE = f"""
             THEN client ELSE 'ascii' END,
         q.fifo, q.group_column, q.partition_key_column, s.workers_per_key,
         s.backoff::text, extract(epoch FROM s.max_retry_delay)::float8,
-        {CAN_CHECK_CLIENT}, q.headers_column
+        {CAN_CHECK_CLIENT}, q.headers_column, q.processed_at_column
     FROM ruststream.subscriptions AS s, current_setting('client_encoding') AS client,
         jsonb_to_record(s.queue_settings)
             AS q (id_column text, locked_until_column text, outcome_column text,
                 fifo boolean, group_column text, partition_key_column text,
-                headers_column text)
+                headers_column text, processed_at_column text)
     WHERE s.name = """
 
 # This reads the catalog, because the role may lack the privilege to use the schema.
