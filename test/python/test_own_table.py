@@ -1,4 +1,4 @@
-"""The code of docs/queues/own-table.md, with Django as the application."""
+"""The code of docs/queues/own-table.md, with Django or SQLAlchemy as the application."""
 
 import re
 import subprocess
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 
 PAGE = (Path(__file__).parents[2] / "docs/queues/own-table.md").read_text()
 ORDERS, PRIVILEGES, _, SALES, PAYMENTS = re.findall(r"(?ms)^```sql\n(.*?)^```", PAGE)
-MODELS = "".join(re.findall(r"(?ms)^```python\n(.*?)^```", PAGE))
+FIELDS, MODEL, LISTENER = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
 
 SETUP = """
 import sys
@@ -66,8 +66,8 @@ def define(db, sql, subscription):
 
 
 def run_django(db, code, role="app"):
-    models = MODELS.replace("class Meta:", "class Meta:\n        app_label = 'shop'")
-    command = [sys.executable, "-c", SETUP + models + code]
+    model = MODEL.replace("class Meta:", "class Meta:\n        app_label = 'shop'")
+    command = [sys.executable, "-c", SETUP + FIELDS + model + code]
     command += [db.connection.info.dbname, role]
     subprocess.run(command, check=True, timeout=PATIENCE)
 
@@ -82,6 +82,29 @@ def test_a_stale_save_changes_no_task(db):
         (113, 2, None),
         (102, 1, "cancelled"),
     ]
+
+
+def test_a_stale_merge_changes_no_task(db):
+    from sqlalchemy import NullPool, Table, create_engine, orm
+
+    define(db, ORDERS, "invoicing")
+    db.execute("INSERT INTO orders (total) VALUES (20)")
+    url = f"postgresql+psycopg://app@/{db.connection.info.dbname}"
+    engine = create_engine(url, poolclass=NullPool)
+    base = orm.declarative_base()
+
+    class Order(base):
+        __table__ = Table("orders", base.metadata, autoload_with=engine)
+
+    exec(LISTENER, {"Order": Order})
+    with orm.Session(engine) as session:
+        order = session.get(Order, 1)
+    db.execute("CALL ruststream.drain('invoicing')")
+    order.total = 25
+    with orm.Session(engine) as session, session.begin():
+        session.merge(order)
+    query = "SELECT total, invoiced_at IS NOT NULL, outcome FROM orders"
+    assert db.execute(query).fetchall() == [(25, True, "completed")]
 
 
 @pytest.mark.both_editions
