@@ -3,11 +3,13 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish eventually);
+use ClientTest qw(run start finish eventually program);
+use Fcntl qw(F_SETFL F_SETOWN F_SETSIG O_ASYNC);
 use IO::Select;
 use IO::Socket::INET;
 use JSON::PP;
 use MIME::Base64;
+use POSIX qw(SIGINT SIGTERM);
 use ServeTest;
 use Test::More;
 
@@ -228,6 +230,23 @@ is(status('GET', "${place}api/verify?name=jobs", %page), 404, '.. which a GET do
 is(status('DELETE', "${place}api/pause?name=jobs", %page), 405, 'other methods are refused');
 is(is_paused(), 'f', '.. and the subscription was not paused');
 is(stop($child), 0, 'SIGTERM ends it');
+
+# Let the kernel send the signal at the moment when the program writes its URL to a pipe.
+for my $signal (SIGTERM, SIGINT)
+{
+	pipe(my $reader, my $writer) or die "pipe: $!";
+	my $pid = fork() // die "fork: $!";
+	if ($pid == 0)
+	{
+		fcntl($reader, F_SETOWN, 0 + $$) or die "fcntl: $!";
+		fcntl($reader, F_SETSIG, $signal) or die "fcntl: $!";
+		fcntl($reader, F_SETFL, O_ASYNC) or die "fcntl: $!";
+		open(STDOUT, '>&', $writer) or die "dup: $!";
+		exec(program(), 'serve', server->url, '--port', '0') or die "exec: $!";
+	}
+	waitpid($pid, 0);
+	is($?, 0, "it handles signal $signal as soon as it has printed its URL");
+}
 
 ($child, $place) = serve({}, 'app', '--allow-actions');
 is(status('POST', "${place}api/pause?name=jobs"), 403, 'another site cannot act, because it cannot send our header');

@@ -932,6 +932,25 @@ def test_the_probe_fails_while_the_dispatcher_hangs(db, app):
 
 @long
 @one_edition
+def test_a_worker_handles_sigterm_as_soon_as_its_probe_listens(db, app):
+    app.define(
+        """
+        import signal
+        from pg_ruststream.worker import probe
+
+        def listen(self, original=probe._Server.server_activate):
+            original(self)
+            signal.raise_signal(signal.SIGTERM)
+
+        probe._Server.server_activate = listen
+        task(name="app.step")(note)
+        """
+    )
+    assert app.work("--health-port", str(free_port())).wait(PATIENCE) == 0
+
+
+@long
+@one_edition
 def test_slow_clients_of_the_probe_keep_few_connections(db, app):
     app.define("task(name='app.step')(note)")
     port = free_port()

@@ -533,12 +533,8 @@ find_address(const request *asked, const char *host, const char *token)
 static void
 sample_until_stopped(server *me)
 {
-	const struct sigaction action = {.sa_handler = stop};
 	time_t sampled = 0;
 
-	(void) sigaction(SIGTERM, &action, NULL);
-	(void) sigaction(SIGINT, &action, NULL);
-	(void) sigaction(SIGALRM, &action, NULL);
 	while (!is_stopped)
 	{
 		/* Test for inequality, because the clock may have been set back. */
@@ -556,9 +552,14 @@ sample_until_stopped(server *me)
 static int
 listen_at(const request *asked, server *me, const char *host, const struct addrinfo *address)
 {
+	const struct sigaction action = {.sa_handler = stop};
 	bool is_ipv6 = address->ai_family == AF_INET6;
 	struct MHD_Daemon *web;
 
+	/* A caller may send a signal as soon as it sees the open port or the URL. */
+	(void) sigaction(SIGTERM, &action, NULL);
+	(void) sigaction(SIGINT, &action, NULL);
+	(void) sigaction(SIGALRM, &action, NULL);
 	(void) signal(SIGPIPE, SIG_IGN);
 	web = MHD_start_daemon(MHD_USE_THREAD_PER_CONNECTION | MHD_USE_POLL_INTERNAL_THREAD |
 							   MHD_USE_ITC | (is_ipv6 ? MHD_USE_IPv6 : MHD_NO_FLAG),

@@ -110,6 +110,8 @@ class Command(Worker):
                 zygote = Zygote(partial(child.serve, self.adapter), preloads)
                 self.zygote = stack.enter_context(closing(zygote))
             if port := self.options["health_port"]:
+                # A supervisor may send a signal as soon as the port answers.
+                stack.enter_context(self._handling_signals())
                 try:
                     stack.enter_context(probe.serving(port, self._is_healthy))
                 except (OSError, OverflowError) as error:
