@@ -3,6 +3,7 @@ use strict;
 use warnings;
 
 use CitusCluster;
+use PostgreSQL::Test::Utils;
 use RuststreamTest;
 use Test::More;
 
@@ -127,6 +128,10 @@ is( define(
 		q{SELECT count(*) FROM ruststream.status WHERE subscription ~ '^(linked|later)'}),
 	'0',
 	'extension: Citus may replace a table after unsubscribe, and users may rename and drop tables');
+
+my $log_offset = -s $nodes[0]->logfile;
+define('ALTER TABLE spread ADD note text');
+unlike(slurp_file($nodes[0]->logfile, $log_offset), qr/ruststream assumes/, 'DDL on unrelated shards logs nothing');
 
 $coordinator->safe_psql('postgres', $_)
   for 'DROP EXTENSION ruststream CASCADE', 'DROP SCHEMA IF EXISTS ruststream, ruststream_internal';

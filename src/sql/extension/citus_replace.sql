@@ -23,9 +23,11 @@ BEGIN
 					AND c.relname ~ ('_' || (hashtext(o.object_name COLLATE "C")::bigint & 4294967295) || '$')));
 	ELSE
 		BEGIN
-			-- currval usually fails, so call it only for a name that a shard could have.
+			-- currval usually fails, which we must log.  So call it only if a table that we use is named like a shard.
 			replaced := ARRAY(SELECT o.objid FROM pg_event_trigger_ddl_commands() AS o
 				WHERE o.object_type = 'table' AND CASE WHEN o.object_identity ~ '_[0-9]+"?$'
+						AND (o.objid IN (SELECT q.relation FROM ruststream_internal.queue AS q)
+							OR o.objid IN (SELECT t.relation FROM ruststream_internal.view_table AS t))
 					THEN o.object_identity ~ ('_' || currval('pg_dist_shardid_seq') || '"?$') END);
 		EXCEPTION
 			WHEN object_not_in_prerequisite_state THEN
