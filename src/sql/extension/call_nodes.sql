@@ -84,10 +84,13 @@ BEGIN
 	END IF;
 	explanation := format('On node %s: %s', answer.node, answer.explanation);
 	cause := answer.cause;
-	IF cause IN ('dead_letter', 'gone', 'finished', 'no_subscription', 'paused', 'hidden', 'quarantined',
-		'not_due') THEN
+	IF answer.remedy IS NULL OR starts_with(answer.remedy, 'CALL ruststream.drain') THEN
+		RETURN; -- drain does not support a distributed queue
+	ELSIF cause IN ('dead', 'discarded', 'cancelled', 'dead_letter', 'gone', 'no_subscription', 'copied', 'paused',
+		'hidden', 'quarantined', 'not_due', 'failed', 'busy')
+	THEN
 		remedy := answer.remedy;
-	ELSIF NOT starts_with(answer.remedy, 'CALL ruststream.drain') THEN
+	ELSE
 		explanation := format('%s The remedy must run on that node: %s', explanation, answer.remedy);
 	END IF;
 END $$;
