@@ -133,7 +133,8 @@ RsProgress
 rs_run(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
-	RsRunHost host = {watch, fail, rs_is_session_cancel, engine->is_drain};
+	RsRunHost host = {watch, fail, rs_is_session_cancel, engine->is_drain,
+					  engine->session->is_process};
 	TimestampTz began = rs_steady_now();
 	int64 cpu_before = rs_cpu_time();
 	RsRunResult result;

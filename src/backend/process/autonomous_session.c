@@ -246,7 +246,7 @@ answer_request(RsReader *reader, StringInfo answer)
 	PG_END_TRY();
 	rs_crashes_unregister_helper();
 	MemoryContextSwitchTo(context);
-	debug_query_string = NULL;
+	rs_end_query();
 	/* A late cancel must not affect the next call. */
 	QueryCancelPending = false;
 }

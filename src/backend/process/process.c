@@ -19,6 +19,7 @@
 #include "storage/sinval.h"
 #include "tcop/tcopprot.h"
 #include "utils/guc.h"
+#include "utils/memutils.h"
 
 #include "backend/compat.h"
 #include "backend/process/process.h"
@@ -55,6 +56,28 @@ rs_connect_as_owner(Oid database, Oid owner)
 		CommitTransactionCommand();
 	}
 	SetConfigOption("role", "none", PGC_SUSET, PGC_S_OVERRIDE);
+	rs_complete_session();
+}
+
+void
+rs_complete_session(void)
+{
+	MessageContext =
+		AllocSetContextCreate(TopMemoryContext, "MessageContext", ALLOCSET_DEFAULT_SIZES);
+
+	/* A library may read the catalogs while it loads. */
+	StartTransactionCommand();
+	process_session_preload_libraries();
+	CommitTransactionCommand();
+}
+
+void
+rs_end_query(void)
+{
+	Assert(!IsTransactionState());
+
+	debug_query_string = NULL;
+	MemoryContextReset(MessageContext);
 }
 
 void

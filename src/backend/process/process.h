@@ -35,9 +35,19 @@ extern void rs_process_signals(pqsigfunc on_cancel);
 
 /*
  * Connect this process to a database as an owner.  Override settings of the role and the database
- * that would change the role of the session.
+ * that would change the role of the session.  Then call rs_complete_session.
  */
 extern void rs_connect_as_owner(Oid database, Oid owner);
+
+/*
+ * Create MessageContext, and load session_preload_libraries.  The server does this only for the
+ * session of a client, but other extensions rely on it wherever SQL runs.
+ *
+ * They also expect a query text.  So set debug_query_string before a user's code can run, and call
+ * rs_end_query after the transaction.  That clears the text, and resets MessageContext.
+ */
+extern void rs_complete_session(void);
+extern void rs_end_query(void);
 
 /* Set the name that pg_stat_activity shows. */
 extern void rs_process_name(const char *name);

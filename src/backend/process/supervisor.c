@@ -228,7 +228,8 @@ read_subscriptions(void)
 
 	rs_supervisor_begin_cycle();
 	read_again_at = DT_NOEND;
-	pgstat_report_activity(STATE_RUNNING, "reading ruststream_internal.subscription");
+	debug_query_string = "reading ruststream_internal.subscription";
+	pgstat_report_activity(STATE_RUNNING, debug_query_string);
 	SetCurrentStatementStartTimestamp();
 	StartTransactionCommand();
 	present = (rs_objects_if_installed() != NULL);
@@ -245,6 +246,7 @@ read_subscriptions(void)
 		SPI_finish();
 	}
 	CommitTransactionCommand();
+	rs_end_query();
 	return present;
 }
 
@@ -315,8 +317,12 @@ share_subscriptions(void)
 static bool
 supervise_derive(bool is_woken)
 {
-	int msec = rs_derive->supervise(is_woken);
+	int msec;
 
+	/* Creating a trigger can call the functions of a user's partition key. */
+	debug_query_string = "supervising the views";
+	msec = rs_derive->supervise(is_woken);
+	rs_end_query();
 	derive_due_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
 	return msec == 0;
 }
@@ -415,6 +421,7 @@ rs_supervisor_main(Datum arg)
 		proc_exit(0);
 	BackgroundWorkerInitializeConnectionByOid(args.database, InvalidOid, 0);
 	own_settings();
+	rs_complete_session();
 	name_process();
 
 	for (;;)

@@ -16,7 +16,6 @@
 #include "backend/deadlock.h"
 
 #include "storage/proc.h"
-#include "tcop/tcopprot.h"
 #include "utils/guc.h"
 
 /* The first four are a batch from that lane, and can be cast to RsLane. */
@@ -269,7 +268,7 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 	rs_enter_as_owner(compiled->subscription->owner);
 	rs_scope_begin(&run.scope);
 	/* A session that has called us keeps the text of its own statement. */
-	rs_scope_name(&run.scope, subject_of(compiled), host != NULL && debug_query_string == NULL);
+	rs_scope_name(&run.scope, subject_of(compiled), host != NULL && host->is_worker);
 	rs_use_settings(compiled->settings);
 	if (host != NULL)
 		rs_limit_lock_waits();

@@ -323,6 +323,7 @@ typedef struct RsRunHost
 	bool (*is_fatal)(const ErrorData *error);
 
 	bool is_awaited; /* its caller waits until all work is done */
+	bool is_worker;  /* it is one of our background workers */
 } RsRunHost;
 
 /* What a run has done, or why it has not. */

@@ -19,6 +19,7 @@ PG_MODULE_MAGIC;
 PG_FUNCTION_INFO_V1(note_payload);
 PG_FUNCTION_INFO_V1(fail_on_row);
 PG_FUNCTION_INFO_V1(leak);
+PG_FUNCTION_INFO_V1(use_message_context);
 PG_FUNCTION_INFO_V1(ignore_signal);
 PG_FUNCTION_INFO_V1(end_process);
 
@@ -61,6 +62,19 @@ leak(PG_FUNCTION_ARGS)
 
 	memset(uses_malloc ? malloc(size) : MemoryContextAlloc(TopMemoryContext, size), 1, size);
 	PG_RETURN_VOID();
+}
+
+/* use_message_context() returns boolean: allocates there, and returns true if it was empty. */
+Datum
+use_message_context(PG_FUNCTION_ARGS)
+{
+	bool was_empty;
+
+	if (MessageContext == NULL)
+		PG_RETURN_NULL();
+	was_empty = MemoryContextIsEmpty(MessageContext);
+	(void) MemoryContextAlloc(MessageContext, 1);
+	PG_RETURN_BOOL(was_empty);
 }
 
 /* ignore_signal(integer) returns void: the process ignores this signal from now on. */
