@@ -13,6 +13,7 @@
 
 #include "backend/catalog/catalog.h"
 
+#include "access/xact.h"
 #include "executor/spi.h"
 #include "miscadmin.h"
 #include "utils/guc.h"
@@ -46,6 +47,31 @@ rs_become_again(const RsIdentity *before)
 {
 	AtEOXact_GUC(false, before->nest_level);
 	SetUserIdAndSecContext(before->user, before->sec_context);
+}
+
+void
+rs_raise_commit_level(int level)
+{
+	static const char *const names[] = {
+		[SYNCHRONOUS_COMMIT_LOCAL_FLUSH] = "local",
+		[SYNCHRONOUS_COMMIT_REMOTE_WRITE] = "remote_write",
+		[SYNCHRONOUS_COMMIT_REMOTE_FLUSH] = "on",
+		[SYNCHRONOUS_COMMIT_REMOTE_APPLY] = "remote_apply",
+	};
+
+	Assert(level < (int) lengthof(names));
+	if (level > synchronous_commit)
+		(void) set_config_option("synchronous_commit", names[level], PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_LOCAL, true, 0, false);
+}
+
+void
+rs_undo_user_settings(int nest_level)
+{
+	int commit_level = synchronous_commit;
+
+	AtEOXact_GUC(false, nest_level);
+	rs_raise_commit_level(commit_level);
 }
 
 void

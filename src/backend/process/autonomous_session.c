@@ -35,6 +35,7 @@
 #include "utils/syscache.h"
 
 #include "backend/api/autonomous/autonomous.h"
+#include "backend/catalog/catalog.h"
 #include "backend/catalog/citus_commit.h"
 #include "backend/text_form.h"
 #include "backend/compat.h"
@@ -206,7 +207,7 @@ execute(RsReader *reader, uint64 number)
 	rs_fire_deferred_constraints();
 	PortalHashTableDeleteAll();
 	PopActiveSnapshot();
-	AtEOXact_GUC(false, nest_level);
+	rs_undo_user_settings(nest_level);
 	rs_commit_user_transaction();
 	return rows;
 }

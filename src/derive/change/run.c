@@ -15,6 +15,7 @@
 #include "derive/change/run.h"
 #include "backend/deadlock.h"
 
+#include "access/xact.h"
 #include "storage/proc.h"
 #include "utils/guc.h"
 
@@ -264,6 +265,7 @@ RsRunResult
 rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 {
 	RsRun run = {.compiled = compiled, .host = host, .result.horizon = compiled->horizon};
+	int commit_level;
 
 	rs_enter_as_owner(compiled->subscription->owner);
 	rs_scope_begin(&run.scope);
@@ -283,6 +285,9 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 	}
 	PG_END_TRY();
 	rs_scope_end(&run.scope);
+	/* Leaving undoes all settings, but the function may have asked for a stronger commit. */
+	commit_level = synchronous_commit;
 	rs_leave_owner();
+	rs_raise_commit_level(commit_level);
 	return run.result;
 }

@@ -202,7 +202,7 @@ write_watched(RsRun *run, void *arg)
 	else
 		call_method(write);
 	/* Undo the settings of the user's code. */
-	AtEOXact_GUC(false, nest_level);
+	rs_undo_user_settings(nest_level);
 }
 
 /*

@@ -40,18 +40,36 @@ WHERE s.source = 'session'
 	AND s.name NOT IN ('search_path', 'transaction_isolation', 'transaction_read_only', 'transaction_deferrable');
 $$;
 
+-- Raise synchronous_commit to at least this level, for the current transaction.
+CREATE OR REPLACE FUNCTION ruststream_internal.raise_commit_level(level text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	levels pg_catalog.text[] := '{off,local,remote_write,on,remote_apply}';
+BEGIN
+	IF array_position(levels, level) > array_position(levels, current_setting('synchronous_commit')) THEN
+		PERFORM set_config('synchronous_commit', level, true);
+	END IF;
+END $$;
+
 /*
  * Restore an earlier result of session_settings().  Reset the settings that are not in that result, so that they follow
- * the configuration file again.  set_config() does so if the value is NULL.
+ * the configuration file again.  set_config() does so if the value is NULL.  A stronger synchronous_commit stays until
+ * the commit.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.restore_session_settings(saved jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	commit_level pg_catalog.text := current_setting('synchronous_commit');
 BEGIN
 	PERFORM set_config(key, earlier.value, false)
 	FROM jsonb_each_text(saved) AS earlier
 		FULL JOIN jsonb_each_text(ruststream_internal.session_settings()) AS present USING (key)
 	WHERE earlier.value IS DISTINCT FROM present.value;
+	PERFORM ruststream_internal.raise_commit_level(commit_level);
 END $$;

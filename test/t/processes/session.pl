@@ -12,6 +12,10 @@ use Test::More;
 my $library = build_handlers();
 my $node = new_node('session', views => 1, conf => <<'CONF');
 session_preload_libraries = auto_explain
+wal_level = replica
+max_wal_senders = 1
+synchronous_standby_names = absent
+synchronous_commit = local
 CONF
 my $database = 'postgres';
 
@@ -68,5 +72,52 @@ wait_for(
 	$node,
 	"SELECT pg_read_file('/proc/' || pid || '/maps') ~ 'auto_explain' $supervisor",
 	'the supervisor has the library too');
+
+# Check that a statement leads to exactly one commit that waits for the absent standby.  A cancel ends that wait.
+sub waits_for_standby
+{
+	my ($name, $statement) = @_;
+	my $waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+	my $session = $node->background_psql($database, on_error_stop => 0);
+
+	$session->query_until(qr/started/, "\\echo started\n$statement;\n");
+	ok($node->poll_query_until($database, "SELECT count(*) = 1 $waiting"), "$database, $name: the commit waits");
+	sql("SELECT pg_cancel_backend(pid) $waiting");
+	$session->quit;
+	wait_until($node, "SELECT count(*) = 0 $waiting");
+	return;
+}
+
+sql('CREATE DATABASE plain');
+sql(slurp_file(plain_script()), database => 'plain');
+for (qw(plain postgres))
+{
+	$database = $_;
+	sql(<<'SQL');
+CREATE TABLE payment (level text, inherited text DEFAULT current_setting('synchronous_commit'));
+CREATE FUNCTION pay(level text) RETURNS void LANGUAGE sql AS $$
+	INSERT INTO payment VALUES (level); SELECT set_config('synchronous_commit', level, true) $$;
+SELECT ruststream.create_queue('row_lock', 'row_lock', payload_type => 'text');
+SELECT ruststream.create_queue('lease', 'lease', payload_type => 'text');
+SELECT ruststream.subscribe(name, name::regclass, 'pay', workers => 0) FROM unnest('{row_lock,lease}'::text[]) AS name;
+SELECT ruststream.alter_subscription('row_lock', deliveries_per_commit => 10, max_commit_wait => '1 min');
+SELECT ruststream.schedule('pay', '@yearly', command => $$SELECT pay('on')$$);
+SQL
+	# With row locks, the tasks share commits, so the later tasks must not weaken the commit again.
+	for my $form (qw(row_lock lease))
+	{
+		sql("TRUNCATE payment; INSERT INTO $form (payload) SELECT unnest('{off,on}' || array_fill('off'::text, '{12}'))"
+		);
+		waits_for_standby($form, "CALL ruststream.drain('$form'); SELECT pay('local')");
+		is(sql("SELECT inherited FROM payment WHERE level = 'local'"), 'local', '.. and the setting does not stay');
+	}
+	my $drain = $database eq 'plain' ? "CALL ruststream.drain('pay')" : '';
+	waits_for_standby('command', "SELECT ruststream.run_now('pay'); $drain");
+}
+sql(q{CREATE OR REPLACE FUNCTION look(who text) RETURNS void LANGUAGE sql AS $$ SELECT public.pay('on') $$;
+	DROP TRIGGER on_renewal ON job});
+waits_for_standby('worker', "INSERT INTO job (payload) VALUES ('3')");
+waits_for_standby('on_change', 'INSERT INTO item VALUES (3)');
+waits_for_standby('autonomous', q{SELECT ruststream.autonomous($$SELECT pay('on')$$)});
 
 done_testing();

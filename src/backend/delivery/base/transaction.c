@@ -163,7 +163,7 @@ rs_engine_commit(RsEngine *engine, bool is_claim)
 	rs_trace_step(engine, RS_STEP_COMMIT, "");
 	/* Finish the settlement's triggers first, so that their settings are restored, too. */
 	rs_end_user_code(engine->session);
-	AtEOXact_GUC(false, engine->nest_level);
+	rs_undo_user_settings(engine->nest_level);
 	if (is_claim)
 		set_claim_durability(engine->subscription);
 	rs_fence_commit();
