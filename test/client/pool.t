@@ -76,6 +76,25 @@ app(q{CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql
 	q{CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(3)'});
 my $SINGLY = 'deliveries_per_commit => 1';
 
+# ------------------------------------------------------------------- lifetime
+
+# Each task takes longer than a time slice.
+app('CREATE TABLE served (pid integer)',
+	q{CREATE FUNCTION note(payload jsonb) RETURNS void LANGUAGE sql
+		AS 'INSERT INTO served SELECT pg_backend_pid() FROM pg_sleep(0.15)'});
+for my $options ([], ['--drain'])
+{
+	local $ENV{RUSTSTREAM_SHORT_SESSIONS} = 1;
+
+	fresh();
+	app('TRUNCATE served', "SELECT ruststream.subscribe('a', ruststream.create_queue('a'), 'note', $SINGLY)");
+	publish('a', 0, 0, 0);
+	$worker = work(qw(--workers 1), @$options);
+	shows(completed('a') . ' AND attempt = 1', 3, "work @$options: the end of a session's lifetime interrupts no task");
+	is(app('SELECT count(DISTINCT pid) FROM served'), 3, '.. the next task gets a new session');
+	is(@$options ? (finish($worker))[0] : stop($worker), 0, '.. and the worker exits normally');
+}
+
 # -------------------------------------------------------------------- sharing
 
 fresh(a => "workers => 2, $SINGLY", b => 'workers => 1', c => 'workers => 0');

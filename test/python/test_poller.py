@@ -98,6 +98,20 @@ def test_a_long_handler_holds_up_no_other_and_a_shutdown_hands_it_back(db, work,
     assert (db.done(), db.failures()) == ([HANGS, 1], [])
 
 
+def test_an_old_session_is_replaced_between_tasks(db, work, monkeypatch):
+    monkeypatch.setattr("pg_ruststream.worker.poller._MAX_IDLE", 1000)
+    subscribe(db, "slow", HANGS)
+    work()
+    db.until(f"count(*) = 1 {HANGING}")
+    [pid] = db.column(f"SELECT pid {HANGING}")
+    monkeypatch.setattr("pg_ruststream.worker.poller._LIFETIME", 0)
+    db.execute(RELEASE)
+    db.until(f"count(*) = 0 {SESSIONS} AND pid = {pid}")
+    publish(db, "slow", 1)
+    db.until(lambda: db.done() == [HANGS, 1])
+    assert db.failures() == []
+
+
 def test_a_failure_is_logged(db, work, caplog):
     subscribe(db, "bad", "[]")
     work()

@@ -23,6 +23,16 @@
 /* After a conflict, leave the subscription to its other sessions for this long. */
 #define CONFLICT_TIME (100 * RS_MILLISECOND)
 
+/*
+ * Replace a session of this age between two time slices.  So changed settings of its role apply,
+ * and its caches do not grow forever.  A test can shorten the time.
+ */
+#ifdef RUSTSTREAM_FAILPOINTS
+#define LIFETIME (getenv("RUSTSTREAM_SHORT_SESSIONS") != NULL ? 0 : 600 * RS_SECOND)
+#else
+#define LIFETIME (600 * RS_SECOND)
+#endif
+
 /* A subscription or a schedule.  Times are in microseconds, on the clock of rs_monotonic. */
 typedef struct subscription
 {
@@ -47,8 +57,9 @@ typedef struct session
 	pthread_cond_t changed;
 	subscription *serves; /* NULL: it is free */
 	bool is_open;
-	int64_t closes_at; /* if it is still free then */
-	bool is_outdated;  /* it may be connected to a former primary */
+	int64_t expires_at; /* the end of its lifetime */
+	int64_t closes_at;  /* if it is still free then */
+	bool is_outdated;   /* it may be connected to a former primary */
 } session;
 
 static struct
@@ -184,25 +195,35 @@ plan_slice(subscription *one, int64_t wait)
 
 /* ---------------------------------------------------------- a session's thread */
 
-/* Connect a session unless it is open.  Return false if that fails.  Releases the mutex. */
+/* Connect a closed session.  If that fails, delay all new sessions.  Releases the mutex. */
 static bool
-connect_session(session *me)
+try_connect(session *me)
 {
 	bool is_open;
-	int code;
 
-	if (me->is_open)
-		return true;
 	pthread_mutex_unlock(&pool.mutex);
 	is_open = open_session(&me->worker);
 	pthread_mutex_lock(&pool.mutex);
 	me->is_open = is_open;
 	if (is_open)
+		me->expires_at = rs_monotonic() + LIFETIME;
+	else
+		pool.connects_at = rs_monotonic() + RETRY_TIME;
+	return is_open;
+}
+
+/* Connect a session unless it is open.  Return false if that fails.  Releases the mutex. */
+static bool
+connect_session(session *me)
+{
+	bool is_open = false;
+	int code;
+
+	if (me->is_open || try_connect(me))
 		return true;
 
 	/* The role may have reached its connection limit, so let the open sessions do the work. */
 	code = report_error(&me->worker, pool.refusal);
-	pool.connects_at = rs_monotonic() + RETRY_TIME;
 	for (int i = 0; i < pool.size; i++)
 		is_open |= pool.sessions[i].is_open;
 	if (pool.drains && !is_open && pool.running == 1)
@@ -320,6 +341,15 @@ drain_subscription(session *me)
 	{
 		const char *progress = last == NULL ? "{}" : PQgetvalue(last, 0, 0);
 
+		/* Replace an old session here, so that the drain keeps its progress. */
+		if (last != NULL && rs_monotonic() >= me->expires_at)
+		{
+			disconnect_session(me);
+			/* The old session may still count towards a connection limit, so try again later. */
+			needs_new_session = !try_connect(me);
+			if (needs_new_session)
+				break;
+		}
 		is_done = call_slice(me, "CALL ruststream_internal.drain_slice($1, $2, $3)",
 							 PARAMETERS(one->name, pool.stop_key, progress));
 		if (!is_done && has_state(&me->worker, SERIALIZATION_FAILURE))
@@ -360,7 +390,7 @@ use_session(session *me)
 	if (is_done)
 		is_done = pool.drains ? drain_subscription(me) : serve_subscription(me);
 	/* A failed CALL may leave settings and locks behind. */
-	if (!is_done)
+	if (!is_done || rs_monotonic() >= me->expires_at)
 		disconnect_session(me);
 	assert(me->serves->running > 0 && pool.running > 0);
 	me->serves->running--;

@@ -31,6 +31,7 @@ MAX_SESSIONS = 4  # for time slices; the poller has one more
 _MIN_POLL = 0.15  # With the dispatcher's polls, that makes 11 transactions per second.
 _MAX_POLL = 1
 _MAX_IDLE = 10  # after which an unused session closes
+_LIFETIME = 600  # after which a session is replaced, so that new settings apply
 _MIN_GRACE = 0.5  # A slice of short tasks returns within this time without a cancel.
 _CANCEL_INTERVAL = 1
 _CONFLICT_PAUSE = 0.1  # leaves a subscription to its other sessions
@@ -259,6 +260,7 @@ class Poller:
         if (
             is_clean
             and session.current.info.transaction_status == TransactionStatus.IDLE
+            and now - session.opened_at < _LIFETIME
         ):
             self.idle[session] = now + _MAX_IDLE
         else:

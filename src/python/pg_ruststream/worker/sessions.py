@@ -35,6 +35,7 @@ class Session(Adapter):
         self.adapter = adapter
         self.errors = errors
         self.current: Any = None
+        self.opened_at = 0.0
         self.prefix = ""
         # The probe does not blame the worker for the time that the server takes.
         self.is_waiting = False
@@ -67,6 +68,7 @@ class Session(Adapter):
         if self.is_lost:
             with self.waiting():
                 self.current = self.adapter.connect(autocommit=True, **OPTIONS)
+            self.opened_at = time.monotonic()
             keep_alive(self.current.fileno())
         try:
             yield self.current
