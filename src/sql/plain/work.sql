@@ -18,6 +18,7 @@ BEGIN
 	state.traces := coalesce(nullif(current_setting('ruststream.trace', true), '')::boolean, false);
 	state.step := 'claim';
 	state.level := 'read committed';
+	state.restarts := 0;
 	state.has_claimed := false;
 	state.timer := ruststream_internal.statement_timer();
 	-- A DO block may have called drain before.

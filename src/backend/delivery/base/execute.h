@@ -20,6 +20,7 @@ typedef struct RsValues
 	Datum value[RS_PARAM_COUNT];
 	bool isnull[RS_PARAM_COUNT];
 	bool ignores_own_writes; /* a SELECT sees no change that its transaction has made */
+	TimestampTz clock; /* of a claim: when its values were set.  RS_PARAM_NOW can be earlier */
 } RsValues;
 
 typedef struct RsPlans RsPlans;

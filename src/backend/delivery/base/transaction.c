@@ -103,6 +103,7 @@ rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation)
 {
 	engine->session->begin(isolation);
 	engine->nest_level = NewGUCNestLevel();
+	engine->has_waited = false;
 	MemoryContextSwitchTo(engine->delivery_context);
 }
 
@@ -187,11 +188,15 @@ rs_engine_is_outdated(const RsEngine *engine)
 }
 
 bool
-rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
+rs_engine_lock_table(RsEngine *engine, Oid relid, LOCKMODE mode)
 {
 	if (engine->session->is_process)
 		return !OidIsValid(rs_try_lock_table(relid, mode));
-	LockRelationOid(relid, mode);
+	if (!ConditionalLockRelationOid(relid, mode))
+	{
+		LockRelationOid(relid, mode);
+		engine->has_waited = true;
+	}
 	return true;
 }
 

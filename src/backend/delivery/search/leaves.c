@@ -195,7 +195,7 @@ may_have_rows(RsEngine *engine, RsLeafState *state, RsRemainingRows *remaining)
 
 /* Take the locks that a delivery needs.  Never wait for a shard's move, which can take hours. */
 static bool
-lock_leaf(const RsEngine *engine, const RsLeaf *leaf)
+lock_leaf(RsEngine *engine, const RsLeaf *leaf)
 {
 	return (!engine->subscription->queue.is_distributed ||
 			LockAcquire(&leaf->move_lock, ShareLock, false, true) != LOCKACQUIRE_NOT_AVAIL) &&
