@@ -158,6 +158,55 @@ CALL ruststream.drain('self_unmarked');
 SELECT subscription, sqlstate, message FROM ruststream.failure WHERE subscription LIKE 'self%' ORDER BY 1;
 SELECT count(*) FROM done WHERE queue LIKE 'self%';
 
+-- The application finishes a leased row with an UPDATE.  Each later call changes at most the row's lease.
+DROP TRIGGER cancel_done ON done;
+SELECT ruststream.subscribe('finished', ruststream.create_queue('finished', 'lease', groups => true), NULL);
+SELECT ruststream.subscribe('last_try', 'finished', NULL, max_attempts => 1),
+	ruststream.subscribe('moving', 'finished', NULL, max_attempts => 1, dead_letter => 'morgue');
+CREATE FUNCTION call_late(name text, ending text, call text, OUT result text, OUT is_kept boolean) LANGUAGE plpgsql AS $$
+DECLARE
+	task record;
+	before jsonb;
+BEGIN
+	INSERT INTO finished (group_name) VALUES (name);
+	SELECT * INTO STRICT task FROM ruststream.claim(name);
+	UPDATE finished SET processed_at = now(), outcome = ending WHERE id = task.id::bigint
+		RETURNING to_jsonb(finished) - 'locked_until' INTO before;
+	BEGIN
+		EXECUTE 'SELECT ruststream.' || call INTO result USING name, task.id, task.lease;
+	EXCEPTION WHEN OTHERS THEN
+		result := SQLSTATE;
+	END;
+	is_kept := (SELECT to_jsonb(finished) - 'locked_until' = before FROM finished WHERE id = task.id::bigint);
+END $$;
+CREATE TABLE answers AS SELECT unnest(ARRAY['ack()', 'retry()', $$retry_after('1 h')$$, $$snooze('1 h')$$,
+	'discard()', $$dead_letter('no')$$, $$failed('no')$$]) AS answer;
+SELECT call, call_late('finished', 'cancelled', call) AS cancelled, call_late('last_try', 'completed', call) AS last_try,
+	call_late('moving', NULL, call) AS moving
+FROM unnest(ARRAY(SELECT format('settle($1, $2, ruststream.%s, $3)', answer) FROM answers)
+	|| ARRAY['ack_many($1, ARRAY[$2], ARRAY[$3])', 'release($1, $2, $3)', 'extend($1, $2, $3) <> $3']) AS call;
+
+-- A handler finishes its own leased row.  That change lasts only if the handler is not transactional.
+CREATE FUNCTION finish(payload jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+DECLARE
+	answer ruststream.outcome;
+BEGIN
+	UPDATE finished SET processed_at = now(), outcome = $1 ->> 0 WHERE id = d.id::bigint AND d.attempt = 1;
+	EXECUTE 'SELECT * FROM ruststream.' || CASE d.attempt WHEN 1 THEN payload ->> 1 ELSE 'discard()' END INTO answer;
+	RETURN answer;
+END $$;
+SELECT ruststream.subscribe(name, 'finished', 'finish', workers => 0, lease => '1 h', transactional => name = 'undone')
+FROM unnest('{undone,kept}'::text[]) AS name;
+DELETE FROM finished;
+INSERT INTO finished (group_name, payload) SELECT name, jsonb_build_array(ending, answer)
+FROM unnest('{undone,kept}'::text[]) AS name, unnest('{completed,cancelled}'::text[]) AS ending, answers
+WHERE answer NOT LIKE 'failed%' ORDER BY name, ending, length(answer), answer;
+CALL ruststream.drain('undone');
+CALL ruststream.drain('kept');
+SELECT group_name, payload, outcome, attempt, locked_until IS NOT NULL AS has_lease,
+	ARRAY(SELECT f.sqlstate FROM ruststream.failure AS f WHERE f.subscription = group_name AND f.id = q.id::text) AS failures
+FROM finished AS q ORDER BY id;
+
 -- Another role needs privileges on the table, and obeys its policies.
 CREATE ROLE regress_rs_canceller;
 GRANT USAGE ON SCHEMA rs_cancel TO regress_rs_canceller;
