@@ -19,6 +19,7 @@ ELSE
 			HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
 	END IF;
 
+	-- This skips the table "backdated".  A step that changes that table makes the application's writes wait.
 	PERFORM ruststream_internal.lock_for_update();
 
 	-- Each subscription is checked again before its next delivery, and its functions are generated again.

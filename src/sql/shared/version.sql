@@ -7,7 +7,7 @@ LANGUAGE sql STABLE PARALLEL SAFE
 AS $$ SELECT '@VERSION@'::pg_catalog.text $$;
 
 /*
- * lock_for_update: lock all our tables and views.  The updates to later versions call this before they change one.
+ * lock_for_update: lock our tables and views.  The updates to later versions call this before they change one.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.lock_for_update()
 RETURNS void
@@ -34,6 +34,8 @@ BEGIN
 				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v')
 					-- Skip the objects that other roles have created there, because we cannot lock them.
 					AND pg_has_role(c.relowner, 'USAGE')
+					-- In the plain SQL edition, an application's INSERT can write this table, and must not wait.
+					AND c.oid IS DISTINCT FROM to_regclass('ruststream_internal.backdated')
 					-- A role named ruststream creates its views in our schema.  They must keep this option.
 					AND NOT EXISTS (
 						SELECT FROM pg_options_to_table(c.reloptions) AS o WHERE o.option_name = 'check_option')

@@ -5,6 +5,8 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use FloorTest;
+use PostgreSQL::Test::Utils;
+use RuststreamTest;
 use Test::More;
 
 my ($node, $snapshot) = start_with_snapshot();
@@ -99,9 +101,9 @@ subtest 'no write fails' => sub {
 		sql('COMMIT', $_) for undef, $other;
 	}
 	is(sql('SELECT count(*) FROM job'), 400, 'in concurrent serializable transactions');
-	sql('BEGIN; LOCK ruststream_internal.subscription', $other);
+	sql('BEGIN; ' . slurp_file(plain_script()), $other);
 	sql(q{SET lock_timeout = '1 ms'});
-	ok(eval { sql($insert) for 1 .. 1000; 1 }, 'while an upgrade locks the subscriptions') or diag $@;
+	ok(eval { sql($insert) for 1 .. 1000; 1 }, 'while an upgrade has not committed') or diag $@;
 	sql('RESET lock_timeout; DELETE FROM job WHERE id > (SELECT max(id) - 1000 FROM job)');
 	sql('ROLLBACK', $other);
 	sql(q{ALTER TABLE job RENAME due TO run_at; INSERT INTO job (run_at) VALUES ('epoch')});
