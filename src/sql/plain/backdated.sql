@@ -49,6 +49,10 @@ END $$;
 /*
  * Report the due time of a row.  The argument is the name of that column.
  *
+ * A row needs no report if the transaction's last report covers its time.  After exact_reports, each report also covers
+ * a margin, which begins at one second and doubles, so a batch needs few reports.  After max_reports or max_rows, one
+ * more report stands for all times, because reading each row's time would slow down a bulk load.
+ *
  * This runs as the owner, because a writer has no privileges on our tables.  A false report can only widen a search.
  * At serializable it reads no table, because that could make the writer's commit fail.
  */
@@ -60,30 +64,50 @@ SET DateStyle = 'ISO'
 SET TimeZone = 'UTC'
 AS $$
 DECLARE
-	max_reports CONSTANT integer := 20; -- of one transaction.  One more report then stands for all times
+	exact_reports CONSTANT integer := 20;
+	max_reports CONSTANT integer := 40;
+	max_rows CONSTANT integer := 1000;
 	queue pg_catalog.regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
 	setting pg_catalog.text := 'ruststream_session.backdated_' || queue::oid;
-	reports integer := coalesce(nullif(current_setting(setting, true), ''), '0');
+	state pg_catalog.text[]; -- the next three variables, which the setting keeps for the transaction
+	rows_seen integer;
+	reports integer;
+	last_report pg_catalog.tstzrange;
+	times pg_catalog.tstzrange;
 	due_text pg_catalog.text;
 	due pg_catalog.timestamptz;
+	margin interval;
 BEGIN
-	IF reports > max_reports THEN
+	IF current_setting(setting, true) = 'all' THEN
 		RETURN NULL;
 	END IF;
-	-- A rollback to a savepoint undoes this count together with the report.
-	PERFORM set_config(setting, (reports + 1)::text, true);
-	IF reports < max_reports THEN
+	state := coalesce(nullif(current_setting(setting, true), ''), '{0,0,empty}');
+	rows_seen := state[1]::integer + 1;
+	reports := state[2];
+	last_report := state[3];
+	IF reports < max_reports AND rows_seen <= max_rows THEN
 		BEGIN
 			-- The name may have passed to a column of a user's type, whose cast must not run as the owner.
 			EXECUTE format('SELECT concat(%I) FROM (SELECT ($1).*) AS q', TG_ARGV[0]) INTO due_text USING NEW;
 			due := due_text;
+			margin := make_interval(secs => floor(2 ^ (reports - exact_reports)));
+			times := tstzrange(due - margin, due + margin, '[]');
 		EXCEPTION
 			WHEN undefined_column OR data_exception THEN
-				NULL; -- The column was renamed.
+				NULL; -- The column was renamed, or the margin reaches beyond the earliest timestamp.
 		END;
 	END IF;
-	INSERT INTO ruststream_internal.backdated (queue, writer, times)
-	VALUES (queue, pg_current_xact_id(), tstzrange(coalesce(due, '-infinity'), coalesce(due, 'infinity'), '[]'));
+	-- A rollback to a savepoint undoes the setting together with the report.
+	IF due <@ last_report THEN
+		PERFORM set_config(setting, ARRAY[rows_seen::text, reports::text, last_report::text]::text, true);
+		RETURN NULL;
+	ELSIF times IS NULL THEN
+		times := '[-infinity,infinity]';
+		PERFORM set_config(setting, 'all', true);
+	ELSE
+		PERFORM set_config(setting, ARRAY[rows_seen::text, (reports + 1)::text, times::text]::text, true);
+	END IF;
+	INSERT INTO ruststream_internal.backdated (queue, writer, times) VALUES (queue, pg_current_xact_id(), times);
 	-- Surveys clean up too, but the queue may have no worker.
 	IF reports = 0 AND current_setting('transaction_isolation') <> 'serializable'
 		AND ruststream_internal.sweep_is_due('ruststream_internal.backdated')

@@ -80,7 +80,11 @@ subtest 'the reports stay few' => sub {
 	sql(q{INSERT INTO job (due, done) VALUES ('epoch', now())});
 	is(reports('job'), 0, 'a task that is not overdue has none');
 	sql(q{INSERT INTO job (due) SELECT now() - i * interval '1 min' FROM generate_series(1, 5000) AS i});
-	is(reports('job'), 21, 'a bulk load has about twenty');
+	cmp_ok(reports('job'), '<=', 41, 'a bulk load has a few dozen');
+	is( sql(q{SELECT count(*) FROM job WHERE done IS NULL AND due < now()
+			AND NOT due <@ ANY (SELECT times FROM ruststream_internal.backdated)}),
+		0,
+		'.. which cover all its tasks');
 	sql('DELETE FROM ruststream_internal.backdated; UPDATE job SET lease = now()');
 	is(reports('job'), 0, 'a change of another column has none');
 	sql(q{DO $$ BEGIN FOR i IN 1 .. 3000 LOOP INSERT INTO job (due) VALUES ('epoch'); COMMIT; END LOOP; END $$});

@@ -140,6 +140,15 @@ for my $queue (@handled)
 	is_cheap($queue, sub { sql("CALL ruststream.work('0', '$queue')"); sql($is_handled) }, 't', 'work delivers');
 }
 
+for my $step ('0', '1 ms')
+{
+	sql("INSERT INTO stamped (retry_after) SELECT now() - interval '30 min' - i * interval '$step'
+		FROM generate_series(1, 50) AS i");
+	is_cheap(
+		'stamped', sub { sql(q{SELECT count(*) FROM ruststream.claim('stamped', 100)}) },
+		50, "a claim finds a batch of overdue tasks that are $step apart");
+}
+
 # These tasks stay in front of the ended ones.  They run, wait for their key, or have a low priority.
 my %running;
 publish('keyless', $long_ago);

@@ -279,7 +279,7 @@ cmp_ok($claimed, '>', 50, 'many claims have found tasks');
 cmp_ok($handled, '>', 50, 'and many handlers have run');
 
 my @ignores_writers = ('late_times', 'pg_visible_in_snapshot(memo.writers[i], snapshot)', 'false');
-my @ignores_updates = ('report_backdated', 'reports > max_reports', q{TG_OP = 'UPDATE'});
+my @ignores_updates = ('report_backdated', q{current_setting(setting, true) = 'all'}, q{TG_OP = 'UPDATE'});
 my @forgets_early = ('forget_backdated', 'b.writer = ANY ((m.survey).writers)', 'false');
 for my $case ([ 'leases', @leased ], [ 'SQL handlers', @handled ])
 {
