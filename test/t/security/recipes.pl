@@ -59,6 +59,11 @@ SQL
 	ask($holder, 'BEGIN', 'SELECT FROM locked FOR UPDATE');
 	$holder->{InactiveDestroy} = 1;
 
+	my $show_path = q{SELECT pg_catalog.current_setting('search_path')};
+	my $opening = $remedy->('hidden');
+	is(sql("SET search_path = pg_catalog; BEGIN; $opening; $show_path", database => $database, role => 'reports'),
+		'pg_catalog', "$database: the remedy for a policy keeps the session's search path");
+
 	my %expected = (delayed => qr/^UPDATE/, ended => qr/^UPDATE/, locked => qr/terminate/, hidden => qr/ALTER POLICY/);
 	for my $queue (sort keys %expected)
 	{
