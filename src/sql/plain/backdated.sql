@@ -78,6 +78,10 @@ DECLARE
 	due pg_catalog.timestamptz;
 	margin interval;
 BEGIN
+	-- A temporary table is never a queue, but even a monitoring role can give one this trigger.
+	IF starts_with(TG_TABLE_SCHEMA, 'pg_temp_') THEN
+		RETURN NULL;
+	END IF;
 	IF current_setting(setting, true) = 'all' THEN
 		RETURN NULL;
 	END IF;

@@ -406,6 +406,10 @@ BEGIN
 	LOOP
 		PERFORM ruststream_internal.delete_queue(dropped);
 	END LOOP;
+	-- No survey deletes the reports that belong to no queue, such as those from a dump.
+	DELETE FROM ruststream_internal.backdated AS d WHERE d.ctid = ANY (ARRAY(
+		SELECT b.ctid FROM ruststream_internal.backdated AS b
+		WHERE b.queue NOT IN (SELECT q.relation FROM ruststream_internal.queue AS q) FOR UPDATE SKIP LOCKED));
 	FOR deleted IN SELECT m.subscription_id FROM ruststream_internal.memo AS m
 		-- A handler can delete its own subscription.
 		WHERE m.kind = 'deleted' AND coalesce(current_setting('ruststream_session.attempt', true), '') = ''

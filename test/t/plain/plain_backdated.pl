@@ -141,6 +141,23 @@ subtest 'status tells of missing triggers while a snapshot is old' => sub {
 	sql('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1', $snapshot);
 };
 
+subtest 'a trigger on another table does not stop a restore' => sub {
+	sql(<<"SQL") for qw(pg_temp.stray public.stray);
+CREATE TABLE $_ (due timestamptz);
+CREATE TRIGGER report AFTER INSERT ON $_ FOR EACH ROW EXECUTE FUNCTION ruststream_internal.report_backdated('due');
+INSERT INTO $_ VALUES (now())
+SQL
+	is(reports('pg_temp.stray'), 0, 'a temporary table has no reports');
+	my $dumped = sql(q{SELECT b FROM ruststream_internal.backdated AS b WHERE queue = 'public.stray'::regclass});
+	my $restored = "CAST('$dumped' AS ruststream_internal.backdated)";
+	sql('DROP TABLE pg_temp.stray, public.stray');
+	ok(eval { sql("INSERT INTO ruststream_internal.backdated SELECT ($restored).*"); 1 },
+		'a report can be loaded without its table');
+	attach('constant');
+	is(sql("SELECT count(*) FROM ruststream_internal.backdated WHERE queue = ($restored).queue"),
+		0, 'the next deployment deletes it');
+};
+
 subtest 'partitions' => sub {
 	make_table('parted', 'clock_timestamp()', 'PARTITION BY RANGE (id)');
 	sql('CREATE TABLE first PARTITION OF parted FOR VALUES FROM (1) TO (5000)');
