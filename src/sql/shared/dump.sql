@@ -7,6 +7,9 @@
  *
  * A subscription belongs to the role that runs its statement.  So a role does not get the subscriptions of the roles
  * of which it is a member.  Each subscription has a single SELECT, so that no worker delivers before its pause.
+ *
+ * subscribe and schedule store a search path that the session has set, such as the empty one of a dump.  So their
+ * SELECT first sets the original path, or the default if that is NULL, and finally restores the session's path.
  */
 CREATE OR REPLACE VIEW ruststream_internal.definition WITH (security_barrier) AS
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler),
@@ -27,9 +30,11 @@ WHERE pg_has_role(c.relowner, 'USAGE')
 	AND c.relnamespace NOT IN (to_regnamespace('ruststream'), to_regnamespace('ruststream_internal'))
 UNION ALL
 SELECT s.id, concat(
-	coalesce(x.set_settings,
-		'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n'),
-	'SELECT ', CASE
+	x.set_settings, 'SELECT ',
+	CASE WHEN x.subscription_id IS NULL THEN
+		format('pg_catalog.set_config(''search_path'', %L, true), ', s.search_path)
+	END,
+	CASE
 		WHEN x.subscription_id IS NOT NULL THEN x.calls
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
 			ruststream_internal.call('schedule', json_build_object(
@@ -41,8 +46,12 @@ SELECT s.id, concat(
 		ELSE ruststream_internal.call('subscribe',
 			json_build_object('name', s.name, 'queue', s.queue, 'handler', h.handler), a.of_subscribe)
 	END,
-	CASE WHEN s.paused AND x.subscription_id IS NULL THEN format(', ruststream.pause(%L)', s.name) END, ';',
-	coalesce(x.reset_settings, CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END)),
+	CASE WHEN s.paused AND x.subscription_id IS NULL THEN format(', ruststream.pause(%L)', s.name) END,
+	CASE WHEN x.subscription_id IS NULL THEN
+		', pg_catalog.set_config(''search_path'', old_path, true) '
+		'FROM pg_catalog.current_setting(''search_path'') AS old_path'
+	END,
+	';', x.reset_settings),
 	CASE WHEN h.is_missing THEN format('the handler of subscription "%s"', s.name)
 		WHEN x.lacks_view THEN format('the view of subscription "%s"', s.name) END,
 	coalesce(x.upstream, '{}')

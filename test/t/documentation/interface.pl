@@ -102,7 +102,7 @@ SELECT ruststream.alter_subscription('a', retry_jitter => '2 h');
 SQL
 like(
 	$shown,
-	qr/^00:00:00\n00:00:02\n.*retry_jitter => '00:00:00'.*retry_jitter => '00:00:02'\);$/ms,
+	qr/^00:00:00\n00:00:02\n.*retry_jitter => '00:00:00'.*retry_jitter => '00:00:02'\)/ms,
 	'a new option reaches the functions, the view and the definitions');
 like($refused, qr/retry_jitter is out of range\nHINT:  Use an interval from 0 s to 1 h/, 'its range is checked');
 

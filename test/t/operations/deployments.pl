@@ -97,6 +97,28 @@ sub test_concurrent_calls
 	return;
 }
 
+sub test_definitions_after_dump
+{
+	rows(q{SELECT ruststream.subscribe('pathless', ruststream.create_queue('saved'), NULL)});
+	rows(q{SELECT ruststream.schedule('yearly', '@yearly', 'nothing')});
+	rows(q{SET LOCAL search_path = public; SELECT ruststream.schedule('with path', '@yearly', 'nothing')});
+	rows('ALTER TABLE saved ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
+	rows('CREATE POLICY every_row ON saved USING (true)');
+	my $definitions = rows('SELECT ruststream.definitions()');
+	my $delete =
+	  q{SELECT ruststream.detach_queue('saved'), ruststream.unschedule('yearly'), ruststream.unschedule('with path')};
+	my ($dump) = run_command([ 'pg_dump', '--schema-only', '--table=seen', $node->connstr($database) ]);
+	my $settings = join "\n", $dump =~ /^(?:SET|SELECT) .*;$/mg;
+
+	rows($delete);
+	like(
+		$node->safe_psql($database, "$settings $definitions SHOW search_path; SELECT 1", extra_params => [ '-U', 'app' ]),
+		qr/\n\n1\z/, 'the definitions keep the empty search path of a dump in the session');
+	is(rows('SELECT ruststream.definitions()'), $definitions, '.. and store the original paths');
+	rows("$delete; DROP TABLE saved");
+	return;
+}
+
 sub test_second_job
 {
 	like(
@@ -368,6 +390,7 @@ SQL
 	rows('SET client_min_messages = warning');
 	test_locks();
 	test_concurrent_calls();
+	test_definitions_after_dump();
 	rows('RESET client_min_messages');
 	test_second_job();
 	test_partitions();
