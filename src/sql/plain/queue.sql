@@ -752,6 +752,7 @@ DECLARE
 	given_cascade boolean := queue.cascade; -- NULL keeps the stored value
 BEGIN
 	PERFORM ruststream_internal.require_owner(queue.relation);
+	PERFORM ruststream_internal.require_current_columns(queue.relation);
 	PERFORM ruststream_internal.restore_spares();
 	queue.cascade := coalesce(given_cascade, (ruststream_internal.queue_of(queue.relation)).cascade, false);
 	PERFORM ruststream_internal.check_queue(queue);

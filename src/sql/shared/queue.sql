@@ -34,6 +34,31 @@ BEGIN
 END $$;
 
 /*
+ * Raise 40001 unless the transaction's snapshot shows the present columns of a table.  Call this before you attach the
+ * table, because our queries of the catalogs would otherwise give the queue wrong column numbers.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.require_current_columns(relation regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	visible pg_catalog.text[] := ARRAY(
+		SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attnum > 0 ORDER BY a.attnum);
+BEGIN
+	-- pg_identify_object_as_address ignores the snapshot.  Ask for one more column, which may have been added.
+	IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') AND EXISTS (
+		SELECT FROM generate_series(1, cardinality(visible) + 1) AS n,
+			pg_identify_object_as_address('pg_class'::regclass, relation, n) AS present
+		WHERE present.object_names[3] IS DISTINCT FROM visible[n])
+	THEN
+		RAISE serialization_failure USING
+			MESSAGE = format('table %s was created or altered by a concurrent transaction', relation),
+			HINT = 'Repeat the transaction.';
+	END IF;
+END $$;
+
+/*
  * Store valid numbers after a restore or pg_upgrade, so that the replacement of a column is noticed there too.  Call
  * this when a subscription starts.  Skip a locked row, because its holder is storing them or deleting the queue.
  * Skip a distributed queue, because the nodes that deliver it store their own numbers.

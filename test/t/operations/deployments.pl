@@ -88,12 +88,25 @@ sub test_concurrent_calls
 			start_blocked($deployment, "BEGIN ISOLATION LEVEL $level; SELECT ruststream.$call");
 			$open->do('COMMIT');
 			is( eval { $deployment->pg_result } ? 'ok' : $deployment->state,
-				$database eq 'plain' && $level eq 'repeatable read' ? '40001' : 'ok',
+				($database eq 'plain' || $call =~ /^create_queue/) && $level eq 'repeatable read' ? '40001' : 'ok',
 				"concurrent calls of $call at $level") or diag($@);
 			rows('ROLLBACK');
 		}
 		rows("SELECT ruststream.unschedule('yearly'), ruststream.detach_queue('twice'); DROP TABLE twice");
 	}
+
+	my $call = q{SELECT ruststream.attach_queue('altered', 'id', processed_at_column => 'done')};
+	rows('CREATE TABLE altered (id int PRIMARY KEY)');
+	for my $change ('ADD done timestamptz', 'DROP done, ADD done timestamptz')
+	{
+		rows('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
+		$open->do("ALTER TABLE altered $change");
+		like(messages($call), qr/^40001/, "attach_queue asks for a retry after a concurrent $change");
+		rows('ROLLBACK');
+	}
+	is(messages("BEGIN ISOLATION LEVEL REPEATABLE READ; ALTER TABLE altered ADD note text; $call"),
+		'', '.. which succeeds');
+	rows('ROLLBACK');
 	return;
 }
 
