@@ -386,6 +386,25 @@ sub test_schedules
 	return;
 }
 
+sub test_uninstall
+{
+	my $page = $database eq 'plain' ? 'editions/plain-sql.md' : 'installing.md';
+	my ($recipe) = slurp_file(source_dir() . "/docs/$page") =~ /^(DO \$\$.*?)^SQL$/ms or die "$page has no recipe";
+	my $owner = $node->open_session($database, $database eq 'plain' ? 'app' : ());
+
+	rows(q{SELECT ruststream.create_queue('reported')});
+	$open->do('BEGIN; TABLE reported');
+	$owner->do("SET client_min_messages = warning; $recipe", { pg_async => PG_ASYNC });
+	wait_until($node, "SELECT wait_event IN ('relation', 'PgSleep') FROM pg_stat_activity WHERE pid = $owner->{pg_pid}");
+	ok(eval { $application->do(q{INSERT INTO reported (payload) VALUES ('1')}) },
+		'the application can write while the uninstall waits for a report');
+	$open->do('COMMIT');
+	$owner->pg_result;
+	is(rows(q{SELECT count(*), to_regclass('ruststream.status') IS NULL FROM reported}),
+		'1|t', '.. which then succeeds, and keeps the table');
+	return;
+}
+
 for my $name (qw(postgres plain))
 {
 	$database = $name;
@@ -412,6 +431,7 @@ SQL
 	test_lost_unique_index();
 	test_processed_default();
 	test_schedules();
+	test_uninstall();
 }
 
 done_testing();
