@@ -9,7 +9,7 @@ CREATE TABLE report (import_id int, failed_parts int);
 SELECT ruststream.create_queue('part'), ruststream.create_queue('ended_import');
 
 -- A part gets its processed_at when it ends with any outcome, but not for a retry.  So the retention must not be '0'.
-CREATE FUNCTION count_part() RETURNS trigger LANGUAGE plpgsql AS $$
+CREATE FUNCTION count_part() RETURNS trigger LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
 DECLARE
     counted import;
 BEGIN
@@ -21,6 +21,9 @@ BEGIN
     RETURN NULL;
 END $$;
 CREATE TRIGGER count_new AFTER INSERT ON part FOR EACH ROW EXECUTE FUNCTION count_part();
+-- If logical replication inserts the parts but does not update the counters, that trigger also needs this command:
+--     ALTER TABLE part ENABLE ALWAYS TRIGGER count_new;
+
 CREATE TRIGGER count_ended_or_redriven AFTER UPDATE ON part FOR EACH ROW
     WHEN ((OLD.processed_at IS NULL) <> (NEW.processed_at IS NULL)) EXECUTE FUNCTION count_part();
 

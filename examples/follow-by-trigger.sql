@@ -17,6 +17,8 @@ END $$;
 
 CREATE TRIGGER publish_post AFTER INSERT OR DELETE OR UPDATE OF post_id ON comment
     FOR EACH ROW EXECUTE FUNCTION publish_post();
+-- If logical replication fills this table but not the queue, the trigger fires only after this command:
+--     ALTER TABLE comment ENABLE ALWAYS TRIGGER publish_post;
 
 -- The handler gets only the key, and reads the current rows.  So one call can replace all waiting tasks of that key.
 CREATE FUNCTION count_comments(post jsonb) RETURNS void LANGUAGE plpgsql AS $$

@@ -29,6 +29,8 @@ END $$;
 -- Otherwise any role could forge calls with a trigger on its own table.
 REVOKE EXECUTE ON FUNCTION announce_order() FROM PUBLIC;
 CREATE TRIGGER announce_order AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION announce_order();
+-- If logical replication fills this table but not the queue, the trigger fires only after this command:
+--     ALTER TABLE orders ENABLE ALWAYS TRIGGER announce_order;
 
 -- The order that rolls back is not announced.
 INSERT INTO orders (customer, total) VALUES ('Ada', 19.90);

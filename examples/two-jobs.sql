@@ -37,6 +37,9 @@ REVOKE EXECUTE ON FUNCTION enqueue_mail() FROM PUBLIC;
 
 BEGIN;
 CREATE TRIGGER enqueue_mail AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION enqueue_mail();
+-- If logical replication fills this table but not the queue, the trigger fires only after this command:
+--     ALTER TABLE orders ENABLE ALWAYS TRIGGER enqueue_mail;
+
 -- Leave this out if old orders need no mail.  Writers wait until the commit, so each order gets one task.
 INSERT INTO order_mail (payload) SELECT order_id FROM orders;
 COMMIT;

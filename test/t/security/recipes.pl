@@ -87,6 +87,29 @@ for my $example (qw(outbox two-jobs))
 		"the trigger of $example.sql has a safe path, and other roles cannot use it");
 }
 
+# Logical replication writes as a replica, with an empty search path.
+for my $example (
+	[ 'follow-by-trigger', 'comment VALUES (7, 70)', q{changed_posts WHERE payload = '70'} ],
+	[ 'outbox', 'orders (total) VALUES (70)', q{outbox WHERE payload -> 'total' = '70'} ],
+	[ 'two-jobs', 'orders VALUES (700)', 'order_mail WHERE payload = 700' ],
+	[ 'after-others', q{part (payload) VALUES ('{"import": 700}')}, 'import WHERE open_parts = 1' ])
+{
+	my ($name, $insert, $result) = @$example;
+	my $script = slurp_file(source_dir() . "/examples/$name.sql") =~ s/^--\s+(ALTER TABLE .*?;).*/$1/msr;
+
+	$script .= 'INSERT INTO import VALUES (700);' if $name eq 'after-others';
+	like(sql(<<"SQL"), qr/^found 1\z/m, "the advice of $name.sql makes its trigger fire on a replica");
+BEGIN;
+CREATE EXTENSION ruststream;
+$script
+SET session_replication_role = replica;
+SET search_path = '';
+INSERT INTO public.$insert;
+SELECT 'found ' || count(*) FROM public.$result;
+ROLLBACK;
+SQL
+}
+
 # ------------------------------------------------- stopping all work of a role
 
 my ($recipe) =
