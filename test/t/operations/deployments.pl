@@ -125,8 +125,12 @@ sub test_definitions_after_dump
 
 	rows($delete);
 	like(
-		$node->safe_psql($database, "$settings $definitions SHOW search_path; SELECT 1", extra_params => [ '-U', 'app' ]),
-		qr/\n\n1\z/, 'the definitions keep the empty search path of a dump in the session');
+		$node->safe_psql(
+			$database,
+			"$settings $definitions SHOW search_path; SELECT 1",
+			extra_params => [ '-U', 'app' ]),
+		qr/\n\n1\z/,
+		'the definitions keep the empty search path of a dump in the session');
 	is(rows('SELECT ruststream.definitions()'), $definitions, '.. and store the original paths');
 	rows("$delete; DROP TABLE saved");
 	return;
@@ -395,8 +399,9 @@ sub test_uninstall
 	rows(q{SELECT ruststream.create_queue('reported')});
 	$open->do('BEGIN; TABLE reported');
 	$owner->do("SET client_min_messages = warning; $recipe", { pg_async => PG_ASYNC });
-	wait_until($node, "SELECT wait_event IN ('relation', 'PgSleep') FROM pg_stat_activity WHERE pid = $owner->{pg_pid}");
-	ok(eval { $application->do(q{INSERT INTO reported (payload) VALUES ('1')}) },
+	wait_until($node,
+		"SELECT wait_event IN ('relation', 'PgSleep') FROM pg_stat_activity WHERE pid = $owner->{pg_pid}");
+	ok( eval { $application->do(q{INSERT INTO reported (payload) VALUES ('1')}) },
 		'the application can write while the uninstall waits for a report');
 	$open->do('COMMIT');
 	$owner->pg_result;
