@@ -9,7 +9,8 @@
  * of which it is a member.  Each subscription has a single SELECT, so that no worker delivers before its pause.
  *
  * subscribe and schedule store a search path that the session has set, such as the empty one of a dump.  So their
- * SELECT first sets the original path, or the default if that is NULL, and finally restores the session's path.
+ * SELECT first sets the original path, or the default if that is NULL, and finally restores the session's path.  If
+ * the session had set none, it restores NULL, or a later subscribe in that transaction would store the default path.
  */
 CREATE OR REPLACE VIEW ruststream_internal.definition WITH (security_barrier) AS
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler),
@@ -48,8 +49,9 @@ SELECT s.id, concat(
 	END,
 	CASE WHEN s.paused AND x.subscription_id IS NULL THEN format(', ruststream.pause(%L)', s.name) END,
 	CASE WHEN x.subscription_id IS NULL THEN
-		', pg_catalog.set_config(''search_path'', old_path, true) '
-		'FROM pg_catalog.current_setting(''search_path'') AS old_path'
+		', pg_catalog.set_config(''search_path'', '
+		'CASE WHEN source OPERATOR(pg_catalog.=) ''session'' THEN setting END, true) '
+		'FROM pg_catalog.pg_settings WHERE name OPERATOR(pg_catalog.=) ''search_path'''
 	END,
 	';', x.reset_settings),
 	CASE WHEN h.is_missing THEN format('the handler of subscription "%s"', s.name)

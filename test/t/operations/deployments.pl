@@ -132,6 +132,8 @@ sub test_definitions_after_dump
 		qr/\n\n1\z/,
 		'the definitions keep the empty search path of a dump in the session');
 	is(rows('SELECT ruststream.definitions()'), $definitions, '.. and store the original paths');
+	rows("BEGIN; $definitions SELECT ruststream.schedule('yearly', '\@yearly', 'nothing'); COMMIT");
+	is(rows('SELECT ruststream.definitions()'), $definitions, 'a later call in their transaction stores no path');
 	rows("$delete; DROP TABLE saved");
 	return;
 }
