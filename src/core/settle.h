@@ -93,6 +93,9 @@ extern const char *rs_end_word(rs_outcome outcome);
 /* A drain waits at most this many microseconds in all for rows in their backoff. */
 #define RS_DRAIN_WAIT INT64_C(5000000)
 
+/* The progress that drain_slice returns if the drain might never finish without its session. */
+#define RS_DRAIN_IN_SESSION "{\"in_session\": true}"
+
 /* The SQLSTATE of the warning with which a time slice reports a broken subscription. */
 #define RS_STATE_CANNOT_DELIVER "01R02"
 

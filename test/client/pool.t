@@ -95,6 +95,22 @@ for my $options ([], ['--drain'])
 	is(@$options ? (finish($worker))[0] : stop($worker), 0, '.. and the worker exits normally');
 }
 
+# The handler gives in at its 13th call, so that a drain which has lost its count still ends.
+for my $outcome ('retry()', q{snooze('1 ms')})
+{
+	local $ENV{RUSTSTREAM_SHORT_SESSIONS} = 1;
+
+	fresh();
+	app('DROP SEQUENCE IF EXISTS tries; CREATE SEQUENCE tries',
+		qq{CREATE OR REPLACE FUNCTION insist(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql AS \$\$
+			SELECT CASE WHEN nextval('tries') < 13 THEN ruststream.$outcome ELSE ruststream.ack() END
+			FROM pg_sleep(0.11) \$\$},
+		"SELECT ruststream.subscribe('a', ruststream.create_queue('a'), 'insist', max_attempts => NULL, $SINGLY)");
+	publish('a', 0, 0);
+	is((run('work', $url, qw(--drain --workers 1)))[0], 0, "a drain that outlasts its session ends despite $outcome");
+	is(app(completed('a')), 0, '.. because it gives up');
+}
+
 # -------------------------------------------------------------------- sharing
 
 fresh(a => "workers => 2, $SINGLY", b => 'workers => 1', c => 'workers => 0');

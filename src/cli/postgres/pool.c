@@ -14,6 +14,7 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/postgres/pool.h"
+#include "core/settle.h"
 
 #include <time.h>
 
@@ -342,7 +343,8 @@ drain_subscription(session *me)
 		const char *progress = last == NULL ? "{}" : PQgetvalue(last, 0, 0);
 
 		/* Replace an old session here, so that the drain keeps its progress. */
-		if (last != NULL && rs_monotonic() >= me->expires_at)
+		if (last != NULL && rs_monotonic() >= me->expires_at &&
+			strcmp(progress, RS_DRAIN_IN_SESSION) != 0)
 		{
 			disconnect_session(me);
 			/* The old session may still count towards a connection limit, so try again later. */

@@ -30,8 +30,11 @@ extern void rs_drain_check_subscription(int32 id);
 /* Repeat that check for a time slice, and let the session's slot show the subscription. */
 extern void rs_drain_begin_slice(RsEngine *engine);
 
-/* Run the next time slice of a worker's drain.  Return true if the drain has finished. */
-extern bool rs_drain_slice(int32 id, int64 stop_key);
+/*
+ * Run the next time slice of a worker's drain.  Return true if the drain has finished.  Set
+ * needs_session if it counts the tries of rows, which a new session would count from zero again.
+ */
+extern bool rs_drain_slice(int32 id, int64 stop_key, bool *needs_session);
 
 /*
  * Run one time slice as ruststream.work does.  Return the milliseconds for which the subscription

@@ -65,10 +65,12 @@ rs_sql_drain_slice(PG_FUNCTION_ARGS)
 {
 	TupleDesc descriptor;
 	bool is_finished;
+	bool needs_session;
 	int32 id;
 
 	rs_drain_check_call(fcinfo, "drain");
 	id = check_arguments(fcinfo, /* needs_stop_key */ true, &descriptor);
-	is_finished = rs_drain_slice(id, PG_GETARG_INT64(1));
-	return make_result(descriptor, CStringGetTextDatum("{}"), /* isnull */ is_finished);
+	is_finished = rs_drain_slice(id, PG_GETARG_INT64(1), &needs_session);
+	return make_result(descriptor, CStringGetTextDatum(needs_session ? RS_DRAIN_IN_SESSION : "{}"),
+					   /* isnull */ is_finished);
 }
