@@ -1,0 +1,51 @@
+<?php
+// Receive the tasks of the queue "job" on MySQL or MariaDB, and save each credit once.
+// See docs/editions/application-handlers.md.
+
+// Return true if a worker has signed this id and this body within five minutes.
+function is_signed(string $id, string $body): bool
+{
+    $key = base64_decode(preg_replace('/^whsec_/', '', getenv('RUSTSTREAM_HTTP_SECRET')));
+    if (!$key) {
+        throw new RuntimeException('RUSTSTREAM_HTTP_SECRET is not set');
+    }
+    $time = $_SERVER['HTTP_WEBHOOK_TIMESTAMP'] ?? '';
+    $expected = 'v1,' . base64_encode(hash_hmac('sha256', "$id.$time.$body", $key, true));
+    foreach (explode(' ', $_SERVER['HTTP_WEBHOOK_SIGNATURE'] ?? '') as $signature) {
+        if (hash_equals($expected, $signature)) {
+            return abs(time() - (int) $time) <= 300;
+        }
+    }
+    return false;
+}
+
+// Return the status of the response. After an exception, PDO rolls back.
+function receive(string $id, string $body): int
+{
+    if (!is_signed($id, $body)) {
+        return 401;
+    }
+    $task = json_decode($body, flags: JSON_THROW_ON_ERROR);
+    $db = new PDO(getenv('DATABASE_DSN'), getenv('DATABASE_USER'), getenv('DATABASE_PASSWORD'));
+    $db->beginTransaction();
+
+    // Complete the task first. No row changes if the task is no longer running.
+    $complete = $db->prepare(
+        "UPDATE job SET processed_at = UTC_TIMESTAMP(6), outcome = 'completed'
+         WHERE id = ? AND processed_at IS NULL AND locked_until IS NOT NULL"
+    );
+    $complete->execute([rawurldecode($id)]);
+    if ($complete->rowCount() === 0) {
+        $db->rollBack();
+        return 409;
+    }
+
+    $db->prepare('INSERT INTO credits (account, amount) VALUES (?, ?)')
+        ->execute([$task->account, $task->amount]);
+    $db->commit();
+    return 204;
+}
+
+// With display_errors, PHP would answer an exception with 200, which completes the task.
+http_response_code(500);
+http_response_code(receive($_SERVER['HTTP_WEBHOOK_ID'] ?? '', file_get_contents('php://input')));

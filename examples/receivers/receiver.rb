@@ -1,0 +1,51 @@
+# Receive the tasks of the queue "job" on SQLite, and save each credit once.
+# See docs/editions/application-handlers.md.
+require "logger"
+require "active_record"
+require "json"
+require "openssl"
+require "webrick"
+
+KEY = ENV.fetch("RUSTSTREAM_HTTP_SECRET", "").delete_prefix("whsec_").unpack1("m0")
+abort "RUSTSTREAM_HTTP_SECRET is not set" if KEY.empty?
+
+# The driver can block all threads while it waits for SQLite's write lock, so they share one connection.
+ActiveRecord::Base.establish_connection(
+  adapter: "sqlite3", database: ENV.fetch("DATABASE_FILE"), timeout: 10_000, pool: 1
+)
+
+class Credit < ActiveRecord::Base; end
+
+# Return true if a worker has signed this id and this body within five minutes.
+def signed?(request)
+  time = request["Webhook-Timestamp"]
+  digest = OpenSSL::HMAC.digest("SHA256", KEY, "#{request["Webhook-Id"]}.#{time}.#{request.body}")
+  expected = "v1,#{[digest].pack("m0")}"
+  request["Webhook-Signature"].to_s.split.any? { |given| OpenSSL.secure_compare(expected, given) } &&
+    (Time.now.to_i - time.to_i).abs <= 300
+end
+
+# Return the status of the response. After an exception, ActiveRecord rolls back.
+def receive(request)
+  return 401 unless signed?(request)
+
+  id = URI::DEFAULT_PARSER.unescape(request["Webhook-Id"])
+  task = JSON.parse(request.body)
+  credit = Credit.transaction do
+    # Complete the task first. No row changes if the task is no longer running.
+    changed = Credit.connection.update(Credit.sanitize_sql([<<~SQL, id]))
+      UPDATE job SET processed_at = datetime('now'), outcome = 'completed'
+      WHERE id = ? AND processed_at IS NULL AND locked_until IS NOT NULL
+    SQL
+    raise ActiveRecord::Rollback if changed.zero?
+
+    Credit.create!(account: task["account"], amount: task["amount"])
+  end
+  credit ? 204 : 409
+ensure
+  Credit.connection_pool.release_connection
+end
+
+server = WEBrick::HTTPServer.new(BindAddress: "127.0.0.1", Port: ENV.fetch("PORT", 8000).to_i)
+server.mount_proc("/") { |request, response| response.status = receive(request) }
+server.start

@@ -1,0 +1,292 @@
+# Programs and receivers that complete their task in their own transaction, as in docs/editions/application-handlers.md.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use Digest::SHA qw(hmac_sha256);
+use File::Temp qw(tempdir);
+use IO::Select;
+use IO::Socket::INET;
+use MIME::Base64;
+use Test::More;
+use Text::ParseWords qw(shellwords);
+
+my $GUIDE = 'editions/application-handlers.md';
+my $KEY = 'the key of the queue job';
+my $TASKS = 40;
+my $place = tempdir(CLEANUP => 1);
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_' . encode_base64($KEY, '');
+local $ENV{no_proxy} = '*';
+local $SIG{PIPE} = 'IGNORE';
+my ($url, $sql, $server, $receiver, $port);
+
+END { local $?; kill_receiver(); }
+
+sub ask { return $sql->(@_) =~ tr/|\t\n/  ,/r; }
+sub sqlite_file { return $url =~ s/^sqlite://r; }
+
+sub counters
+{
+	return ask("SELECT acked, failed, lease_lost FROM ruststream_counter WHERE subscription = '$_[0]'");
+}
+
+# Return the guide's statement for a table and an id.
+sub statement
+{
+	my ($table, $id) = @_;
+	my $text = documented($GUIDE, qr/^(UPDATE job .*?)\n```/ms) =~ s/job/$table/r =~ s/\?/$id/r;
+	return $server ? $text : $text =~ s/UTC_TIMESTAMP\(6\)/datetime('now')/r;
+}
+
+# Return a shell command that runs SQL.
+sub command
+{
+	my @shell = $server ? ($server->client, 'app') : ('sqlite3', '-cmd', '.timeout 60000', sqlite_file());
+	return qq{echo "$_[0];" | } . join ' ', map { "'$_'" } @shell;
+}
+
+# Subscribe a program that completes its task, and then runs a command.
+sub subscribe_program
+{
+	my ($table, $then, @options) = @_;
+	must('subscribe', $url, $table, $table, '--exec', command(statement($table, '$RUSTSTREAM_ID')) . "; $then",
+		@options);
+	return;
+}
+
+sub check_answers
+{
+	my @answers = (
+		'true', 'exit 1', 'kill -9 $$', map { "echo $_ >\$RUSTSTREAM_OUTCOME" } 'retry',
+		'snooze 30', 'discard', 'dead_letter');
+	my $cases = join ' ', map { "$_) $answers[$_ - 1];;" } 1 .. @answers;
+
+	must('create-queue', $url, qw(answers --form lease));
+	subscribe_program('answers', "case \$RUSTSTREAM_ID in $cases esac", qw(--max-attempts 1));
+	ask('INSERT INTO answers (payload) VALUES ' . join ', ', ("('1')") x @answers);
+	my (undef, undef, $log) = run('work', $url, qw(answers --drain));
+	is(ask(q{SELECT COUNT(*) FROM answers WHERE outcome = 'completed' AND locked_until IS NULL}),
+		7, 'a task stays completed after any answer, and the worker clears the lease');
+	is(counters('answers'), '7 0 0', '.. and counts it as acked');
+	is(ask('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. and records no failure');
+	like($log, qr/row 2 is completed, although .*status 1/, '.. but logs the error');
+
+	must('create-queue', $url, qw(stopped --form lease));
+	unlink "$place/committed";
+	subscribe_program('stopped', "touch $place/committed; exec sleep 600");
+	must('publish', $url, qw(stopped 1));
+	my $worker = start({}, 'work', $url, 'stopped');
+	appears("$place/committed");
+	is((run('cancel', $url, qw(stopped 1)))[1], "false\n", 'a cancel after the commit is too late');
+	kill $_, $worker->{pid} for qw(INT TERM);
+	unlike((finish($worker))[2], qr/released row/, 'a shutdown does not release a completed task');
+	is(counters('stopped'), '1 0 0', '.. but counts it');
+
+	must('create-queue', $url, qw(inside --form lease));
+	must('subscribe', $url, qw(inside inside --lease 1h --handler), statement('inside', ':id'));
+	must('publish', $url, qw(inside 1));
+	run('work', $url, qw(inside --drain));
+	is(counters('inside'), '0 1 1', "a handler inside the worker's transaction loses its lease");
+	is(ask('SELECT COUNT(processed_at) FROM inside'), 0, '.. and rolls back');
+	return;
+}
+
+sub check_kinds_of_queues
+{
+	my $all = '1 completed,2 completed,3 completed';
+
+	# Each kind has a name, the options of queue and subscription, a column for the name, the calls and the final rows.
+	for (
+		[ 'keyed', '--partition-key', '', 'partition_key', '123', $all ],
+		[ 'fifo', '--groups --fifo', '', 'group_name', '123', $all ],
+		[
+			'bundled', '--partition-key', '--coalescing --create-index',
+			'partition_key', '3', '1 discarded,2 discarded,3 completed'
+		],
+		[ 'deleting', '--groups --retention 0', '', 'group_name', '123', '' ])
+	{
+		my ($name, $queue, $subscription, $column, $calls, $rows) = @$_;
+
+		unlink "$place/calls";
+		must('create-queue', $url, $name, qw(--form lease), split ' ', $queue);
+		subscribe_program($name, "printf \$RUSTSTREAM_ID >>$place/calls; exit 1", split ' ', $subscription);
+		ask("INSERT INTO $name ($column, payload) VALUES " . join ', ', ("('$name', '1')") x 3);
+		run('work', $url, $name, '--drain');
+		is(ClientTest::contents("$place/calls"), $calls, "$name: the tasks run once, in order");
+		is(ask("SELECT id, outcome FROM $name ORDER BY id"), $rows, '.. and finish');
+		is(counters($name), length($calls) . ' 0 0', '.. and count as acked');
+	}
+
+	my $invoice = statement('orders', '$RUSTSTREAM_ID') =~ s/, outcome = \S+//r =~ s/processed_at/invoiced_at/gr;
+	ask(    'CREATE TABLE orders (id INTEGER PRIMARY KEY, locked_until DATETIME, invoiced_at DATETIME);'
+		  . 'INSERT INTO orders (id) VALUES (1), (2)');
+	must('attach', $url, qw(orders --id id --locked-until locked_until --processed-at invoiced_at --create-index));
+	must('subscribe', $url, qw(orders orders --exec), command($invoice) . '; [ $RUSTSTREAM_ID = 1 ]');
+	run('work', $url, qw(orders --drain));
+	is(ask('SELECT COUNT(invoiced_at), COUNT(locked_until) FROM orders'), '2 0', 'an attached table needs no outcome');
+	is(counters('orders'), '2 0 0', '.. and its tasks count as acked');
+	return;
+}
+
+sub kill_receiver
+{
+	return if !$receiver;
+	kill 'KILL', $receiver;
+	waitpid($receiver, 0);
+	undef $receiver;
+	return;
+}
+
+# Kill the receiver, and start one from a file, on a new port.
+sub restart_receiver
+{
+	my ($file) = @_;
+
+	kill_receiver();
+	unlink "$place/log";
+	$receiver = fork() // die "fork: $!";
+	if ($receiver == 0)
+	{
+		open(STDOUT, '>', "$place/log") or die "$place/log: $!";
+		open(STDERR, '>&', \*STDOUT) or die "dup: $!";
+		exec 'env', 'PORT=0', 'DATABASE_FILE=' . sqlite_file(), 'ruby', $file if !$server;
+		exec 'env', 'DATABASE_USER=root', 'DATABASE_DSN=mysql:dbname=app;unix_socket=' . $server->socket,
+		  qw(php -d display_errors=1 -S 127.0.0.1:0), $file;
+	}
+	eventually
+	{
+		die 'the receiver has exited: ', ClientTest::contents("$place/log") if has_ended({ pid => $receiver });
+		($port) = ClientTest::contents("$place/log") =~ /(?:port=|127\.0\.0\.1:)(\d+)\D/;
+	};
+	return;
+}
+
+# Send a request to the receiver, and return the connection.
+sub send_request
+{
+	my $socket = IO::Socket::INET->new("127.0.0.1:$port") or die "connect: $!";
+	print $socket @_;
+	return $socket;
+}
+
+sub status_of { return (split ' ', readline $_[0])[1]; }
+
+# Return a signed request.  The unsigned header names another task.
+sub request
+{
+	my ($id, $time, $amount) = @_;
+	my $body = qq({"account": 8, "amount": $amount});
+
+	return join "\r\n", 'POST / HTTP/1.0', "Webhook-Id: $id", 'Idempotency-Key: 1', "Webhook-Timestamp: $time",
+	  'Webhook-Signature: v1,old v1,' . encode_base64(hmac_sha256("$id.$time.$body", $KEY), ''),
+	  'Content-Type: application/json', 'Content-Length: ' . length($body), '', $body;
+}
+
+sub check_requests
+{
+	for my $line (documented($GUIDE, qr/(.*)/s) =~ /^ruststream (.*)/mg)
+	{
+		must(map { s/\$url/$url/r =~ s/:8000/:$port/r } shellwords($line));
+	}
+	is(ask('SELECT account, amount FROM credits'), '7 100', "the guide's commands save a credit");
+	is(counters('credit'), '1 0 0', '.. and its task counts as acked');
+
+	ask(q{INSERT INTO job (id, payload, locked_until) VALUES (2, '1', '2100-01-01'), (3, '1', '2100-01-01'), (4, '1', NULL)}
+	);
+	must('cancel', $url, qw(job 3));
+	for (
+		[ request(1, time, 5) =~ s/Webhook-Id: 1/Webhook-Id: 2/r, 401, 'a changed id' ],
+		[ request(2, time, 5) =~ s/5}/6}/r, 401, 'a changed body' ],
+		[ request(2, time, 5) =~ s/Webhook-Signature/Other/r, 401, 'a missing signature' ],
+		[ request(2, time - 3600, 5), 401, 'an old request' ],
+		[ request(2, time, 'null'), 500, 'a failing write' ],
+		[ request(2, time, 5), 204, 'the retry after that' ],
+		[ request(2, time, 5), 409, 'a repeated request' ],
+		[ request(3, time, 5), 409, 'a cancelled task' ],
+		[ request(4, time, 5), 409, 'a waiting task' ])
+	{
+		my ($request, $status, $name) = @$_;
+		is(status_of(send_request($request)), $status, "$name gets $status");
+	}
+	is(ask('SELECT amount FROM credits WHERE account = 8'), 5, 'only one of these requests has an effect');
+	return;
+}
+
+# Deliver tasks under kills, and return the numbers of missing and of repeated effects.  The test forwards the requests,
+# so that it can kill each process both during a request, and between the commit and the arrival of the answer.
+sub deliver_under_kills
+{
+	my ($file) = @_;
+	my $proxy = IO::Socket::INET->new(Listen => 100, LocalAddr => '127.0.0.1') or die "listen: $!";
+	my $worker;
+	my $count = 0;
+	my $restart_worker = sub {
+		kill 'KILL', $worker->{pid};
+		finish($worker);
+		$worker = start({}, 'work', $url, 'credit');
+	};
+
+	ask('DELETE FROM credits; DELETE FROM job; INSERT INTO job (payload) VALUES ' . join ', ',
+		map { qq{('{"account": $_, "amount": 1}')} } 1 .. $TASKS);
+	must(
+		'subscribe', $url,
+		qw(credit job --concurrency 3 --lease 2s --retry-delay 10ms --poll-interval 20ms --url),
+		'http://127.0.0.1:' . $proxy->sockport);
+	$worker = start({}, 'work', $url, 'credit');
+	eventually
+	{
+		while (IO::Select->new($proxy)->can_read(0.1) && $count < 10 * $TASKS)
+		{
+			my $from = $proxy->accept // next;
+			my $head = do { local $/ = "\r\n\r\n"; readline $from };
+			# A killed worker can leave an incomplete request.
+			my ($length) = ($head // '') =~ /^Content-Length: (\d+)/m or next;
+			next if (read($from, my $body, $length) // 0) < $length;
+			my $to = send_request($head, $body);
+
+			$count++;
+			$restart_worker->() if $count == 5;
+			my $status = $count == 10 ? undef : status_of($to);
+			$restart_worker->() if $count == 15;
+			if ($count == 10 || $count == 20) { restart_receiver($file); }
+			else { print $from "HTTP/1.1 $status Status\r\nConnection: close\r\n\r\n"; }
+		}
+		ask('SELECT COUNT(*) FROM job WHERE processed_at IS NULL') == 0;
+	};
+	close $proxy;
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+	is(ask(q{SELECT COUNT(*) FROM job WHERE outcome = 'completed'}), $TASKS, 'all tasks complete under kills');
+	return ask("SELECT $TASKS - COUNT(DISTINCT account), COUNT(*) - COUNT(DISTINCT account) FROM credits");
+}
+
+sub check_receiver
+{
+	my $name = $server ? 'receiver.php' : 'receiver.rb';
+	my $file = "$FindBin::Bin/../../examples/receivers/$name";
+
+	ask(documented($GUIDE, qr/^(CREATE TABLE credits .*)/m));
+	restart_receiver($file);
+	check_requests();
+	is(deliver_under_kills($file), '0 0', "$name neither loses nor repeats an effect");
+
+	open(my $copy, '>', "$place/$name") or die "$place/$name: $!";
+	print $copy ClientTest::contents($file) =~ s/Complete the task first.*?\n\n/\n/sr;
+	close $copy;
+	restart_receiver("$place/$name");
+	like(deliver_under_kills("$place/$name"), qr/^0 [1-9]/, 'without the statement, the same kills repeat effects');
+	kill_receiver();
+	return;
+}
+
+on_each_engine
+{
+	($url, $sql, $server) = @_;
+	check_answers();
+	check_kinds_of_queues();
+	check_receiver();
+	undef $_ for $sql, $server;
+};
+
+done_testing();
