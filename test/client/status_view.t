@@ -10,6 +10,7 @@ use Test::More;
 
 my $HANG = 'while kill -0 $PPID; do sleep 0.2; done';
 my $PAST = q{'2001-01-01 00:00:00'};
+my $PAST_IN_SECONDS = 978307200;
 
 on_each_engine
 {
@@ -25,6 +26,11 @@ on_each_engine
 		ok(eventually { $view->($name, 'explanation') eq ($command->($name)->{explanation} // '') },
 			'.. with the same explanation');
 	};
+	my $counts = sub {
+		join ' ', map { $view->($_[0], "$_, '-'") } qw(ready waiting running dead);
+	};
+	my $alert = documented('editions/' . ($server ? 'mysql' : 'sqlite') . '.md', qr/^(SELECT subscription.*?)^```/ms);
+	my $alerts = sub { join ' ', sort $sql->($alert) =~ /^(\w+)/mg };
 	my @served = qw(running degraded behind stalled failing paused broken);
 
 	$sql->( 'CREATE TABLE jobs (id INTEGER PRIMARY KEY, kind VARCHAR(20), attempt INT DEFAULT 1,'
@@ -52,10 +58,21 @@ on_each_engine
 	$sql->(q{UPDATE ruststream_subscription SET group_name = '*' WHERE name = 'broken'});
 	$both_show->($_, $_) for @served, 'no_workers';
 
+	my %counts = (running => '0 0 0 0', degraded => '0 0 0 1', stalled => '1 0 1 0', failing => '0 3 0 0');
+	is($counts->($_), $counts{$_}, "the view counts the tasks of \"$_\"") for sort keys %counts;
+	is($counts->($_), '- - - -', ".. but not of \"$_\"") for qw(paused broken no_workers);
+	cmp_ok(abs($view->('stalled', 'oldest') - (time() - $PAST_IN_SECONDS)), '<', 3600, 'oldest is in seconds');
+	is($view->('failing', 'oldest'), '', '.. and NULL if no task is ready');
+	is($alerts->(), 'behind broken degraded failing no_workers stalled', "the guide's alert finds the problems");
+
+	$sql->(q{INSERT INTO jobs (id, kind, due) VALUES (99, 'running', '2999-01-01 00:00:00')});
 	must('resume', $url, 'failing');
 	$sql->(q{DELETE FROM jobs WHERE kind = 'grave'});
 	$sql->(q{UPDATE ruststream_subscription SET group_name = NULL WHERE name = 'broken'});
 	$both_show->($_, 'running') for qw(failing degraded broken);
+	ok(eventually { $counts->('running') eq '0 1 0 0' }, 'an idle worker updates a count although its state stays');
+	must('pause', $url, 'running');
+	is($counts->('running'), '- - - -', 'a pause hides the stored counts');
 
 	kill 'KILL', $worker->{pid};
 	finish($worker);
@@ -66,6 +83,8 @@ on_each_engine
 		$view->('stalled', 'state') eq 'no_workers'
 	};
 	is($command->('stalled')->{state}, 'unserved', 'without a worker, only the command sees the waiting task');
+	is($counts->('stalled') . $view->('stalled', 'oldest'), '- - - -', '.. the view has no counts');
+	like($alerts->(), qr/stalled/, '.. but the alert fires');
 	$sql->('DELETE FROM jobs');
 	$both_show->('stalled', 'no_workers');
 

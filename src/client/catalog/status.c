@@ -42,7 +42,7 @@ task_label(rs_arena *arena, const char *id)
 	return id == NULL ? "a task" : rs_print(arena, "task %s", id);
 }
 
-/* Return how long the oldest ready task has been due, or 0 if that is unknown. */
+/* Return how long the oldest ready task has been due, or -1 if that is unknown. */
 static int64_t
 longest_wait(const rs_plan *plan, const ruststream_status *status, int64_t now)
 {
@@ -50,8 +50,8 @@ longest_wait(const rs_plan *plan, const ruststream_status *status, int64_t now)
 
 	if (status->oldest == NULL || rs_has_constant_time(plan) ||
 		!rs_time_parse(status->oldest, strlen(status->oldest), &oldest))
-		return 0;
-	return now - oldest;
+		return -1;
+	return MAX(now - oldest, 0);
 }
 
 /* Change the state "no_workers" to "unserved" if a task waits, and no drain delivers either. */
@@ -111,7 +111,7 @@ find_wait(rs_binding *with, const ruststream_status *status, int64_t *waited)
 {
 	rs_plan *plan = with->plan;
 
-	*waited = longest_wait(plan, status, with->now);
+	*waited = MAX(longest_wait(plan, status, with->now), 0);
 	/* Without leases, running tasks count as ready. */
 	if (plan->form != RS_FORM_LEASE &&
 		status->ready <= status->workers * MAX(plan->subscription.batch_size, 1))
@@ -385,22 +385,33 @@ inspect(rs_session *session, rs_plan *plan, ruststream_status *status)
 		   explain_missing_indexes(session, plan, status);
 }
 
-/* Return true if an inspection has found no task, and the state that is stored already. */
+/* Return true if an inspection has found no due task, and its result is stored already. */
 static bool
 is_idle_as_stored(rs_session *session, const ruststream_status *status)
 {
 	static const char query[] =
 		"SELECT 1 FROM ruststream_state"
-		" WHERE subscription = ? AND state = ? AND COALESCE(explanation, '') = COALESCE(?, '')";
+		" WHERE subscription = ? AND state = ? AND COALESCE(explanation, '') = COALESCE(?, '')"
+		" AND COALESCE(ready, -1) = ? AND COALESCE(waiting, -1) = ?"
+		" AND COALESCE(running, -1) = ? AND COALESCE(dead, -1) = ?";
 
-	return status->ready == 0 && status->running <= 0 &&
+	return status->ready <= 0 && status->running <= 0 &&
 		   rs_query(session, NULL, query,
 					RS_VALUES(rs_text(status->subscription), rs_text(status->state),
-							  rs_text(status->explanation))) &&
+							  rs_text(status->explanation), rs_integer(status->ready),
+							  rs_integer(status->waiting), rs_integer(status->running),
+							  rs_integer(status->dead))) &&
 		   session->found > 0;
 }
 
-/* Inspect a subscription whose workers run, and store its state. */
+/* Return a count as a value.  An unknown count is negative, and becomes NULL. */
+static rs_value
+count_or_null(int64_t count)
+{
+	return count < 0 ? RS_VALUE_NULL : rs_integer(count);
+}
+
+/* Inspect a subscription whose workers run, and store its state and its counts. */
 static bool
 store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 {
@@ -410,10 +421,11 @@ store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 		" (SELECT subscription FROM ruststream_state"
 		" WHERE state <> 'broken' AND checked_at BETWEEN ? AND ?)";
 	static const char replace[] =
-		"REPLACE INTO ruststream_state (subscription, state, explanation, checked_at)"
-		" VALUES (?, ?, ?, ?)";
+		"REPLACE INTO ruststream_state (subscription, state, explanation, checked_at,"
+		" ready, waiting, running, dead, oldest) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
 	ruststream_status status = {.subscription = name, .state = "running", .running = -1};
 	rs_rows due = {.arena = &plan->arena};
+	int64_t waited;
 
 	/* The upper bound ignores a state that was stored before the clock jumped back. */
 	if (!rs_query(session, &due, query,
@@ -434,15 +446,21 @@ store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 			return false;
 		status.state = "broken";
 		status.explanation = rs_copy(&plan->arena, session->error->message);
+		status.ready = status.waiting = status.running = status.dead = -1;
+		status.oldest = NULL;
 	}
 	if (!rs_check_memory(session, &plan->arena))
 		return false;
 	/* On SQLite, each write of an idle worker can make a transaction of the application fail. */
 	if (is_idle_as_stored(session, &status))
 		return true;
+	waited = longest_wait(plan, &status, now);
 	return rs_query(session, NULL, replace,
 					RS_VALUES(rs_text(name), rs_text(status.state), rs_text(status.explanation),
-							  rs_integer(now)));
+							  rs_integer(now), count_or_null(status.ready),
+							  count_or_null(status.waiting), count_or_null(status.running),
+							  count_or_null(status.dead),
+							  waited < 0 ? RS_VALUE_NULL : rs_integer(waited / RS_SECOND)));
 }
 
 void

@@ -137,11 +137,17 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	task_since DATETIME(6) COMMENT 'when the worker first reported that task'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- The state that a worker has last found (catalog/status.c).  It is valid only while workers run.
+-- The state and the counts that a worker has last found (catalog/status.c), with oldest in seconds.  They are valid
+-- only while a worker inspects the subscription, which a paused or broken worker does not.
 CREATE TABLE IF NOT EXISTS ruststream_state (
 	subscription VARCHAR(190) NOT NULL PRIMARY KEY,
 	state VARCHAR(20) NOT NULL,
 	explanation TEXT,
+	ready BIGINT,
+	waiting BIGINT,
+	running BIGINT,
+	dead BIGINT,
+	oldest BIGINT,
 	checked_at BIGINT NOT NULL COMMENT 'microseconds since 1970'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
@@ -159,6 +165,7 @@ SELECT s.name AS subscription, s.queue,
 		WHEN w.broken IS NOT NULL THEN w.broken
 		WHEN w.workers > 0 THEN t.explanation
 	END AS explanation,
+	t.ready, t.waiting, t.running, t.dead, t.oldest,
 	COALESCE(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	COALESCE(c.acked, 0) AS delivered,
@@ -169,11 +176,12 @@ SELECT s.name AS subscription, s.queue,
 		ORDER BY f.number DESC LIMIT 1) AS last_error_at
 FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
-	LEFT JOIN ruststream_state AS t ON t.subscription = s.name
 	LEFT JOIN (
-		SELECT subscription, COUNT(*) AS workers, MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
+		SELECT subscription, COUNT(*) AS workers, MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken,
+			SUM(state <> 'broken') AS inspecting
 		FROM ruststream_worker
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
-		GROUP BY subscription) AS w ON w.subscription = s.name;
+		GROUP BY subscription) AS w ON w.subscription = s.name
+	LEFT JOIN ruststream_state AS t ON t.subscription = s.name AND s.paused = 0 AND w.inspecting > 0;
 
 INSERT IGNORE INTO ruststream_version (version) VALUES (1);

@@ -145,11 +145,17 @@ CREATE TABLE ruststream_worker (
 	task_since TEXT               -- when the worker first reported that task
 );
 
--- The state that a worker has last found (catalog/status.c).  It is valid only while workers run.
+-- The state and the counts that a worker has last found (catalog/status.c), with oldest in seconds.  They are valid
+-- only while a worker inspects the subscription, which a paused or broken worker does not.
 CREATE TABLE ruststream_state (
 	subscription TEXT NOT NULL PRIMARY KEY,
 	state TEXT NOT NULL,
 	explanation TEXT,
+	ready INTEGER,
+	waiting INTEGER,
+	running INTEGER,
+	dead INTEGER,
+	oldest INTEGER,
 	checked_at INTEGER NOT NULL -- microseconds since 1970
 );
 
@@ -167,6 +173,7 @@ SELECT s.name AS subscription, s.queue,
 		WHEN w.broken IS NOT NULL THEN w.broken
 		WHEN w.workers > 0 THEN t.explanation
 	END AS explanation,
+	t.ready, t.waiting, t.running, t.dead, t.oldest,
 	ifnull(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	ifnull(c.acked, 0) AS delivered,
@@ -177,9 +184,10 @@ SELECT s.name AS subscription, s.queue,
 		ORDER BY f.number DESC LIMIT 1) AS last_error_at
 FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
-	LEFT JOIN ruststream_state AS t ON t.subscription = s.name
 	LEFT JOIN (
-		SELECT subscription, count(*) AS workers, max(CASE WHEN state = 'broken' THEN explanation END) AS broken
+		SELECT subscription, count(*) AS workers, max(CASE WHEN state = 'broken' THEN explanation END) AS broken,
+			sum(state <> 'broken') AS inspecting
 		FROM ruststream_worker
 		WHERE seen_at >= datetime('now', '-30 seconds')
-		GROUP BY subscription) AS w ON w.subscription = s.name;
+		GROUP BY subscription) AS w ON w.subscription = s.name
+	LEFT JOIN ruststream_state AS t ON t.subscription = s.name AND s.paused = 0 AND w.inspecting > 0;
