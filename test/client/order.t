@@ -13,7 +13,7 @@ on_each_engine
 {
 	my ($url, $sql, $server) = @_;
 	my $clock = documented('editions/client-reference.md',
-		$server ? qr/`(DATETIME\(6\) NOT NULL .*?)`/ : qr/`(TEXT NOT NULL .*?)`/);
+		$server ? qr/^\| MariaDB.* `(DATETIME\(6\) NOT NULL .*?)`/m : qr/^\| SQLite \| `(DATETIME.*?)`/m);
 	my $id = $server ? 'INT AUTO_INCREMENT PRIMARY KEY' : 'INTEGER PRIMARY KEY AUTOINCREMENT';
 	my @lease = qw(--locked-until lease);
 	my $attach = sub {

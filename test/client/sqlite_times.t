@@ -84,6 +84,22 @@ subtest 'the times of tasks' => sub {
 	has_own_form(qw(jobs retry_after), 'id = 10');
 };
 
+subtest 'a delayed task runs, or its INSERT fails' => sub {
+	my $insert = sub { scalar qx{sqlite3 '$file' "INSERT INTO jobs (retry_after) VALUES ($_[0])" 2>&1} };
+
+	new_queue();
+	is( sql(q{SELECT group_concat(name) FROM pragma_table_info('jobs') WHERE type = 'DATETIME(6)'}),
+		'retry_after,locked_until,processed_at,published_at',
+		'an ORM can see which columns are times');
+	like($insert->($_), qr/CHECK constraint failed: ruststream_retry_after/, "$_ is refused")
+	  for 1700000000000, 2460000.5, map { "'$_'" } '2020-01-31 12:00:00 UTC', '2020-13-01', '12:00', 'now', '';
+	is($insert->("'$_'"), '', "$_ is accepted") for '2020-01-31', '2020-01-31T12:00:00.123Z';
+	must('publish', url(), qw(jobs last --run-at 9999-12-31T23:59:59.999Z));
+	must('subscribe', url(), qw(s jobs --handler), 'SELECT 1');
+	must('work', url(), '--drain');
+	is(sql('SELECT count(*), count(outcome) FROM jobs'), '3|2', 'the accepted tasks run if they are due');
+};
+
 subtest 'the times of schedules' => sub {
 	my $listener = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
 	my %handler = (

@@ -17,6 +17,11 @@
 /* The binary collation keeps groups and unique keys apart that differ only in case or accents. */
 #define MYSQL_TABLE_OPTIONS " ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
 
+/* SQLite stores any value in any column, but a task never runs unless {due} can read its time. */
+#define SQLITE_TIME_CHECK                                                                          \
+	"\n        CONSTRAINT ruststream_retry_after_must_be_iso_8601_text"                            \
+	" CHECK (substr(retry_after, 5, 1) = '-' AND julianday(retry_after) IS NOT NULL)"
+
 /* A column that a new queue can have, and its definition in each dialect. */
 typedef struct new_column
 {
@@ -43,14 +48,14 @@ layout_of(const ruststream_new_queue *given, rs_form form)
 		{given->groups, "group_name", "TEXT NOT NULL", "VARCHAR(255) NOT NULL"},
 		{given->partition_key, "partition_key", "TEXT", "VARCHAR(255)"},
 		{true, "priority", "INTEGER NOT NULL DEFAULT 0", "INT NOT NULL DEFAULT 0"},
-		{true, "retry_after", "TEXT NOT NULL DEFAULT " RS_SQLITE_CLOCK,
+		{true, "retry_after", "DATETIME(6) NOT NULL DEFAULT " RS_SQLITE_CLOCK SQLITE_TIME_CHECK,
 		 "DATETIME(6) NOT NULL DEFAULT " RS_MYSQL_CLOCK},
 		{true, "attempt", "INTEGER NOT NULL DEFAULT 1", "INT NOT NULL DEFAULT 1"},
-		{form == RS_FORM_LEASE, "locked_until", "TEXT", "DATETIME(6)"},
-		{true, "processed_at", "TEXT", "DATETIME(6)"},
+		{form == RS_FORM_LEASE, "locked_until", "DATETIME(6)", "DATETIME(6)"},
+		{true, "processed_at", "DATETIME(6)", "DATETIME(6)"},
 		{true, "outcome", "TEXT", "VARCHAR(9)"},
 		{given->unique_key, "unique_key", "TEXT UNIQUE", "VARCHAR(255) UNIQUE"},
-		{true, "published_at", "TEXT DEFAULT " RS_SQLITE_CLOCK,
+		{true, "published_at", "DATETIME(6) DEFAULT " RS_SQLITE_CLOCK,
 		 "DATETIME(6) DEFAULT " RS_MYSQL_CLOCK},
 		{true, "headers", "TEXT NOT NULL DEFAULT '{}'", "JSON NOT NULL DEFAULT (JSON_OBJECT())"},
 		{true, "payload", payload != NULL ? payload : "TEXT", payload != NULL ? payload : "JSON"},
