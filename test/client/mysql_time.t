@@ -90,4 +90,30 @@ ok($delivers->(), 'a running worker notices that a DATETIME has become a TIMESTA
 kill 'TERM', $worker->{pid};
 ClientTest::finish($worker);
 
+# With this mode, MariaDB rounds to the nearest time, as MySQL does.
+sql(q{SET GLOBAL time_zone = '+00:00' /*M! , GLOBAL sql_mode = CONCAT(@@sql_mode, ',TIME_ROUND_FRACTIONAL') */});
+for my $case ([ 'DATETIME', '01' ], [ 'TIMESTAMP(1)', '00.5' ])
+{
+	my ($type, $seconds) = @$case;
+
+	$server->reset;
+	sql("CREATE TABLE jobs (id SERIAL, due $type NOT NULL, written DATETIME(6) DEFAULT NOW(6) ON UPDATE NOW(6))");
+	must('attach', $url, qw(jobs --id id --retry-after due --delete-finished --create-index));
+	must('publish', $url, qw(jobs --run-at), "2037-01-01T00:00:$_") for '00.41', $seconds;
+	is(sql('SELECT DISTINCT due FROM jobs'), "2037-01-01 00:00:$seconds", "$type: publish rounds a delayed time up");
+
+	sql('DELETE FROM jobs');
+	must('publish', $url, qw(jobs --run-at 2020-01-01T23:59:59.99));
+	is(sql('SELECT DATE(due) FROM jobs'), '2020-01-01', '.. a past one down');
+	must('publish', $url, 'jobs') for 2 .. 10;
+	is(sql('SELECT SUM(due <= written) FROM jobs'), 10, '.. and an immediate one too');
+
+	subscribe(
+		q{SET @ruststream_outcome = 'retry_after',
+		@ruststream_delay = TIMESTAMPDIFF(MICROSECOND, NOW(6), CURDATE() + INTERVAL 2 DAY) / 1e6 + 0.005});
+	must('work', $url, '--drain');
+	is(sql(q{SELECT SUM(due > NOW() AND due > DATE(due)) FROM jobs}), 10,
+		'.. a retry just after midnight is not early');
+}
+
 done_testing();

@@ -428,6 +428,19 @@ rs_check_description(rs_session *session, rs_plan *plan)
 	return check_retention(session, &plan->queue);
 }
 
+/* Return the resolution of a type of MySQL, such as "datetime(3)", in microseconds. */
+static int64_t
+resolution_of(const char *type)
+{
+	const char *precision = strchr(type, '(');
+	int decimals = precision != NULL ? precision[1] - '0' : 0;
+	int64_t unit = RS_SECOND;
+
+	for (int i = 0; i < decimals; i++)
+		unit /= 10;
+	return unit;
+}
+
 bool
 rs_bind_queue(rs_session *session, rs_plan *plan)
 {
@@ -456,6 +469,9 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	column = rs_find_column(&plan->columns, plan->queue.attempt_column);
 	if (column != NULL && dialect == RS_DIALECT_MYSQL)
 		table->attempt_max = column[RS_COLUMN_MAX].integer;
+	column = rs_find_column(&plan->columns, plan->queue.retry_after_column);
+	if (column != NULL && dialect == RS_DIALECT_MYSQL)
+		plan->due_unit = resolution_of(column[RS_COLUMN_FULL_TYPE].text);
 	column = rs_find_column(&plan->columns, plan->queue.id_column);
 	assert(column != NULL); /* rs_table_check requires an id, and check_columns has found it */
 	if (column[RS_COLUMN_IS_NULLABLE].integer == 0)

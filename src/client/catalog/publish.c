@@ -107,8 +107,8 @@ static bool
 bind_due_time(rs_binding *with, const ruststream_task *task)
 {
 	if (task->run_at == 0)
-		return rs_bind_until(with, rs_microseconds(task->delay));
-	return rs_bind_now(with) && rs_bind_until(with, rs_microseconds(task->run_at) - with->now);
+		return rs_bind_due(with, rs_microseconds(task->delay));
+	return rs_bind_now(with) && rs_bind_due(with, rs_microseconds(task->run_at) - with->now);
 }
 
 static bool

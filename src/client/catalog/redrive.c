@@ -20,7 +20,7 @@ bind_due_time(rs_binding *with)
 	if (column == NULL ||
 		(column[RS_COLUMN_IS_NULLABLE].integer != 0 && column[RS_COLUMN_DEFAULT].kind == RS_NULL))
 		return true;
-	return rs_bind_until(with, 0);
+	return rs_bind_due(with, 0);
 }
 
 typedef struct redriving

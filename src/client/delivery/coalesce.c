@@ -107,7 +107,7 @@ replace_older_rows(rs_binding *with, const rs_rows *bundle, rs_value *id)
 	*id = newest[BUNDLE_ID];
 	with->value[RS_PARAM_ID] = newest[BUNDLE_ID];
 	with->value[RS_PARAM_PRIORITY] = newest[BUNDLE_PRIORITY];
-	if (!rs_run(with, RS_OP_PROMOTE_NEWEST, NULL))
+	if (!rs_bind_due(with, 0) || !rs_run(with, RS_OP_PROMOTE_NEWEST, NULL))
 		return false;
 
 	/*

@@ -34,9 +34,9 @@ rs_notice_migration(ruststream_worker *worker)
 /*
  * Check every few seconds for the migrations after which a claim still succeeds.  Without the
  * column for outcomes, no task could end.  If a DATETIME of MySQL has become a TIMESTAMP, or back,
- * our statements would be off by the server's offset from UTC.  And an SQL handler should not start
- * if it would fail at a later statement, because it may not be transactional.  Nor should any
- * handler if its task could not be settled.
+ * our statements would be off by the server's offset from UTC.  With other decimals, we would round
+ * due times wrongly.  And an SQL handler should not start if it would fail at a later statement,
+ * because it may not be transactional.  Nor should any handler if its task could not be settled.
  */
 bool
 rs_still_fits_schema(ruststream_worker *worker)
@@ -50,7 +50,8 @@ rs_still_fits_schema(ruststream_worker *worker)
 	worker->next_columns = rs_monotonic() + RS_COLUMNS_INTERVAL;
 	is_same = rs_bind_queue(session, &current) &&
 			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
-					 sizeof(current.table.is_zoned)) == 0;
+					 sizeof(current.table.is_zoned)) == 0 &&
+			  current.due_unit == worker->plan.due_unit;
 	rs_arena_free(&current.arena);
 	return is_same && rs_check_settlements(session, &worker->plan) &&
 		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));

@@ -439,6 +439,7 @@ typedef struct rs_plan
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
 	bool has_replaced_column; /* SQLite: our index for claims tests another column for NULL */
 	bool payload_is_bytes;    /* its column stores bytes, not text */
+	int64_t due_unit;         /* MySQL: the resolution of retry_after in microseconds, or else 0 */
 
 	/* The subscription (check_subscription.c). */
 	bool trusts_handler; /* set by the caller: do not check an SQL handler */
@@ -465,6 +466,10 @@ typedef struct rs_binding
 extern rs_binding rs_binding_of(rs_session *session, rs_plan *plan);
 extern bool rs_bind_now(rs_binding *with);
 extern bool rs_bind_until(rs_binding *with, int64_t delay);
+/* Like rs_bind_until, but for a time that a statement writes into retry_after. */
+extern bool rs_bind_due(rs_binding *with, int64_t delay);
+/* Return the latest time, up to the given one, that the column for retry_after can store. */
+extern int64_t rs_round_due_down(const rs_plan *plan, int64_t time);
 /* Return the number of an operation's statements. */
 extern int rs_count_statements(const rs_binding *with, rs_operation operation);
 /* Render a template without parameters.  Return "" if the plan's arena is exhausted. */

@@ -40,6 +40,31 @@ rs_bind_until(rs_binding *with, int64_t delay)
 	return true;
 }
 
+int64_t
+rs_round_due_down(const rs_plan *plan, int64_t time)
+{
+	return plan->due_unit > 0 ? time - time % plan->due_unit : time;
+}
+
+/*
+ * If a column has too few decimals, MariaDB truncates a time, and MySQL takes the nearest one.  A
+ * delayed task would run early, or an immediate one would not be due.  So do the rounding here.
+ */
+bool
+rs_bind_due(rs_binding *with, int64_t delay)
+{
+	int64_t exact;
+	int64_t rounded;
+
+	if (!rs_bind_now(with))
+		return false;
+	exact = with->now + MIN(delay, INT64_MAX - RS_SECOND - with->now);
+	rounded = rs_round_due_down(with->plan, exact);
+	if (delay > 0 && rounded < exact)
+		rounded += with->plan->due_unit;
+	return rs_bind_until(with, rounded - with->now);
+}
+
 int
 rs_count_statements(const rs_binding *with, rs_operation operation)
 {

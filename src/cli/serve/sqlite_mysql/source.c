@@ -237,6 +237,7 @@ retry(sqlite_mysql *me, const char *name, const char *id)
 		return sqlite_mysql_fail(me);
 	if (plan->subscription.schedule != NULL)
 		return run_now(me, plan);
+	me->now = rs_round_due_down(plan, me->now);
 	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
 		(void) sqlite_mysql_find(me, plan, "",
 								 "UPDATE {table} SET {retry_after} = {retry_after:now}"
