@@ -14,7 +14,6 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/postgres/pool.h"
-#include "core/settle.h"
 
 #include <time.h>
 
