@@ -188,6 +188,44 @@ is( sql("SELECT zone, DATE_FORMAT(planned, '%m-%d %H:%i') FROM run"),
 	"a schedule's SQL sees the server's time zone, and gets its time in that zone");
 sql('SET GLOBAL time_zone = DEFAULT');
 
+# ------------------------------------------------------- text parameters
+
+# In gbk, sjis and big5, a backslash can be the second byte of a character.  All three have the character U+4E2D.
+my @PIECES = ("'", '"', '\\', "\0", '%', '%Y', "\xE4\xB8\xAD", "\xF0\x9F\x98\x81", '); -- ', '/*');
+my @VALUES = ('', '%a' x 40000, map { my $first = $_; map { "$first$_" } '', "\\'", "', 1); -- " } @PIECES);
+my @MODES = ('', qw(NO_BACKSLASH_ESCAPES ANSI TRADITIONAL), $server->is_mariadb ? qw(ORACLE MSSQL EMPTY_STRING_IS_NULL) : ());
+my @SETTINGS = map { my $set = $_; map { "$set, sql_mode = 'NO_ENGINE_SUBSTITUTION,$_'" } @MODES } qw(utf8mb4 gbk sjis big5);
+
+# The server runs init_connect only for ordinary accounts.
+sql('CREATE USER worker@localhost; GRANT ALL ON app.* TO worker@localhost');
+for my $collation (qw(DEFAULT utf8mb4_unicode_ci))
+{
+	my @work = ('work', $server->url('worker'), '--drain');
+	# The client's character set decides where a string ends.  NAMES would also convert a value in the connection's collation.
+	my $change = $collation eq 'DEFAULT' ? 'NAMES' : 'character_set_client =';
+
+	sql("SET GLOBAL init_connect = 'SET NAMES utf8mb4 COLLATE $collation'") if $collation ne 'DEFAULT';
+	new_queue('row_lock', qw(--retry-after retry_after));
+	sql(    'ALTER TABLE jobs MODIFY payload LONGTEXT CHARSET utf8mb4; INSERT INTO jobs (payload) VALUES '
+		  . join(',', map { "(X'" . unpack('H*', $_) . "')" } @VALUES)
+		  . '; CREATE TABLE sent SELECT id, payload FROM jobs; CREATE TABLE got (id INT, payload LONGTEXT CHARSET utf8mb4)');
+	subscribe(join(';', map { "SET $change $_; INSERT INTO got VALUES (:id, :payload)" } @SETTINGS), qw(--retry-delay 1h));
+	must(@work);
+	is(sql('SELECT COUNT(*) FROM sent JOIN got USING (id) WHERE HEX(sent.payload) = HEX(got.payload)'),
+		@VALUES * @SETTINGS, "$collation: values arrive unchanged in each character set and SQL mode") or diag(messages());
+
+	for my $column (qw(ascii_bin latin1_bin utf8mb4_bin))
+	{
+		sql(    "DROP TABLE got; CREATE TABLE got (code VARCHAR(9) COLLATE $column PRIMARY KEY, used INT);"
+			  . "INSERT INTO got VALUES ('aB', 0), ('Ab', 0); INSERT INTO jobs (payload) VALUES ('aB')");
+		# With sql_safe_updates, the server refuses an UPDATE that uses no index.
+		subscribe("SET sql_safe_updates = 1; UPDATE got SET used = (:payload = 'AB') WHERE code = :payload");
+		must(@work);
+		is(sql('SELECT code FROM got WHERE used'), 'aB', ".. a parameter yields to $column, and uses the index");
+	}
+}
+sql("SET GLOBAL init_connect = ''");
+
 # ------------------------------------------------------- refused handlers
 
 my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler pay));

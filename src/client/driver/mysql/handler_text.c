@@ -6,8 +6,6 @@
  * A handler's statements go to the server as text, like those of its shell.  A prepared statement
  * would guess the types of its parameters, and keep the definitions that it has seen first.
  *
- * Strings become hexadecimal literals, so that no setting can break their quoting.
- *
  *-------------------------------------------------------------------------
  */
 #include "client/driver/mysql/internal.h"
@@ -103,52 +101,16 @@ check_room(const splitter *from, size_t more)
 					limit);
 }
 
-static void
-write_string(FILE *out, const char *character_set, const rs_value *value)
-{
-	static const char digits[] = "0123456789ABCDEF";
-
-	(void) fprintf(out, "_%s X'", character_set);
-	for (size_t i = 0; i < value->length; i++)
-	{
-		unsigned char byte = (unsigned char) value->text[i];
-
-		(void) putc_unlocked(digits[byte >> 4], out);
-		(void) putc_unlocked(digits[byte & 0xF], out);
-	}
-	(void) fputc('\'', out);
-}
-
-/* Write a value as a literal of its own type.  A document of JSON must be text. */
+/* Write an argument as a literal.  A document of JSON must be text, in the default collation. */
 static bool
-write_literal(const splitter *from, const rs_value *value, bool is_json)
+write_argument(const splitter *from, rs_value value, bool is_json)
 {
-	if (!check_room(from, 2 * value->length))
+	if (!check_room(from, 2 * value.length))
 		return false;
-	if (value->kind == RS_NULL)
-		(void) fputs("NULL", from->out);
-	else if (value->kind == RS_INTEGER)
-		(void) fprintf(from->out, "%lld", (long long) value->integer);
-	else if (value->kind == RS_REAL)
-	{
-		locale_t previous = rs_use_c_locale();
-
-		(void) fprintf(from->out, "%.17e", value->real);
-		(void) uselocale(previous);
-	}
-	else if (value->is_number)
-		(void) fputs(value->text, from->out);
-	else if (value->kind == RS_BYTES && !is_json)
-		write_string(from->out, "binary", value);
-	else if (is_json || !rs_mysql_of(from->base)->has_own_collation)
-		write_string(from->out, "utf8mb4", value);
-	else
-	{
-		/* Otherwise the server would refuse to compare it with the handler's own literals. */
-		(void) fputs("CAST(", from->out);
-		write_string(from->out, "utf8mb4", value);
-		(void) fputs(" AS CHAR)", from->out);
-	}
+	if (is_json && value.kind == RS_BYTES)
+		value.kind = RS_TEXT;
+	rs_mysql_write_literal(from->out, &value,
+						   !is_json && rs_mysql_of(from->base)->has_own_collation);
 	return true;
 }
 
@@ -167,8 +129,8 @@ write_parameter(splitter *from, rs_token token, bool follows_json_value)
 	(void) fputs(arrows.before, from->out);
 	if (from->arguments == NULL)
 		(void) fputs(needs_type ? "CONVERT(? USING utf8mb4)" : "?", from->out);
-	else if (!write_literal(from, &from->arguments[argument],
-							follows_json_value || arrows.before[0] != '\0'))
+	else if (!write_argument(from, from->arguments[argument],
+							 follows_json_value || arrows.before[0] != '\0'))
 		return false;
 	(void) fputs(arrows.after, from->out);
 	return true;

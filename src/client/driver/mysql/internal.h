@@ -133,6 +133,10 @@ extern void rs_mysql_note_kept_writes(rs_session *base);
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);
 extern bool rs_mysql_find_head(rs_binding *with, rs_rows *head);
 
+/* literal.c */
+extern void rs_mysql_write_literal(FILE *out, const rs_value *value,
+								   bool uses_connection_collation);
+
 /* handler_text.c */
 extern bool rs_mysql_split(rs_session *base, rs_arena *arena, const char *handler,
 						   const rs_value *arguments, rs_mysql_statements *statements);
