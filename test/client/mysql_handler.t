@@ -226,6 +226,14 @@ for my $collation (qw(DEFAULT utf8mb4_unicode_ci))
 }
 sql("SET GLOBAL init_connect = ''");
 
+new_queue('row_lock');
+sql("INSERT INTO jobs (payload) VALUES ('x'); SET GLOBAL sql_mode = 'ONLY_FULL_GROUP_BY'");
+run('subscribe', $url, qw(s jobs --handler),
+	'INSERT INTO effect (id, attempt) SELECT n + :id, COUNT(*) FROM other GROUP BY n + :id');
+work();
+is(sql('SELECT id, attempt FROM effect'), '1 100', 'a handler can group by a parameter');
+sql('SET GLOBAL sql_mode = DEFAULT');
+
 # ------------------------------------------------------- refused handlers
 
 my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler pay));

@@ -3,7 +3,7 @@
  * check_handler.c
  *	  The driver for MySQL and MariaDB: find out whether an SQL handler can start, but run nothing.
  *
- * The server must be able to prepare the first statement.  Later ones may depend on its effects.
+ * The first statement must have valid syntax and objects.  Later ones may depend on its effects.
  * Each procedure that the handler calls directly must exist, be granted, and fit its CALL.  These
  * checks use no task's data.
  *
@@ -14,6 +14,10 @@
  *-------------------------------------------------------------------------
  */
 #include "client/driver/mysql/internal.h"
+
+/* Errors that the headers of MariaDB do not name, or not alike in each version. */
+#define MYSQL_NO_SUCH_INDEX 1176
+#define MYSQL_WRITES_GENERATED_COLUMN 3105
 
 #define FAILING_ARGUMENT "(SELECT 1 UNION SELECT 2)"
 
@@ -169,12 +173,59 @@ check_call(rs_session *base, rs_arena *arena, const char *text)
 	return !rs_mysql_refuses_call(code);
 }
 
+/*
+ * Prepare a statement.  Fail for a syntax error, and for a missing, changed or forbidden object.
+ *
+ * Other errors may not occur when the statement runs as text.  For example, the server takes two
+ * placeholders for different values, so it refuses a parameter in both SELECT and GROUP BY.
+ */
+static bool
+check_first_statement(rs_session *base, const char *text)
+{
+	if (rs_mysql_check_prepares(base, text))
+		return true;
+	if (base->error->kind != RS_FAILED)
+		return false;
+	switch (rs_mysql_of(base)->code)
+	{
+		/* syntax */
+		case ER_PARSE_ERROR:
+		case ER_SYNTAX_ERROR:
+		case ER_WRONG_PARAMCOUNT_TO_NATIVE_FCT:
+		/* missing */
+		case ER_BAD_TABLE_ERROR:
+		case ER_UNKNOWN_TABLE:
+		case MYSQL_NO_SUCH_INDEX:
+		case ER_FT_MATCHING_KEY_NOT_FOUND:
+		case ER_UNKNOWN_PARTITION:
+		case ER_FUNC_INEXISTENT_NAME_COLLISION:
+		case ER_SP_UNDECLARED_VAR:
+		case ER_UNKNOWN_SYSTEM_VARIABLE:
+		case ER_UNKNOWN_CHARACTER_SET:
+		case ER_UNKNOWN_COLLATION:
+		/* changed */
+		case ER_NON_UNIQ_ERROR:
+		case ER_WRONG_OBJECT:
+		case ER_WRONG_NUMBER_OF_COLUMNS_IN_SELECT:
+		case ER_NON_INSERTABLE_TABLE:
+		case ER_NON_UPDATABLE_TABLE:
+		case ER_NONUPDATEABLE_COLUMN:
+		case MYSQL_WRITES_GENERATED_COLUMN:
+		/* forbidden */
+		case ER_ACCESS_DENIED_ERROR:
+		case ER_SPECIFIC_ACCESS_DENIED_ERROR:
+			return false;
+		default:
+			return !rs_mysql_may_come_from_deployment(rs_mysql_of(base)->code);
+	}
+}
+
 /* Check statement number n of those with placeholders.  The session has the handler's settings. */
 bool
 rs_mysql_check_statement(rs_session *base, rs_arena *arena, const rs_mysql_statements *statements,
 						 int n)
 {
-	if (n == 0 && !rs_mysql_check_prepares(base, statements->text[n]))
+	if (n == 0 && !check_first_statement(base, statements->text[n]))
 		return false;
 	return !rs_mysql_is_call(statements->text[n]) || check_call(base, arena, statements->text[n]);
 }

@@ -23,16 +23,6 @@ enum
 	ANSWER_REASON
 };
 
-/* Return true if this error can mean that an object is missing, forbidden or has changed. */
-static bool
-may_come_from_deployment(unsigned code)
-{
-	return rs_mysql_refuses_call(code) || code == ER_NO_SUCH_TABLE || code == ER_BAD_FIELD_ERROR ||
-		   code == ER_WRONG_VALUE_COUNT_ON_ROW || code == ER_TABLEACCESS_DENIED_ERROR ||
-		   code == ER_COLUMNACCESS_DENIED_ERROR || code == ER_VIEW_INVALID ||
-		   code == ER_NO_SUCH_USER;
-}
-
 /*
  * Decide what to blame for the ordinary error of statement number n, and keep that error.
  *
@@ -54,7 +44,7 @@ find_blame(rs_session *base, rs_arena *arena, const char *handler, int n)
 		if (rs_mysql_is_call(statements.text[n]))
 			is_suspect = rs_mysql_refuses_call(code);
 		else
-			is_suspect = n == 0 && may_come_from_deployment(code);
+			is_suspect = n == 0 && rs_mysql_may_come_from_deployment(code);
 		is_refused = !rs_mysql_check_statement(base, arena, &statements, n) &&
 					 strcmp(base->error->message, error.message) == 0;
 	}

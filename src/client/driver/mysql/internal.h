@@ -97,6 +97,7 @@ extern bool rs_mysql_reset(rs_session *base);
 
 /* statement.c */
 extern bool rs_mysql_refuses_call(unsigned code);
+extern bool rs_mysql_may_come_from_deployment(unsigned code);
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
 extern bool rs_mysql_check_failure(rs_session *base);
 extern bool rs_mysql_fail_as_lost(rs_session *base);

@@ -46,6 +46,16 @@ rs_mysql_refuses_call(unsigned code)
 		   code == ER_DBACCESS_DENIED_ERROR;
 }
 
+/* Return true if this error can mean that an object is missing, forbidden or has changed. */
+bool
+rs_mysql_may_come_from_deployment(unsigned code)
+{
+	return rs_mysql_refuses_call(code) || code == ER_NO_SUCH_TABLE || code == ER_BAD_FIELD_ERROR ||
+		   code == ER_WRONG_VALUE_COUNT_ON_ROW || code == ER_TABLEACCESS_DENIED_ERROR ||
+		   code == ER_COLUMNACCESS_DENIED_ERROR || code == ER_VIEW_INVALID ||
+		   code == ER_NO_SUCH_USER;
+}
+
 static const char *
 hint_of(unsigned code)
 {
@@ -284,14 +294,13 @@ prepare(rs_session *base, void **prepared, const char *text)
 	return drop_failed(prepared);
 }
 
-/* Accept a statement that the server can run only as text. */
 bool
 rs_mysql_check_prepares(rs_session *base, const char *text)
 {
 	void *prepared = NULL;
 
 	if (!prepare(base, &prepared, text))
-		return rs_mysql_of(base)->code == ER_UNSUPPORTED_PS;
+		return false;
 	rs_mysql_drop(prepared);
 	return true;
 }
