@@ -219,8 +219,9 @@ rs_mysql_commits(const char *text)
 		next = rs_scan(RS_DIALECT_MYSQL, &text);
 	while (rs_is_keyword(next, "work or replace"));
 	return !rs_is_keyword(next, exception) &&
-		   rs_is_keyword(first, "alter analyze begin cache commit create drop flush grant lock "
-								"optimize rename repair revoke rollback start truncate");
+		   rs_is_keyword(first,
+						 "alter analyze begin cache check commit create drop flush grant lock "
+						 "optimize rename repair revoke rollback start truncate xa");
 }
 
 /* Return SQLite's next token that is not a parenthesis. */

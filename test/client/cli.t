@@ -541,7 +541,13 @@ new_database();
 for my $setting ('busy_timeout = 0', 'query_only = on', 'locking_mode = exclusive', 'foreign_keys(off)')
 {
 	sql("DELETE FROM ruststream_failure; DELETE FROM leased; INSERT INTO leased (payload) VALUES ('a')");
-	run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id) VALUES (:id); PRAGMA $setting",
+	like(
+		(run('subscribe', $url, qw(s leased --handler), "SELECT 1; PRAGMA $setting"))[2],
+		qr/must not change the settings/,
+		"subscribe refuses PRAGMA $setting");
+	# The check stops at a table that does not exist yet.
+	run('subscribe', $url, 's', 'leased', '--handler',
+		"CREATE TABLE later (n); DROP TABLE later; INSERT INTO effect (id) VALUES (:id); PRAGMA $setting",
 		'--retry-delay', '1h');
 	run('work', $url, '--drain');
 	like(

@@ -271,17 +271,16 @@ for my $form (long_run() ? sort keys %FORM : 'row_lock')
 {
 	new_queue($form, qw(--retry-after retry_after));
 	for my $statement (
-		'FLUSH STATUS',
+		'FLUSH STATUS', 'CHECK TABLE other',
+		"XA START 'x'",
 		'/* ; */ create table another (id INT)',
 		'RENAME TABLE other TO another',
 		'ROLLBACK', 'TRUNCATE other')
 	{
-		deliver_one("$EFFECT; $statement", 'x');
-		is(left(), '10', "$form: a handler must not execute $statement");
-		like(
-			sql('SELECT message FROM ruststream_failure'),
-			qr/would end its delivery's transaction/,
-			'.. and the reason is recorded');
+		my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler), "$EFFECT; $statement");
+
+		like($code ? $err : 'accepted', qr/hint.*--transactional off/, "$form: subscribe refuses $statement");
+		is($err =~ /--form lease/ ? 1 : 0, $form eq 'row_lock' ? 1 : 0, '.. and suggests leases only for row locks');
 	}
 	deliver_one("CREATE TEMPORARY TABLE IF NOT EXISTS mine (id INT); SAVEPOINT a; $EFFECT; ROLLBACK TO a; $EFFECT",
 		'x');

@@ -274,6 +274,17 @@ for (@engines)
 	}
 	is(($subscribe->('bare', ':payload', @batch))[0], 0, '.. but a batch has :payload without a payload column');
 	is(($subscribe->('bare', "':payload'"))[0], 0, '.. and a string is no parameter');
+
+	my @handler = ('subscribe', $place, qw(bare bare --handler));
+	my $start = 'CREATE TEMPORARY TABLE later (n INT); DELETE FROM later; SAVEPOINT a; ROLLBACK TO a';
+
+	$start .= '; CREATE TRIGGER t AFTER INSERT ON later BEGIN SELECT 1; END' if $engine eq 'SQLite';
+	for my $word (qw(BEGIN COMMIT ROLLBACK), $engine eq 'SQLite' ? qw(END VACUUM) : ())
+	{
+		($code, undef, $err) = run(@handler, "$start; $word");
+		like($code ? $err : 'accepted', qr/$word.*--transactional off/s, "$engine: subscribe refuses $word");
+		is((run(@handler, "$start; $word", qw(--transactional off)))[0], 0, '.. but only in a transaction');
+	}
 }
 
 done_testing();

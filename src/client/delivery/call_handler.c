@@ -311,15 +311,16 @@ static bool
 check_not_ended(rs_claim *claim, rs_session *session, bool done, bool had_transient_failure)
 {
 	const rs_error *error = session->error;
+	const char *hint = rs_transaction_hint(claim->worker->plan.form);
 
 	if (session->driver->has_ended_transaction == NULL ||
 		!session->driver->has_ended_transaction(session, had_transient_failure))
 		return done;
 	claim->has_ended = true;
 	if (done || strcmp(error->state, "2D000") == 0)
-		return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", RS_END_HINT,
+		return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", hint,
 						"the handler has ended its delivery's transaction");
-	return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", RS_END_HINT,
+	return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", hint,
 					"the handler has ended its delivery's transaction, and has failed: %.800s",
 					error->message);
 }

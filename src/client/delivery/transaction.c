@@ -78,7 +78,7 @@ rs_reset_session(ruststream_worker *worker)
 bool
 rs_handles_in_transaction(const ruststream_worker *worker)
 {
-	return worker->plan.policy.transactional || worker->plan.form == RS_FORM_ROW_LOCK;
+	return rs_has_handler_transaction(&worker->plan);
 }
 
 /* Return true if a rollback cannot undo the handler's work, so a second call would repeat it. */

@@ -172,12 +172,6 @@ typedef struct rs_session
 /* Set the kind of the session's error, and return false. */
 extern bool rs_fail_as(rs_session *session, rs_failure kind);
 
-/* For a handler that has ended its delivery's transaction, or is about to. */
-#define RS_END_HINT                                                                                \
-	"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, and no "        \
-	"statement that commits, such as CREATE TABLE. A deadlock also ends the transaction, so let "  \
-	"the handler fail after one."
-
 /* The advisory key of a partition key: schema, table, value. */
 #define RS_PARTITION_LOCK "%s.%s:key:%s"
 /* MySQL: the key that a session holds while it waits to cancel a task: table, id. */
@@ -388,6 +382,13 @@ extern bool rs_find_argument(rs_session *session, const char *name, size_t lengt
 							 rs_argument *argument);
 /* Fail unless the plan's deliveries have a value for this parameter of its SQL handler. */
 extern bool rs_check_parameter(rs_session *session, const struct rs_plan *plan, rs_token parameter);
+/* Return true if the plan's handlers run in a transaction of ours. */
+extern bool rs_has_handler_transaction(const struct rs_plan *plan);
+/* Return the hint for a handler that needs to run outside of its delivery's transaction. */
+extern const char *rs_transaction_hint(rs_form form);
+/* Refuse a handler whose statement with this first word cannot run in our transaction. */
+extern bool rs_refuse_in_transaction(rs_session *session, const struct rs_plan *plan,
+									 rs_token first);
 /*
  * Return the text of a stored time for programs and for JSON, which on SQLite is that of RFC 3339.
  * text may be NULL.  The caller checks the arena for failure.

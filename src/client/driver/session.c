@@ -199,6 +199,31 @@ rs_find_argument(rs_session *session, const char *name, size_t length, rs_argume
 }
 
 bool
+rs_has_handler_transaction(const rs_plan *plan)
+{
+	return plan->policy.transactional || plan->form == RS_FORM_ROW_LOCK;
+}
+
+const char *
+rs_transaction_hint(rs_form form)
+{
+	if (form == RS_FORM_ROW_LOCK)
+		return "Remove each statement that ends a transaction. Or create the queue with --form "
+			   "lease, "
+			   "and subscribe with --transactional off. Row locks always need a transaction.";
+	return "Remove each statement that ends a transaction or cannot run in one, or subscribe with "
+		   "--transactional off.";
+}
+
+bool
+rs_refuse_in_transaction(rs_session *session, const rs_plan *plan, rs_token first)
+{
+	return rs_raise(session, RUSTSTREAM_REFUSED, "2D000", rs_transaction_hint(plan->form),
+					"the handler's %.*s statement cannot run in its delivery's transaction",
+					(int) first.length, first.start);
+}
+
+bool
 rs_check_parameter(rs_session *session, const rs_plan *plan, rs_token parameter)
 {
 	const char *hint = NULL;

@@ -280,7 +280,14 @@ rs_mysql_check_handler(rs_session *base, const rs_plan *plan)
 				rs_mysql_use_handler_settings(base);
 
 	for (int n = 0; done && n < statements.count; n++)
-		done = rs_mysql_check_statement(base, &arena, &statements, n);
+	{
+		const char *text = statements.text[n];
+
+		if (rs_has_handler_transaction(plan) && rs_mysql_commits(text))
+			done = rs_refuse_in_transaction(base, plan, rs_scan(RS_DIALECT_MYSQL, &text));
+		else
+			done = rs_mysql_check_statement(base, &arena, &statements, n);
+	}
 	rs_arena_free(&arena);
 	return rs_mysql_use_our_settings(base, done);
 }

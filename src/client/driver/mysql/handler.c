@@ -63,9 +63,6 @@ run_statements(rs_session *base, rs_arena *arena, const char *handler,
 {
 	for (int n = 0; n < statements->count; n++)
 	{
-		/* A commit would keep the earlier statements' writes. */
-		if (base->forbids_commit && rs_mysql_commits(statements->text[n]))
-			return rs_mysql_refuse_end(base, "would end");
 		if (rs_mysql_run(base, statements->text[n]))
 			continue;
 		/* After a deadlock, the server has rolled back, and only this statement has the warning. */

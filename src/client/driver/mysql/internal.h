@@ -101,7 +101,6 @@ extern bool rs_mysql_may_come_from_deployment(unsigned code);
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
 extern bool rs_mysql_check_failure(rs_session *base);
 extern bool rs_mysql_fail_as_lost(rs_session *base);
-extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
 extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);

@@ -128,14 +128,6 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 	return rs_fail_as(base, kind);
 }
 
-/* Report that the handler "has ended" or "would end" the delivery's transaction. */
-bool
-rs_mysql_refuse_end(rs_session *base, const char *what)
-{
-	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000", RS_END_HINT,
-					"the handler %s its delivery's transaction", what);
-}
-
 /*
  * Get current status flags.  An error carries none, although a procedure may have begun a
  * transaction before it failed.  Keep the session's error.

@@ -163,7 +163,8 @@ use_savepoint(rs_session *base, const char *text)
 	if (rs_mysql_run(base, text))
 		return true;
 	if (rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST)
-		return rs_mysql_refuse_end(base, "has ended");
+		return rs_raise(base, RUSTSTREAM_DATABASE, "2D000", NULL,
+						"the handler has ended its delivery's transaction");
 	return false;
 }
 

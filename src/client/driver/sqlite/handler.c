@@ -141,7 +141,7 @@ check_statements(rs_session *base, const char *handler)
 		sqlite3_stmt *statement;
 
 		if (!rs_sqlite_prepare(base, &handler, &statement))
-			return !is_empty;
+			return !is_empty && strcmp(base->error->state, "SQLITE_AUTH") != 0;
 		is_empty &= statement == NULL;
 		done = bind_arguments(base, statement, none);
 		(void) sqlite3_finalize(statement);
@@ -149,18 +149,57 @@ check_statements(rs_session *base, const char *handler)
 	return done;
 }
 
+/* Refuse a statement that cannot run in our transaction, even if it cannot be prepared yet. */
+static bool
+check_fits_transaction(rs_session *base, const rs_plan *plan)
+{
+	const char *cursor = plan->subscription.handler;
+	bool in_trigger = false; /* its body has semicolons, and is closed by END */
+	rs_token first;
+
+	while ((first = rs_scan(RS_DIALECT_SQLITE, &cursor)).kind != RS_TOKEN_END)
+	{
+		bool is_refused = !in_trigger && rs_is_keyword(first, "begin commit end rollback vacuum");
+		rs_token token = first;
+
+		if (rs_is_keyword(first, "end"))
+			in_trigger = false;
+		while (token.kind != RS_TOKEN_END && *token.start != ';')
+		{
+			rs_token next = rs_scan(RS_DIALECT_SQLITE, &cursor);
+
+			if (rs_is_keyword(token, "create temp temporary") && rs_is_keyword(next, "trigger"))
+				in_trigger = true;
+			if (rs_is_keyword(first, "rollback") && rs_is_keyword(next, "to"))
+				is_refused = false;
+			token = next;
+		}
+		if (is_refused)
+			return rs_refuse_in_transaction(base, plan, first);
+	}
+	return true;
+}
+
 bool
 rs_sqlite_check_handler(rs_session *base, const rs_plan *plan)
 {
 	const char *cursor = plan->subscription.handler;
+	bool was_in_handler = base->in_handler;
 	rs_token token;
+	bool done;
 
 	while ((token = rs_scan(RS_DIALECT_SQLITE, &cursor)).kind != RS_TOKEN_END)
 	{
 		if (token.kind == RS_TOKEN_ARGUMENT && !rs_check_parameter(base, plan, token))
 			return false;
 	}
-	return check_statements(base, plan->subscription.handler);
+	if (rs_has_handler_transaction(plan) && !check_fits_transaction(base, plan))
+		return false;
+	/* Let the authorizer refuse the same PRAGMA statements as during a delivery. */
+	base->in_handler = true;
+	done = check_statements(base, plan->subscription.handler);
+	base->in_handler = was_in_handler;
+	return done;
 }
 
 /* Prepare the handler's next statement.  It is NULL if only a comment remains. */

@@ -36,10 +36,9 @@ rs_sqlite_fail(rs_session *base)
 						"another connection.",
 						"a handler must not change the settings of its connection");
 	if (code == SQLITE_AUTH)
-		return rs_raise(
-			base, RUSTSTREAM_DATABASE, name,
-			"A handler must not end its delivery's transaction. Return an outcome instead.",
-			"a handler must not begin or end a transaction");
+		return rs_raise(base, RUSTSTREAM_DATABASE, name,
+						"Return an outcome instead, or subscribe with --transactional off.",
+						"a handler must not begin or end a transaction");
 	if (code == SQLITE_NOMEM)
 		return rs_raise(base, RUSTSTREAM_NO_MEMORY, name, NULL, "%s", message);
 	if (code == SQLITE_CANTOPEN)
