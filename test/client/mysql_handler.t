@@ -44,6 +44,7 @@ sub works_until
 }
 
 sub task_dies { return works_until("SELECT COUNT(*) FROM jobs WHERE group_name = 'dead'", @_); }
+sub paused { return sql('SELECT paused FROM ruststream_subscription'); }
 sub messages { return sql('SELECT message FROM ruststream_failure'); }
 
 # ------------------------------------------------------- a task's own errors
@@ -109,6 +110,7 @@ for my $form (sort keys %FORM)
 	for my $case (
 		[ 'COMMIT', 'COMMIT' ],
 		[ 'TRUNCATE', 'TRUNCATE scrap' ],
+		[ 'DROP TABLE', 'DROP TABLE scrap' ],
 		[ 'START TRANSACTION', 'START TRANSACTION' ],
 		[ 'COMMIT before an error', "COMMIT; SIGNAL SQLSTATE '45000'" ],
 		[ 'TRUNCATE before a missing procedure', 'TRUNCATE scrap; CALL missing()' ],
@@ -126,6 +128,7 @@ for my $form (sort keys %FORM)
 		$session->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1') if $has_deadlock;
 		ok(task_dies($has_deadlock ? \&deadlock : ()), "$form: after $name, the task is dead");
 		is(sql('SELECT COUNT(*) FROM effect'), 1, '.. and has paid once');
+		is(paused(), $form eq 'row_lock' ? 1 : 0, '.. and only row locks need a pause');
 	}
 
 	prepare($form, "$PAY; COMMIT");
@@ -140,6 +143,30 @@ for my $form (sort keys %FORM)
 	subscribe($CALL, @DEAD, qw(--transactional off));
 	works_until('SELECT COUNT(*) = 0 FROM jobs');
 	is(sql($ATTEMPTS), '1,2', "$form: a handler without a transaction may commit, and is retried");
+}
+
+prepare('row_lock', "START TRANSACTION; $PAY; COMMIT");
+sql("INSERT INTO jobs (payload) SELECT 'x' FROM seq_1_to_40");
+subscribe($CALL, @DEAD, qw(--workers 4));
+like((work())[2], qr/--form lease.*--transactional off/, 'the hint for a commit with row locks names both options');
+cmp_ok(sql('SELECT COUNT(*) FROM effect'), '<=', 4, '.. and each of four workers pays at most once');
+
+for my $case (
+	[ 'ROLLBACK', 'ROLLBACK' ],
+	[
+		'an ignored deadlock',
+		'DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; CREATE TEMPORARY TABLE scratch (n INT);'
+		  . ' UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2',
+		\&deadlock
+	])
+{
+	my ($name, $body, $deadlock) = @$case;
+
+	prepare('row_lock', "$body; $PAY");
+	subscribe($CALL, @DEAD);
+	$session->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1') if $deadlock;
+	ok(task_dies($deadlock), "after $name, the task is dead");
+	is(paused(), 0, '.. but the subscription continues');
 }
 
 prepare('row_lock', "INSERT INTO scrap VALUES (try); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'declined'");
@@ -192,9 +219,19 @@ sql('SET GLOBAL time_zone = DEFAULT');
 
 # In gbk, sjis and big5, a backslash can be the second byte of a character.  All three have the character U+4E2D.
 my @PIECES = ("'", '"', '\\', "\0", '%', '%Y', "\xE4\xB8\xAD", "\xF0\x9F\x98\x81", '); -- ', '/*');
-my @VALUES = ('', '%a' x 40000, map { my $first = $_; map { "$first$_" } '', "\\'", "', 1); -- " } @PIECES);
-my @MODES = ('', qw(NO_BACKSLASH_ESCAPES ANSI TRADITIONAL), $server->is_mariadb ? qw(ORACLE MSSQL EMPTY_STRING_IS_NULL) : ());
-my @SETTINGS = map { my $set = $_; map { "$set, sql_mode = 'NO_ENGINE_SUBSTITUTION,$_'" } @MODES } qw(utf8mb4 gbk sjis big5);
+my @VALUES = (
+	'',
+	'%a' x 40000,
+	map {
+		my $first = $_;
+		map { "$first$_" } '', "\\'", "', 1); -- "
+	} @PIECES);
+my @MODES =
+  ('', qw(NO_BACKSLASH_ESCAPES ANSI TRADITIONAL), $server->is_mariadb ? qw(ORACLE MSSQL EMPTY_STRING_IS_NULL) : ());
+my @SETTINGS = map {
+	my $set = $_;
+	map { "$set, sql_mode = 'NO_ENGINE_SUBSTITUTION,$_'" } @MODES
+} qw(utf8mb4 gbk sjis big5);
 
 # The server runs init_connect only for ordinary accounts.
 sql('CREATE USER worker@localhost; GRANT ALL ON app.* TO worker@localhost');
@@ -208,11 +245,14 @@ for my $collation (qw(DEFAULT utf8mb4_unicode_ci))
 	new_queue('row_lock', qw(--retry-after retry_after));
 	sql(    'ALTER TABLE jobs MODIFY payload LONGTEXT CHARSET utf8mb4; INSERT INTO jobs (payload) VALUES '
 		  . join(',', map { "(X'" . unpack('H*', $_) . "')" } @VALUES)
-		  . '; CREATE TABLE sent SELECT id, payload FROM jobs; CREATE TABLE got (id INT, payload LONGTEXT CHARSET utf8mb4)');
-	subscribe(join(';', map { "SET $change $_; INSERT INTO got VALUES (:id, :payload)" } @SETTINGS), qw(--retry-delay 1h));
+		  . '; CREATE TABLE sent SELECT id, payload FROM jobs; CREATE TABLE got (id INT, payload LONGTEXT CHARSET utf8mb4)'
+	);
+	subscribe(join(';', map { "SET $change $_; INSERT INTO got VALUES (:id, :payload)" } @SETTINGS),
+		qw(--retry-delay 1h));
 	must(@work);
-	is(sql('SELECT COUNT(*) FROM sent JOIN got USING (id) WHERE HEX(sent.payload) = HEX(got.payload)'),
-		@VALUES * @SETTINGS, "$collation: values arrive unchanged in each character set and SQL mode") or diag(messages());
+	is( sql('SELECT COUNT(*) FROM sent JOIN got USING (id) WHERE HEX(sent.payload) = HEX(got.payload)'),
+		@VALUES * @SETTINGS,
+		"$collation: values arrive unchanged in each character set and SQL mode") or diag(messages());
 
 	for my $column (qw(ascii_bin latin1_bin utf8mb4_bin))
 	{
@@ -228,7 +268,8 @@ sql("SET GLOBAL init_connect = ''");
 
 new_queue('row_lock');
 sql("INSERT INTO jobs (payload) VALUES ('x'); SET GLOBAL sql_mode = 'ONLY_FULL_GROUP_BY'");
-run('subscribe', $url, qw(s jobs --handler),
+run('subscribe', $url,
+	qw(s jobs --handler),
 	'INSERT INTO effect (id, attempt) SELECT n + :id, COUNT(*) FROM other GROUP BY n + :id');
 work();
 is(sql('SELECT id, attempt FROM effect'), '1 100', 'a handler can group by a parameter');

@@ -95,9 +95,6 @@ SQL
 	wait_for("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_state = 'LOCK WAIT'", 1);
 	$session->do('UPDATE other SET n = n + 1 WHERE id = 1');
 	$session->do('ROLLBACK');
-	# The worker cannot tell this from a commit, and the queue has no place for a dead task.
-	wait_for('SELECT state, last_error IS NOT NULL FROM ruststream_status', 'paused 1');
-	must('resume', $url, 's');
 	wait_for('SELECT COUNT(*) FROM jobs', 0);
 	is(sql('SELECT GROUP_CONCAT(attempt ORDER BY number) FROM effect'),
 		'1,2', "@$case: a handler that ignores a deadlock has its effects once");

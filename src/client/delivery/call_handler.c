@@ -304,7 +304,7 @@ keeps_writes(const rs_claim *claim, const rs_answer *answer)
 }
 
 /*
- * Fail, and set claim->has_ended, if a handler whose writes are to be undone has ended our
+ * Fail, and set claim->ending, if a handler whose writes are to be undone has ended our
  * transaction.  Otherwise return done, which is the result of the call so far.
  */
 static bool
@@ -313,10 +313,13 @@ check_not_ended(rs_claim *claim, rs_session *session, bool done, bool had_transi
 	const rs_error *error = session->error;
 	const char *hint = rs_transaction_hint(claim->worker->plan.form);
 
-	if (session->driver->has_ended_transaction == NULL ||
-		!session->driver->has_ended_transaction(session, had_transient_failure))
+	if (session->driver->find_ending != NULL)
+		claim->ending = session->driver->find_ending(session, had_transient_failure);
+	if (claim->ending == RS_ENDING_NONE)
 		return done;
-	claim->has_ended = true;
+	if (claim->ending == RS_ENDING_ROLLBACK)
+		hint = "Use no ROLLBACK in the handler. A deadlock also ends the transaction, so let the "
+			   "handler fail after one.";
 	if (done || strcmp(error->state, "2D000") == 0)
 		return rs_raise(session, RUSTSTREAM_DATABASE, "2D000", hint,
 						"the handler has ended its delivery's transaction");
@@ -442,7 +445,7 @@ rs_handle(rs_claim *claim)
 	duration = MAX(rs_monotonic() - started_at, 1);
 	for (int i = 0; i < claim->given_count; i++)
 		((rs_row *) claim->given[i])->answer.duration = duration;
-	if (claim->is_interrupted || claim->is_withdrawn || claim->has_ended ||
+	if (claim->is_interrupted || claim->is_withdrawn || claim->ending != RS_ENDING_NONE ||
 		(!done && session->error->kind != RS_FAILED))
 		return false;
 	claim->hands_back = !done && spares_rows(claim, session->blame);

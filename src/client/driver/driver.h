@@ -126,6 +126,15 @@ typedef enum rs_undone
 	RS_UNDONE_PARTLY   /* it could not roll back a table, such as one of MyISAM */
 } rs_undone;
 
+/* What a handler has done to its delivery's transaction. */
+typedef enum rs_ending
+{
+	RS_ENDING_NONE,
+	RS_ENDING_ROLLBACK,
+	RS_ENDING_UNCLEAR, /* a rollback, a commit, or both */
+	RS_ENDING_COMMIT
+} rs_ending;
+
 /* The application's function that prepares each connection.  It may be NULL. */
 typedef struct rs_preparer
 {
@@ -313,10 +322,10 @@ typedef struct rs_driver
 	/* Fail if a handler has ended our transaction, or has violated a deferred constraint. */
 	bool (*check_writes)(rs_session *session);
 	/*
-	 * Return true if a handler whose writes are to be undone has ended our transaction itself. Keep
+	 * Return how a handler whose writes are to be undone has ended our transaction itself. Keep
 	 * the session's error.  NULL if the database prevents a handler's commit.
 	 */
-	bool (*has_ended_transaction)(rs_session *session, bool had_transient_failure);
+	rs_ending (*find_ending)(rs_session *session, bool had_transient_failure);
 	/* Return an SQLSTATE if a handler has left a transaction of its own open, otherwise NULL. */
 	const char *(*left_open)(rs_session *session);
 	/* Cancel the running statement, if any.  Called from another thread. */

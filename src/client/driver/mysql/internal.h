@@ -126,7 +126,7 @@ extern bool rs_mysql_savepoint(rs_session *base);
 extern bool rs_mysql_rollback_to(rs_session *base);
 extern const char *rs_mysql_left_open(rs_session *base);
 extern bool rs_mysql_check_writes(rs_session *base);
-extern bool rs_mysql_has_ended_transaction(rs_session *base, bool had_transient_failure);
+extern rs_ending rs_mysql_find_ending(rs_session *base, bool had_transient_failure);
 extern void rs_mysql_note_kept_writes(rs_session *base);
 
 /* claim.c */

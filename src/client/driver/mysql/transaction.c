@@ -201,25 +201,49 @@ static bool
 has_committed(rs_session *base)
 {
 	static const char commits[] = "REGEXP '^Com_(commit|begin|truncate|alter_table|rename_table"
-								  "|(create|drop)_(index|view)|analyze|optimize)$'";
+								  "|(create|drop)_(index|view|db|user)|analyze|optimize|check"
+								  "|repair|flush|lock_tables|grant|revoke)$'";
 
 	return read_counters(base, commits) > rs_mysql_of(base)->own_commits;
 }
 
 /*
- * The transaction has ended if its savepoint is gone.  But after a deadlock, the server has ended
- * it, so only a commit before that counts.  The counters cannot show that of a callback, because
- * its session is never reset.
+ * Find out why the transaction is gone.  The counters of statements cannot show the commit of a
+ * callback, because its session is never reset.
  */
-bool
-rs_mysql_has_ended_transaction(rs_session *base, bool had_transient_failure)
+static rs_ending
+classify_ending(rs_session *base, bool had_transient_failure)
 {
 	const rs_mysql_session *session = rs_mysql_of(base);
-	rs_error error = *base->error;
-	bool has_ended = !rs_mysql_run(base, ROLLBACK_TO) && session->code == ER_SP_DOES_NOT_EXIST;
+	int64_t rollbacks;
+	int64_t possible_commits;
 
-	if (has_ended && had_transient_failure)
-		has_ended = session->is_used && has_committed(base);
+	if (session->is_used && has_committed(base))
+		return RS_ENDING_COMMIT;
+	/* The server has rolled back after a deadlock, and the handler has failed as it should. */
+	if (had_transient_failure)
+		return RS_ENDING_NONE;
+	/* This includes the rollbacks of single statements, so only zero is a proof. */
+	rollbacks = read_counters(base, "IN ('Handler_rollback', 'Com_rollback')");
+	possible_commits = read_counters(base, "IN ('Com_create_table', 'Com_drop_table')");
+	if (session->is_lost)
+		return RS_ENDING_UNCLEAR;
+	if (rollbacks == 0 || has_status(base, SERVER_STATUS_AUTOCOMMIT))
+		return RS_ENDING_COMMIT;
+	if (!session->is_used || possible_commits > 0)
+		return RS_ENDING_UNCLEAR;
+	return RS_ENDING_ROLLBACK;
+}
+
+/* The transaction has ended if its savepoint is gone. */
+rs_ending
+rs_mysql_find_ending(rs_session *base, bool had_transient_failure)
+{
+	rs_error error = *base->error;
+	rs_ending ending = RS_ENDING_NONE;
+
+	if (!rs_mysql_run(base, ROLLBACK_TO) && rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST)
+		ending = classify_ending(base, had_transient_failure);
 	*base->error = error;
-	return has_ended;
+	return ending;
 }
