@@ -25,20 +25,27 @@ finish(const request *asked, const ruststream *db, ruststream_code code)
 	return EXIT_DONE;
 }
 
-static int
-run_install(const request *asked, ruststream *db)
-{
-	return finish(asked, db, ruststream_install(db, option_flag(asked, "wal")));
-}
-
-static const option_text install_options[] = {
-	{"wal", NULL, "SQLite only: turn on write-ahead logging"}, {NULL, NULL, NULL}};
-
 static void
 print_statement(void *asked, const char *sql)
 {
 	show_statement(asked, sql);
 }
+
+static int
+run_install(const request *asked, ruststream *db)
+{
+	if (!option_flag(asked, "print"))
+		return finish(asked, db, ruststream_install(db, option_flag(asked, "wal")));
+	if (option_flag(asked, "wal"))
+		complain(asked, "--print cannot be combined with --wal, because a migration's transaction "
+						"cannot turn on write-ahead logging");
+	return finish(asked, db, ruststream_install_sql(db, print_statement, (void *) asked));
+}
+
+static const option_text install_options[] = {
+	{"wal", NULL, "SQLite only: turn on write-ahead logging"},
+	{"print", NULL, "not on PostgreSQL: write the SQL, and change nothing"},
+	{NULL, NULL, NULL}};
 
 static int
 run_create_queue(const request *asked, ruststream *db)

@@ -201,11 +201,16 @@ RUSTSTREAM_API void *ruststream_connection(ruststream *handle);
  * Create our tables and views in the database (ruststream_queue, ruststream_subscription,
  * ruststream_failure, ruststream_status, ..), or upgrade them to this version and keep their rows.
  * The call is one transaction, except on MySQL and MariaDB. There, the next call completes an
- * interrupted one.
+ * interrupted one.  A repeated call creates the tables, indexes and views of ours that are missing.
  *
  * On SQLite, with_wal turns on write-ahead logging.  If it stays off, a notice recommends it.
  */
 RUSTSTREAM_API ruststream_code ruststream_install(ruststream *handle, bool with_wal);
+
+/* Pass each statement that creates our tables and views to the callback.  Change nothing. */
+RUSTSTREAM_API ruststream_code ruststream_install_sql(ruststream *handle,
+													  ruststream_notice_callback callback,
+													  void *arg);
 
 /* The options of a new queue.  Only the name is required. */
 typedef struct ruststream_new_queue

@@ -286,28 +286,44 @@ column_of(const rs_table *table, const char *role_name, size_t length)
 	return role < RS_ROLE_COUNT ? table->column[role] : NULL;
 }
 
+/* Add a name and its terminator to an FNV-1a hash. */
+static uint32_t
+hash_name(uint32_t hash, const char *name)
+{
+	size_t length = strlen(name);
+
+	for (size_t i = 0; i <= length; i++)
+		hash = (hash ^ (unsigned char) name[i]) * UINT32_C(16777619);
+	return hash;
+}
+
 /*
- * Name an index after its table and columns.  If a table is attached again with other columns, it
- * needs another index with another name.
+ * Name an index after its purpose, the beginning of its table's name, and a hash.
+ *
+ * The name needs no quotes, and is shorter than the 64 characters that MySQL and Rails allow.  The
+ * hash covers the columns too, because a table that is attached again with other columns needs
+ * another index with another name.
  */
 static void
 put_index_name(rendering *out, const char *purpose, const rs_role *roles, int count)
 {
+	static const char plain[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_";
+	static const char digits[] = "0123456789abcdef";
+	const size_t max_length = 30;
 	const rs_table *table = out->table;
+	size_t length = strspn(table->name, plain);
+	uint32_t hash = hash_name(UINT32_C(2166136261) + table->name_variant, table->name);
 
-	put_text(out, "\"");
-	put_text(out, purpose);
-	put_inside_quotes(out, table->name, strlen(table->name));
 	for (int i = 0; i < count; i++)
 	{
-		const char *column = table->column[roles[i]];
-
-		if (column == NULL)
-			continue;
-		put_text(out, "_");
-		put_inside_quotes(out, column, strlen(column));
+		if (table->column[roles[i]] != NULL)
+			hash = hash_name(hash, table->column[roles[i]]);
 	}
-	put_text(out, "\"");
+	put_text(out, purpose);
+	put(out, table->name, length < max_length ? length : max_length);
+	put_text(out, "_");
+	for (int shift = 28; shift >= 0; shift -= 4)
+		put(out, &digits[(hash >> shift) & 15], 1);
 }
 
 /*
@@ -473,6 +489,8 @@ put_placeholder(rendering *out, const char *placeholder)
 		put_index_name(out, "ruststream_lease_", lease, LENGTH_OF(lease));
 	else if (is_word(placeholder, length, "outcome_index"))
 		put_index_name(out, "ruststream_outcome_", outcome, LENGTH_OF(outcome));
+	else if (is_word(placeholder, length, "unique_index"))
+		put_index_name(out, "ruststream_unique_", NULL, 0);
 	else
 		put_name(out, column_of(table, placeholder, length));
 	return end + 1;

@@ -28,6 +28,7 @@
  *						the name of the index that finds the rows of a partition key
  *	{lease_index}		the name of the index that finds leased rows
  *	{outcome_index}		the name of the index that finds ended rows
+ *	{unique_index}		the name of the index for the unique keys of a new queue
  *	:id, :group, ..		a parameter: $1, $2, .. or ?1, ?2, .. by first use, or ?
  *	[role:text]			text, if the table has the role
  *	[!role:text]		text, if the table does not have the role

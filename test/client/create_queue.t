@@ -60,6 +60,25 @@ on_each_engine
 	$sql->(must('create-queue', $url, qw(half --print)) =~ s/;.*//sr);
 	like($create->('half'), qr/^0.*created the index/, 'a repetition completes an interrupted one');
 
+	is($create->('long' x 15 . $_, '--unique-key'), 0, 'long names may differ only at their end') for 1, 2;
+	my $names =
+	  $server
+	  ? "SELECT index_name FROM information_schema.statistics WHERE table_schema = 'app' AND index_name <> 'PRIMARY'"
+	  : "SELECT i.name FROM sqlite_schema AS t, pragma_index_list(t.name) AS i WHERE i.origin <> 'pk'";
+	like(
+		$sql->($names) . "\n",
+		qr/\A(ruststream_\w{1,51}\n)+\z/a,
+		'each index has a short and plain name with our prefix');
+
+	if ($server)
+	{
+		$sql->('ALTER TABLE half DROP COLUMN priority; ALTER TABLE half ADD priority INT NOT NULL DEFAULT 0');
+		like(
+			$create->('half'),
+			qr/^0.*created the index/,
+			'an index that has lost a column does not block its successor');
+	}
+
 	for my $name (qw(race1 race2 race3))
 	{
 		my @calls = map { start({}, 'create-queue', $url, $name, qw(--form lease --partition-key)) } 1 .. 5;

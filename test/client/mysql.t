@@ -70,8 +70,8 @@ for my $case (
 ($code, $out, $err) = run('attach', $url, 'jobs',
 	qw(--id id --group group_name --retry-after retry_after --priority priority --delete-finished));
 my ($index) = $err =~ /(ALTER TABLE .*\))/;
-is( $index,
-	'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)',
+is( $index =~ s/_[0-9a-f]{8} /_HASH /r,
+	'ALTER TABLE `app`.`jobs` ADD INDEX ruststream_claim_jobs_HASH (`group_name`, `priority`, `retry_after`, `id`)',
 	'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 ok($code == 4 && index($err, $index) >= 0, '.. and subscribe requires it');

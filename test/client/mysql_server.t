@@ -182,7 +182,8 @@ for my $collation (@collations)
 # ------------------------------------------------------------------- indexes
 
 new_queue('lease');
-sql('ALTER TABLE jobs ALTER INDEX group_name ' . ($server->is_mariadb ? 'IGNORED' : 'INVISIBLE'));
+my ($claim_index) = sql('SHOW INDEX FROM jobs') =~ /(ruststream_claim_\w+)/;
+sql("ALTER TABLE jobs ALTER INDEX $claim_index " . ($server->is_mariadb ? 'IGNORED' : 'INVISIBLE'));
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 ok($code == 4 && $err =~ /ADD INDEX/, 'an invisible index does not count') or diag($err);
 

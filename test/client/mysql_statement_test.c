@@ -251,19 +251,17 @@ check_table(const rs_table *table)
 	}
 }
 
-/* The index for claims.  The server names it after its first column. */
+/* Return the name of the index for claims, which is valid until the next call. */
 static const char *
 claim_index(const rs_table *table)
 {
-	static const rs_role order[] = {RS_ROLE_GROUP, RS_ROLE_PROCESSED_AT, RS_ROLE_PRIORITY,
-									RS_ROLE_RETRY_AFTER};
+	static char index[65];
+	char text[1000];
 
-	for (size_t i = 0; i < sizeof(order) / sizeof(order[0]); i++)
-	{
-		if (table->column[order[i]] != NULL)
-			return table->column[order[i]];
-	}
-	return table->column[RS_ROLE_ID];
+	(void) rs_index_render(RS_DIALECT_MYSQL, table, RS_INDEX_CLAIM, text, sizeof(text));
+	if (sscanf(text, "ALTER TABLE %*s ADD INDEX %64s", index) != 1)
+		complain(text, "names no index");
+	return index;
 }
 
 int

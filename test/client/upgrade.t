@@ -108,7 +108,39 @@ sub restores
 	return;
 }
 
+# Frameworks drop our tables, or copy them without rows.  $objects is a query for the indexes and the view.
+sub repairs
+{
+	my ($url, $sql, $objects, $of_table) = @_;
+	my @tables = map { "ruststream_$_" } qw(subscription queue version schedule failure counter worker state);
+	my $drop_tables = join '', map { "DROP TABLE $_;" } @tables;
+	my $state = sub { $sql->("$objects; SELECT * FROM ruststream_version; SELECT * FROM ruststream_status") };
+
+	must('install', $url);
+	my $complete = $state->();
+	for my $damage (
+		'DELETE FROM ruststream_version',
+		'DROP VIEW ruststream_status',
+		'DROP TABLE ruststream_counter',
+		"DROP INDEX ruststream_schedule_due$of_table", $drop_tables)
+	{
+		$sql->($damage);
+		must('install', $url);
+		is($state->(), $complete, "install repairs $damage");
+	}
+
+	$sql->("DROP VIEW ruststream_status; $drop_tables");
+	my $printed = must('install', $url, '--print');
+	is($sql->($objects), '', 'install --print creates nothing');
+	$sql->($printed x 2);
+	is($state->(), $complete, '.. and its SQL does the same as install, also if it is repeated');
+	like(join(' ', run('install', $url, qw(--print --wal))), qr/^2 .*cannot be combined/s, '.. but without --wal');
+	return;
+}
+
 subtest sqlite => sub {
+	repairs(url() . '?mode=rwc', \&sql, "SELECT sql FROM sqlite_schema WHERE name LIKE 'ruststream%' ORDER BY name",
+		'');
 	upgrades(url(), \&sql, 'UPDATE ruststream_version SET version = 2', 'sqlite_schema WHERE name', 0);
 };
 
@@ -133,6 +165,12 @@ subtest mysql => sub {
 	$other->do('DO RELEASE_ALL_LOCKS()');
 	$other->close;
 
+	repairs(
+		$mysql->url('installs'),
+		$sql,
+		"SELECT table_name, index_name, column_name FROM information_schema.statistics WHERE table_schema = 'app'"
+		  . ' ORDER BY 1, 2, seq_in_index',
+		' ON ruststream_schedule');
 	subtest restores => sub { restores($mysql) };
 
 	upgrades(

@@ -177,7 +177,8 @@ sub check_tasks
 
 	# On SQLite, workers can do without the index.
 	return if !$server;
-	sql('DROP INDEX done ON mail');
+	my ($claim_index) = sql('SHOW INDEX FROM mail') =~ /(ruststream_claim_\w+)/;
+	sql("DROP INDEX $claim_index ON mail");
 	is_cured('mail', add('mail'), qr/^broken: .*index/);
 	return;
 }

@@ -302,19 +302,43 @@ rs_index_purpose(rs_index index)
 	return index == RS_INDEX_OUTCOME ? "ended tasks" : "claims";
 }
 
+/* Return true if a statement would create an index with the name of an existing one. */
+static bool
+repeats_index_name(rs_plan *plan, const char *statement)
+{
+	for (int i = 0; i < plan->indexes.count; i++)
+	{
+		const char *words =
+			rs_print(&plan->arena, "ADD INDEX %s (", plan->indexes.row[i][INDEX_NAME].text);
+
+		if (words != NULL && strstr(statement, words) != NULL)
+			return true;
+	}
+	return false;
+}
+
 const char *
 rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index)
 {
 	rs_dialect dialect = session->driver->dialect;
+	rs_table table = plan->table;
 	size_t size;
 	char *text;
 
-	if (plan->index[index] != NULL || !rs_index_is_needed(dialect, &plan->table, index))
+	if (plan->index[index] != NULL || !rs_index_is_needed(dialect, &table, index))
 		return NULL;
-	size = rs_index_render(dialect, &plan->table, index, NULL, 0).length + 1;
+	size = rs_index_render(dialect, &table, index, NULL, 0).length + 1;
 	text = rs_alloc(&plan->arena, size);
-	if (text != NULL)
-		(void) rs_index_render(dialect, &plan->table, index, text, size);
+	if (text == NULL)
+		return NULL;
+	/* If a column is dropped, MySQL keeps the rest of its index, so our first name may be taken. */
+	for (int i = 0; i <= plan->indexes.count; i++)
+	{
+		table.name_variant = (uint32_t) i;
+		(void) rs_index_render(dialect, &table, index, text, size);
+		if (dialect != RS_DIALECT_MYSQL || !repeats_index_name(plan, text))
+			break;
+	}
 	return text;
 }
 
@@ -454,6 +478,7 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 		return false;
 	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes))
 		return false;
+	plan->indexes = indexes;
 	if (!check_columns(session, plan) || !check_indexes(session, plan, &indexes) ||
 		!check_unique_key(session, plan, &indexes) || !rs_check_memory(session, &plan->arena))
 		return false;

@@ -54,7 +54,7 @@ layout_of(const ruststream_new_queue *given, rs_form form)
 		{form == RS_FORM_LEASE, "locked_until", "DATETIME(6)", "DATETIME(6)"},
 		{true, "processed_at", "DATETIME(6)", "DATETIME(6)"},
 		{true, "outcome", "TEXT", "VARCHAR(9)"},
-		{given->unique_key, "unique_key", "TEXT UNIQUE", "VARCHAR(255) UNIQUE"},
+		{given->unique_key, "unique_key", "TEXT", "VARCHAR(255)"},
 		{true, "published_at", "DATETIME(6) DEFAULT " RS_SQLITE_CLOCK,
 		 "DATETIME(6) DEFAULT " RS_MYSQL_CLOCK},
 		{true, "headers", "TEXT NOT NULL DEFAULT '{}'", "JSON NOT NULL DEFAULT (JSON_OBJECT())"},
@@ -112,7 +112,7 @@ describe(rs_session *session, rs_plan *plan, const ruststream_new_queue *given)
 /* The statements that create a table and its indexes. */
 typedef struct script
 {
-	const char *statement[1 + RS_INDEX_COUNT];
+	const char *statement[2 + RS_INDEX_COUNT];
 	int count;
 } script;
 
@@ -131,9 +131,17 @@ write_script(rs_session *session, rs_plan *plan, const ruststream_new_queue *giv
 			text = rs_print(&plan->arena, "%s%s\n    %s %s", text, i > 0 ? "," : "", column->name,
 							is_mysql ? column->mysql : column->sqlite);
 	}
+	/* MySQL commits each statement, so the table must not exist without this index. */
+	if (text != NULL && given->unique_key && is_mysql)
+		text =
+			rs_print(&plan->arena, "%s,\n    UNIQUE KEY ruststream_unique_key (unique_key)", text);
 	if (text != NULL)
 		text = rs_print(&plan->arena, "%s\n)%s", text, is_mysql ? MYSQL_TABLE_OPTIONS : "");
 	*into = (script){.statement = {text}, .count = 1};
+	/* SQLite would choose the name of a UNIQUE constraint's index, and Rails would not dump it. */
+	if (given->unique_key && !is_mysql)
+		into->statement[into->count++] = rs_render(
+			RS_DIALECT_SQLITE, plan, "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
 		text = rs_missing_index(session, plan, index);

@@ -17,6 +17,21 @@ ruststream_install(ruststream *handle, bool with_wal)
 						handle->driver->install(handle, with_wal));
 }
 
+ruststream_code
+ruststream_install_sql(ruststream *handle, ruststream_notice_callback callback, void *arg)
+{
+	rs_arena arena = {0};
+	const char *script;
+	const char *statement;
+
+	if (!rs_enter(handle, RS_NEEDS_NO_HANDLER))
+		return rs_leave(handle, NULL, false);
+	script = handle->driver->scripts[0];
+	while ((statement = rs_next_statement(&arena, &script)) != NULL)
+		callback(arg, statement);
+	return rs_leave(handle, &arena, rs_check_memory(handle->session, &arena));
+}
+
 /* ----------------------------------------------------------------- queues */
 
 /* Require a choice for finished rows, so that no table loses rows unless the caller asks for it. */

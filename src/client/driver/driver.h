@@ -338,9 +338,9 @@ typedef struct rs_driver
 	bool (*has_new_schema)(rs_session *session);
 
 	/*
-	 * scripts[0] creates version 1 of our tables, and scripts[n] upgrades version n.  NULL ends the
-	 * list.  Each script writes its version, on MySQL last and after statements that can be
-	 * repeated.  A released script never changes.
+	 * scripts[0] creates the newest version of our tables, and can be repeated.  scripts[n]
+	 * upgrades version n, and never changes after its release.  NULL ends the list.  Each script
+	 * writes its version, on MySQL last and after statements that can be repeated.
 	 */
 	const char *const *scripts;
 	/* Create or upgrade our tables with rs_make_tables, while other installations wait or fail. */
@@ -446,6 +446,7 @@ typedef struct rs_plan
 	rs_table table;
 	rs_form form;
 	rs_rows columns;                   /* as rs_driver.read_structure returns them */
+	rs_rows indexes;                   /* as read_structure returns them */
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
 	bool has_replaced_column; /* SQLite: our index for claims tests another column for NULL */
 	bool payload_is_bytes;    /* its column stores bytes, not text */
@@ -539,8 +540,16 @@ extern bool rs_connect(ruststream *handle);
 
 /* Fail unless our tables have the version of the driver's last script. */
 extern bool rs_check_version(rs_session *session);
-/* Create our tables, or upgrade them and keep their rows, by passing the missing scripts to run. */
-extern bool rs_make_tables(rs_session *session,
-						   bool (*run)(rs_session *session, const char *script));
+/* Return a script's next statement, and advance.  Return NULL at the end, or if the arena fails. */
+extern const char *rs_next_statement(rs_arena *arena, const char **script);
+
+typedef bool (*rs_statement_runner)(rs_session *session, const char *statement);
+
+/*
+ * Upgrade our tables and keep their rows, and then create the missing objects.  upgrade gets the
+ * statements of the pending upgrades, and create those of scripts[0].
+ */
+extern bool rs_make_tables(rs_session *session, rs_statement_runner upgrade,
+						   rs_statement_runner create);
 
 #endif /* RUSTSTREAM_DRIVER_H */

@@ -176,46 +176,75 @@ find_version(rs_session *base)
 		   rs_mysql_of(base)->code == ER_NO_SUCH_TABLE;
 }
 
-/* Execute a script, in which each statement ends with ";" at the end of a line. */
 static bool
-run_script(rs_session *base, const char *text)
+run_statement(rs_session *base, const char *statement)
 {
-	for (const char *end; (end = strstr(text, ";\n")) != NULL; text = end + 2)
+	return mysql_query(base->native, statement) == 0 || rs_mysql_fail(base, NULL);
+}
+
+/* Create one of our tables if it is missing, or else the missing indexes of its definition. */
+static bool
+repair_table(rs_session *base, const char *table, const char *definition)
+{
+	static const char find_table[] = "SELECT 1 FROM information_schema.TABLES" OF_TABLE;
+	static const char find_index[] =
+		"SELECT 1 FROM information_schema.STATISTICS" OF_TABLE " AND INDEX_NAME = ?";
+
+	if (!rs_query(base, NULL, find_table, RS_VALUES(rs_text(table))))
+		return false;
+	if (base->found == 0)
+		return run_statement(base, definition);
+	for (const char *line = definition; line != NULL; line = strchr(line + 1, '\n'))
 	{
-		if (mysql_real_query(base->native, text, (unsigned long) (end - text)) != 0)
-			return rs_mysql_fail(base, NULL);
+		char index[65];
+		char columns[201];
+		char statement[400];
+
+		if (sscanf(line, " KEY %64s (%200[^)]", index, columns) != 2)
+			continue;
+		if (!rs_query(base, NULL, find_index, RS_VALUES(rs_text(table), rs_text(index))))
+			return false;
+		(void) snprintf(statement, sizeof(statement), "CREATE INDEX %s ON %s (%s)", index, table,
+						columns);
+		if (base->found == 0 && !run_statement(base, statement))
+			return false;
 	}
 	return true;
 }
 
 /*
- * Create the view from its newest definition if a restore has lost it.  A dump names the definer of
- * each view, and an ordinary account cannot create a view for another one.  A restore that stops
- * earlier leaves the dump's placeholder, whose columns are constants.
+ * Create the view if it is missing.  A dump names the definer of each view, and an ordinary account
+ * cannot create a view for another one.  A restore that stops earlier leaves the dump's
+ * placeholder, whose columns are constants, so replace that too.
  */
 static bool
-repair_view(rs_session *base)
+repair_view(rs_session *base, const char *definition)
 {
 	static const char query[] = "SELECT 1 FROM information_schema.COLUMNS" OF_TABLE
 								" AND COLUMN_NAME = 'subscription' AND DATA_TYPE = 'varchar'";
-	const char *newest = NULL;
 
 	if (!rs_query(base, NULL, query, RS_VALUES(rs_text("ruststream_status"))))
 		return false;
-	if (base->found > 0)
-		return true;
-	for (const char *const *script = base->driver->scripts; *script != NULL; script++)
-	{
-		const char *definition = strstr(*script, CREATE_VIEW);
+	return base->found > 0 || run_statement(base, definition);
+}
 
-		if (definition != NULL)
-			newest = definition;
-	}
-	assert(newest != NULL);
-	if (mysql_real_query(base->native, newest, (unsigned long) (strstr(newest, ";\n") - newest)) !=
-		0)
-		return rs_mysql_fail(base, NULL);
-	return true;
+/*
+ * Run a statement of schema.sql unless its object exists.  So on a complete database, install needs
+ * no privilege to create anything.
+ */
+static bool
+create_if_missing(rs_session *base, const char *statement)
+{
+	char table[65];
+
+	if (sscanf(statement, "CREATE TABLE IF NOT EXISTS %64s", table) == 1)
+		return repair_table(base, table, statement);
+	if (strncmp(statement, CREATE_VIEW, strlen(CREATE_VIEW)) == 0)
+		return repair_view(base, statement);
+	assert(strstr(statement, "INTO ruststream_version") != NULL);
+	if (!find_version(base))
+		return false;
+	return base->number > 0 || run_statement(base, statement);
 }
 
 /*
@@ -235,7 +264,7 @@ install(ruststream *handle, bool with_wal)
 	if (!locked)
 		return rs_raise(base, RUSTSTREAM_BUSY, "", "Wait until it has finished.",
 						"another installation is running in this database");
-	done = rs_make_tables(base, run_script) && repair_view(base);
+	done = rs_make_tables(base, run_statement, create_if_missing);
 	rs_mysql_unlock_key(base, INSTALL_KEY);
 	return done;
 }

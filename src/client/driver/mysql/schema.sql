@@ -3,6 +3,9 @@
 -- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
 -- does.  Times are in UTC, flags are 0 and 1, and delays are milliseconds.  CREATE TABLE commits, so each
 -- statement must be repeatable, and the version is written last.
+--
+-- Schema tools copy the names of constraints without quotes, so each name is one word.  It states the rule, because
+-- the database's error shows only the name.  ../schema.c describes the layout that this file must have.
 
 CREATE TABLE IF NOT EXISTS ruststream_version (
 	version INT NOT NULL PRIMARY KEY
@@ -23,15 +26,19 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 	payload_column VARCHAR(64),
 	outcome_column VARCHAR(64),
 	unique_key_column VARCHAR(64),
-	retention_ms BIGINT CHECK (retention_ms >= 0), -- NULL keeps ended rows
-	`cascade` TINYINT NOT NULL DEFAULT 0 CHECK (`cascade` IN (0, 1)), -- pruning may cause ON DELETE CASCADE
-	fifo TINYINT NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
+	retention_ms BIGINT, -- NULL keeps ended rows
+	`cascade` TINYINT NOT NULL DEFAULT 0, -- pruning may cause ON DELETE CASCADE
+	fifo TINYINT NOT NULL DEFAULT 0,
 	lock_key VARCHAR(700) COMMENT 'if set, the queue uses advisory locks with this key',
-	isolation VARCHAR(20)
-		CHECK (isolation IN ('read uncommitted', 'read committed', 'repeatable read', 'serializable')),
+	isolation VARCHAR(20),
 	mode VARCHAR(20),
-	CONSTRAINT `only SQLite has transaction modes` CHECK (mode IS NULL),
-	CONSTRAINT `a queue cannot have both a lease column and a lock key`
+	CONSTRAINT ruststream_retention_ms_is_not_negative CHECK (retention_ms >= 0),
+	CONSTRAINT ruststream_cascade_is_0_or_1 CHECK (`cascade` IN (0, 1)),
+	CONSTRAINT ruststream_fifo_is_0_or_1 CHECK (fifo IN (0, 1)),
+	CONSTRAINT ruststream_isolation_is_a_level_in_lower_case
+		CHECK (isolation IN ('read uncommitted', 'read committed', 'repeatable read', 'serializable')),
+	CONSTRAINT ruststream_only_sqlite_has_transaction_modes CHECK (mode IS NULL),
+	CONSTRAINT ruststream_lease_column_or_lock_key_but_not_both
 		CHECK (locked_until_column IS NULL OR lock_key IS NULL)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
@@ -43,34 +50,56 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	program TEXT COMMENT 'a shell command; if both handler and program are NULL, a C callback handles the rows',
 	http_headers TEXT COMMENT 'for a URL: NAME=VARIABLE,..; the environment of the worker has the values',
 	group_name VARCHAR(700) COMMENT 'the group to read; by default the name of the subscription',
-	transactional VARCHAR(3) CHECK (transactional IN ('on', 'off')),
-	workers INT NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
-	max_attempts INT CHECK (max_attempts >= 1),
+	transactional VARCHAR(3),
+	workers INT NOT NULL DEFAULT 1,
+	max_attempts INT,
 	dead_letter VARCHAR(700) COMMENT 'the group for dead letters, or NULL if they end in their rows',
-	on_error VARCHAR(20) CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
-	on_decode_error VARCHAR(20) CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
-	decode VARCHAR(20) NOT NULL DEFAULT 'any' CHECK (decode IN ('any', 'text', 'json')),
-	retry_delay_ms BIGINT NOT NULL DEFAULT 1000 CHECK (retry_delay_ms >= 0),
-	backoff VARCHAR(20) NOT NULL DEFAULT 'exponential' CHECK (backoff IN ('constant', 'linear', 'exponential')),
-	max_retry_delay_ms BIGINT NOT NULL DEFAULT 3600000 CHECK (max_retry_delay_ms >= 0),
-	lease_ms BIGINT NOT NULL DEFAULT 30000 CHECK (lease_ms > 0),
-	timeout_ms BIGINT CHECK (timeout_ms > 0),
-	max_wait_ms BIGINT NOT NULL DEFAULT 300000 CHECK (max_wait_ms > 0),
-	poll_interval_ms BIGINT NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
-	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+	on_error VARCHAR(20),
+	on_decode_error VARCHAR(20),
+	decode VARCHAR(20) NOT NULL DEFAULT 'any',
+	retry_delay_ms BIGINT NOT NULL DEFAULT 1000,
+	backoff VARCHAR(20) NOT NULL DEFAULT 'exponential',
+	max_retry_delay_ms BIGINT NOT NULL DEFAULT 3600000,
+	lease_ms BIGINT NOT NULL DEFAULT 30000,
+	timeout_ms BIGINT,
+	max_wait_ms BIGINT NOT NULL DEFAULT 300000,
+	poll_interval_ms BIGINT NOT NULL DEFAULT 1000,
+	paused TINYINT NOT NULL DEFAULT 0,
 	resumed INT NOT NULL DEFAULT 0 COMMENT 'counts the calls of resume, so that workers notice each one',
-	batch_size INT COMMENT 'the maximum number of rows per handler call' CHECK (batch_size BETWEEN 1 AND 10000),
-	concurrency INT COMMENT 'the parallel requests of a worker to a URL' CHECK (concurrency BETWEEN 1 AND 1000),
-	coalescing TINYINT NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
+	batch_size INT COMMENT 'the maximum number of rows per handler call',
+	concurrency INT COMMENT 'the parallel requests of a worker to a URL',
+	coalescing TINYINT NOT NULL DEFAULT 0,
 	schedule TEXT,
-	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
-	CONSTRAINT `a subscription has a handler or a program, not both`
+	catch_up TINYINT NOT NULL DEFAULT 0,
+	CONSTRAINT ruststream_transactional_is_on_or_off CHECK (transactional IN ('on', 'off')),
+	CONSTRAINT ruststream_workers_is_between_0_and_64 CHECK (workers BETWEEN 0 AND 64),
+	CONSTRAINT ruststream_max_attempts_is_positive CHECK (max_attempts >= 1),
+	CONSTRAINT ruststream_on_error_is_a_failure_outcome
+		CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
+	CONSTRAINT ruststream_on_decode_error_is_a_failure_outcome
+		CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
+	CONSTRAINT ruststream_decode_is_any_text_or_json CHECK (decode IN ('any', 'text', 'json')),
+	CONSTRAINT ruststream_retry_delay_ms_is_not_negative CHECK (retry_delay_ms >= 0),
+	CONSTRAINT ruststream_backoff_is_constant_linear_or_exponential
+		CHECK (backoff IN ('constant', 'linear', 'exponential')),
+	CONSTRAINT ruststream_max_retry_delay_ms_is_not_negative CHECK (max_retry_delay_ms >= 0),
+	CONSTRAINT ruststream_lease_ms_is_positive CHECK (lease_ms > 0),
+	CONSTRAINT ruststream_timeout_ms_is_positive CHECK (timeout_ms > 0),
+	CONSTRAINT ruststream_max_wait_ms_is_positive CHECK (max_wait_ms > 0),
+	CONSTRAINT ruststream_poll_interval_ms_is_positive CHECK (poll_interval_ms > 0),
+	CONSTRAINT ruststream_paused_is_0_or_1 CHECK (paused IN (0, 1)),
+	CONSTRAINT ruststream_batch_size_is_between_1_and_10000 CHECK (batch_size BETWEEN 1 AND 10000),
+	CONSTRAINT ruststream_concurrency_is_between_1_and_1000 CHECK (concurrency BETWEEN 1 AND 1000),
+	CONSTRAINT ruststream_coalescing_is_0_or_1 CHECK (coalescing IN (0, 1)),
+	CONSTRAINT ruststream_catch_up_is_0_or_1 CHECK (catch_up IN (0, 1)),
+	CONSTRAINT ruststream_handler_or_program_but_not_both
 		CHECK (handler IS NULL OR program IS NULL),
-	CONSTRAINT `a program or URL cannot be transactional`
+	CONSTRAINT ruststream_program_or_url_cannot_be_transactional
 		CHECK (program IS NULL OR COALESCE(transactional, 'off') = 'off'),
-	CONSTRAINT `batch_size needs transactional = off`
+	CONSTRAINT ruststream_batch_size_needs_transactional_off
 		CHECK (batch_size IS NULL OR program IS NOT NULL OR COALESCE(transactional, 'on') = 'off'),
-	FOREIGN KEY (queue) REFERENCES ruststream_queue (name)
+	KEY ruststream_subscription_queue (queue),
+	CONSTRAINT ruststream_queue_is_attached FOREIGN KEY (queue) REFERENCES ruststream_queue (name)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- The current or next run of each schedule.  Both id and name are the subscription's name.

@@ -289,7 +289,7 @@ static bool
 make_tables(rs_session *base, void *unused)
 {
 	(void) unused;
-	return rs_make_tables(base, run_script);
+	return rs_make_tables(base, run_script, run_script);
 }
 
 static bool

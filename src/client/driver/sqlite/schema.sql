@@ -1,17 +1,20 @@
--- The tables that `ruststream install` creates in SQLite, in one transaction.
+-- The tables that `ruststream install` creates in SQLite, in one transaction.  Each statement must be repeatable.
 --
 -- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
 -- does.  Times are text in UTC: YYYY-MM-DD HH:MM:SS[.ffffff].  Only a lease has the form of RFC 3339.  Flags are 0
 -- and 1, and delays are milliseconds.
+--
+-- Schema tools copy the names of constraints without quotes, so each name is one word.  It states the rule, because
+-- the database's error shows only the name.  ../schema.c describes the layout that this file must have.
 
-CREATE TABLE ruststream_version (
+CREATE TABLE IF NOT EXISTS ruststream_version (
 	version INTEGER NOT NULL
 );
 
-INSERT INTO ruststream_version (version) VALUES (1);
+INSERT INTO ruststream_version (version) SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM ruststream_version);
 
 -- One row per queue: the roles of its table's columns.
-CREATE TABLE ruststream_queue (
+CREATE TABLE IF NOT EXISTS ruststream_queue (
 	name TEXT NOT NULL PRIMARY KEY, -- the table
 	id_column TEXT NOT NULL,
 	group_column TEXT,
@@ -25,60 +28,87 @@ CREATE TABLE ruststream_queue (
 	payload_column TEXT,
 	outcome_column TEXT,
 	unique_key_column TEXT,
-	retention_ms INTEGER CHECK (retention_ms >= 0), -- NULL keeps ended rows
-	"cascade" INTEGER NOT NULL DEFAULT 0 CHECK ("cascade" IN (0, 1)), -- pruning may cause ON DELETE CASCADE
-	fifo INTEGER NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
+	retention_ms INTEGER, -- NULL keeps ended rows
+	"cascade" INTEGER NOT NULL DEFAULT 0, -- pruning may cause ON DELETE CASCADE
+	fifo INTEGER NOT NULL DEFAULT 0,
 	lock_key TEXT,            -- selects the advisory lock form
-	isolation TEXT CONSTRAINT "SQLite is always serializable: declare a mode instead"
-		CHECK (isolation IS NULL),
-	mode TEXT CHECK (mode IN ('deferred', 'immediate', 'exclusive')),
-	CONSTRAINT "SQLite has no row lock form: give locked_until_column or lock_key"
+	isolation TEXT,
+	mode TEXT,
+	CONSTRAINT ruststream_retention_ms_is_not_negative CHECK (retention_ms >= 0),
+	CONSTRAINT ruststream_cascade_is_0_or_1 CHECK ("cascade" IN (0, 1)),
+	CONSTRAINT ruststream_fifo_is_0_or_1 CHECK (fifo IN (0, 1)),
+	CONSTRAINT ruststream_sqlite_takes_a_mode_instead_of_isolation CHECK (isolation IS NULL),
+	CONSTRAINT ruststream_mode_is_deferred_immediate_or_exclusive
+		CHECK (mode IN ('deferred', 'immediate', 'exclusive')),
+	CONSTRAINT ruststream_sqlite_needs_locked_until_column_or_lock_key
 		CHECK (locked_until_column IS NOT NULL OR lock_key IS NOT NULL),
-	CONSTRAINT "a queue cannot have both a lease column and a lock key"
+	CONSTRAINT ruststream_lease_column_or_lock_key_but_not_both
 		CHECK (locked_until_column IS NULL OR lock_key IS NULL)
 );
 
 -- One row per subscription: its handler and its settings.
-CREATE TABLE ruststream_subscription (
+CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	name TEXT NOT NULL PRIMARY KEY,
-	queue TEXT NOT NULL REFERENCES ruststream_queue (name),
+	queue TEXT NOT NULL,
 	handler TEXT,          -- SQL
 	program TEXT,          -- a command for /bin/sh; if both handler and program are NULL, a C callback handles the rows
 	http_headers TEXT,     -- for a URL: NAME=VARIABLE,..; the environment of the worker has the values
 	group_name TEXT,       -- if NULL, the group has the name of the subscription
-	transactional TEXT CHECK (transactional IN ('on', 'off')),
-	workers INTEGER NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
-	max_attempts INTEGER CHECK (max_attempts >= 1),
+	transactional TEXT,
+	workers INTEGER NOT NULL DEFAULT 1,
+	max_attempts INTEGER,
 	dead_letter TEXT,      -- the group for dead letters, or NULL if they end in their rows
-	on_error TEXT CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
-	on_decode_error TEXT CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
-	decode TEXT NOT NULL DEFAULT 'any' CHECK (decode IN ('any', 'text', 'json')),
-	retry_delay_ms INTEGER NOT NULL DEFAULT 1000 CHECK (retry_delay_ms >= 0),
-	backoff TEXT NOT NULL DEFAULT 'exponential' CHECK (backoff IN ('constant', 'linear', 'exponential')),
-	max_retry_delay_ms INTEGER NOT NULL DEFAULT 3600000 CHECK (max_retry_delay_ms >= 0),
-	lease_ms INTEGER NOT NULL DEFAULT 30000 CHECK (lease_ms > 0),
-	timeout_ms INTEGER CHECK (timeout_ms > 0),
-	max_wait_ms INTEGER NOT NULL DEFAULT 300000 CHECK (max_wait_ms > 0),
-	poll_interval_ms INTEGER NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
-	paused INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+	on_error TEXT,
+	on_decode_error TEXT,
+	decode TEXT NOT NULL DEFAULT 'any',
+	retry_delay_ms INTEGER NOT NULL DEFAULT 1000,
+	backoff TEXT NOT NULL DEFAULT 'exponential',
+	max_retry_delay_ms INTEGER NOT NULL DEFAULT 3600000,
+	lease_ms INTEGER NOT NULL DEFAULT 30000,
+	timeout_ms INTEGER,
+	max_wait_ms INTEGER NOT NULL DEFAULT 300000,
+	poll_interval_ms INTEGER NOT NULL DEFAULT 1000,
+	paused INTEGER NOT NULL DEFAULT 0,
 	resumed INTEGER NOT NULL DEFAULT 0, -- counts the calls of resume, so that workers notice each one
-	batch_size INTEGER CHECK (batch_size BETWEEN 1 AND 10000),
-	concurrency INTEGER CHECK (concurrency BETWEEN 1 AND 1000),
-	coalescing INTEGER NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
+	batch_size INTEGER,
+	concurrency INTEGER,
+	coalescing INTEGER NOT NULL DEFAULT 0,
 	schedule TEXT,
-	catch_up INTEGER NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
-	CONSTRAINT "a subscription has a handler or a program, not both"
+	catch_up INTEGER NOT NULL DEFAULT 0,
+	CONSTRAINT ruststream_transactional_is_on_or_off CHECK (transactional IN ('on', 'off')),
+	CONSTRAINT ruststream_workers_is_between_0_and_64 CHECK (workers BETWEEN 0 AND 64),
+	CONSTRAINT ruststream_max_attempts_is_positive CHECK (max_attempts >= 1),
+	CONSTRAINT ruststream_on_error_is_a_failure_outcome
+		CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
+	CONSTRAINT ruststream_on_decode_error_is_a_failure_outcome
+		CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
+	CONSTRAINT ruststream_decode_is_any_text_or_json CHECK (decode IN ('any', 'text', 'json')),
+	CONSTRAINT ruststream_retry_delay_ms_is_not_negative CHECK (retry_delay_ms >= 0),
+	CONSTRAINT ruststream_backoff_is_constant_linear_or_exponential
+		CHECK (backoff IN ('constant', 'linear', 'exponential')),
+	CONSTRAINT ruststream_max_retry_delay_ms_is_not_negative CHECK (max_retry_delay_ms >= 0),
+	CONSTRAINT ruststream_lease_ms_is_positive CHECK (lease_ms > 0),
+	CONSTRAINT ruststream_timeout_ms_is_positive CHECK (timeout_ms > 0),
+	CONSTRAINT ruststream_max_wait_ms_is_positive CHECK (max_wait_ms > 0),
+	CONSTRAINT ruststream_poll_interval_ms_is_positive CHECK (poll_interval_ms > 0),
+	CONSTRAINT ruststream_paused_is_0_or_1 CHECK (paused IN (0, 1)),
+	CONSTRAINT ruststream_batch_size_is_between_1_and_10000 CHECK (batch_size BETWEEN 1 AND 10000),
+	CONSTRAINT ruststream_concurrency_is_between_1_and_1000 CHECK (concurrency BETWEEN 1 AND 1000),
+	CONSTRAINT ruststream_coalescing_is_0_or_1 CHECK (coalescing IN (0, 1)),
+	CONSTRAINT ruststream_catch_up_is_0_or_1 CHECK (catch_up IN (0, 1)),
+	CONSTRAINT ruststream_handler_or_program_but_not_both
 		CHECK (handler IS NULL OR program IS NULL),
-	CONSTRAINT "a program or URL cannot be transactional"
+	CONSTRAINT ruststream_program_or_url_cannot_be_transactional
 		CHECK (program IS NULL OR transactional IS NOT 'on'),
-	CONSTRAINT "batch_size needs transactional = off"
-		CHECK (batch_size IS NULL OR program IS NOT NULL OR transactional IS 'off')
+	CONSTRAINT ruststream_batch_size_needs_transactional_off
+		CHECK (batch_size IS NULL OR program IS NOT NULL OR transactional IS 'off'),
+	CONSTRAINT ruststream_queue_is_attached FOREIGN KEY (queue) REFERENCES ruststream_queue (name)
 );
 
-CREATE INDEX ruststream_subscription_queue ON ruststream_subscription (queue);
+CREATE INDEX IF NOT EXISTS ruststream_subscription_queue ON ruststream_subscription (queue);
 
 -- The current or next run of each schedule.  Both id and name are the subscription's name.
-CREATE TABLE ruststream_schedule (
+CREATE TABLE IF NOT EXISTS ruststream_schedule (
 	id TEXT NOT NULL PRIMARY KEY,
 	name TEXT NOT NULL,
 	planned_by TEXT NOT NULL,
@@ -92,11 +122,11 @@ CREATE TABLE ruststream_schedule (
 );
 
 -- Claims need exactly this expression, which is {due} in core/template.h.
-CREATE INDEX ruststream_schedule_due ON ruststream_schedule (name,
+CREATE INDEX IF NOT EXISTS ruststream_schedule_due ON ruststream_schedule (name,
 	CASE WHEN "due" IS NULL THEN 0 WHEN substr("due", 5, 1) = '-' THEN ifnull(julianday("due"), 9e9) ELSE 9e9 END, id);
 
 -- The newest failures of each subscription, 1,000 at most.
-CREATE TABLE ruststream_failure (
+CREATE TABLE IF NOT EXISTS ruststream_failure (
 	number INTEGER PRIMARY KEY AUTOINCREMENT,
 	at TEXT NOT NULL,
 	subscription TEXT NOT NULL,
@@ -111,10 +141,10 @@ CREATE TABLE ruststream_failure (
 	duration_ms INTEGER
 );
 
-CREATE INDEX ruststream_failure_subscription ON ruststream_failure (subscription, number);
+CREATE INDEX IF NOT EXISTS ruststream_failure_subscription ON ruststream_failure (subscription, number);
 
 -- The counters of each subscription.  Workers add to them once per second.
-CREATE TABLE ruststream_counter (
+CREATE TABLE IF NOT EXISTS ruststream_counter (
 	subscription TEXT NOT NULL PRIMARY KEY,
 	acked INTEGER NOT NULL DEFAULT 0,
 	retried INTEGER NOT NULL DEFAULT 0,
@@ -134,7 +164,7 @@ CREATE TABLE ruststream_counter (
 );
 
 -- The running workers.  Each one updates its row every few seconds.
-CREATE TABLE ruststream_worker (
+CREATE TABLE IF NOT EXISTS ruststream_worker (
 	id TEXT NOT NULL PRIMARY KEY, -- host:pid:number
 	subscription TEXT NOT NULL,
 	started_at TEXT NOT NULL,
@@ -147,7 +177,7 @@ CREATE TABLE ruststream_worker (
 
 -- The state and the counts that a worker has last found (catalog/status.c), with oldest in seconds.  They are valid
 -- only while a worker inspects the subscription, which a paused or broken worker does not.
-CREATE TABLE ruststream_state (
+CREATE TABLE IF NOT EXISTS ruststream_state (
 	subscription TEXT NOT NULL PRIMARY KEY,
 	state TEXT NOT NULL,
 	explanation TEXT,
@@ -160,7 +190,7 @@ CREATE TABLE ruststream_state (
 );
 
 -- One row per subscription: its state, its counters and its last error.
-CREATE VIEW ruststream_status AS
+CREATE VIEW IF NOT EXISTS ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused THEN 'paused'
