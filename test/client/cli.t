@@ -279,6 +279,8 @@ for my $case (
 	],
 	[ 'printf "retry_after \\377why\\303" >$RUSTSTREAM_OUTCOME', '2 waits', '?why' ],
 	[ 'kill -9 $$', '2 waits', 'the program was ended by signal 9' ],
+	[ 'echo first; echo "  last"; echo >&2; exit 3', '2 waits', 'last: the program ended with status 3' ],
+	[ 'echo bad >&2; echo noise; exit 3', '2 waits', 'bad: the program ended with status 3' ],
 	[ 'exit 14', '2 waits', 'the program ended with status 14' ],
 	[
 		'[ "$(cat)" = "pay load" ] && [ $RUSTSTREAM_ATTEMPT = 1 ] && [ $RUSTSTREAM_QUEUE = leased ] && [ $RUSTSTREAM_ID = 1 ]',

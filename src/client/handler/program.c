@@ -388,7 +388,7 @@ names_error(const char *line)
 }
 
 /*
- * Return the line at the end of the standard error that probably describes a failure.  This
+ * Return the line at the end of a stream that probably describes a failure.  This
  * destroys the text.
  *
  * It is the last line, unless a line names an error and indented lines follow, as in the stack
@@ -487,10 +487,12 @@ execute(const rs_call *call, const char *outcome_path, rs_answer *answer, bool *
 	else
 	{
 		int status = await(pid, &output, &errors, call, was_terminated);
+		/* Some frameworks, such as Laravel, print their exceptions to standard output. */
+		stream *quoted = errors.kept_length > 0 ? &errors : &output;
 
 		answer->duration = rs_monotonic() - started_at;
 		answer->detail = make_detail(call->arena, output.kept, errors.kept);
-		done = check_status(status, find_headline(errors.kept + errors.tail_offset), error);
+		done = check_status(status, find_headline(quoted->kept + quoted->tail_offset), error);
 		/* A timeout is a failure even if the program has written an outcome. */
 		if (done && call->has_timed_out(call->arg))
 			done = rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "the program has timed out");
