@@ -106,6 +106,16 @@ sub follow_sqlite_guide
 	is( output_of($shell, '$sql "SELECT recipient FROM sent ORDER BY 1; SELECT message FROM ruststream_failure"'),
 		"ada\@example.org\nbob\@example.org\ncy\@example.org\nno address",
 		'sqlite.md: each task has its effect once');
+	my $guarded = documented('editions/sqlite.md', qr/--handler ("[^"]*'no address'[^"]*")/);
+	is(output_of($shell, <<"SHELL"), 'completed', 'sqlite.md: the handler with a guard waits for its table');
+ruststream create-queue \$url offer
+ruststream subscribe \$url offer offer --max-attempts 1 --handler $guarded
+\$sql "INSERT INTO offer (payload) VALUES (json_object('to', 'di')); ALTER TABLE sent RENAME TO old"
+ruststream work \$url offer --drain 2>/dev/null || true
+\$sql "ALTER TABLE old RENAME TO sent"
+ruststream work \$url offer --drain 2>/dev/null
+\$sql "SELECT outcome FROM offer"
+SHELL
 	cleans_up(
 		$shell,
 		'cleanup',
@@ -136,9 +146,18 @@ sub follow_mysql_guide
 	is( output_of($shell, '$sql "SELECT address FROM sent ORDER BY 1"'),
 		"ada\@example.org\nbob\@example.org\ncy\@example.org",
 		'mysql.md: each task has its effect once');
+	my $consents = documented('editions/mysql.md', qr/`(IF\(:payload ->> 'consent'.*?)`/);
+	is(output_of($shell, <<"SHELL"), "completed\ndiscarded", 'mysql.md: the condition reads a boolean');
+ruststream create-queue \$url offer
+ruststream subscribe \$url offer offer --handler "SET \@ruststream_outcome = $consents"
+\$sql "INSERT INTO offer (payload) VALUES (JSON_OBJECT('consent', TRUE)), (JSON_OBJECT('consent', FALSE))"
+ruststream work \$url offer --drain 2>/dev/null
+\$sql "SELECT outcome FROM offer ORDER BY id"
+SHELL
 	output_of($shell,
 		qq{ruststream subscribe \$url utc --schedule '0 3 * * *' --handler "DELETE FROM session WHERE expires < $in_utc"}
 	);
+
 	for my $zone (sort keys %zones)
 	{
 		$server->sql("SET GLOBAL time_zone = '$zone'");

@@ -85,6 +85,7 @@ subtest 'a program on row locks' => sub {
 	is($subscribe->('--handler', 'DO 1'), 0, 'an SQL handler causes no warning');
 	my $warning = $subscribe->(qw(--exec true));
 	like($warning, qr/^0.*warning: .*a dump or a migration .* blocks the application/, 'a program does');
+	like($warning, qr/cannot write its own row/, '.. which also names the locked row');
 	my ($column) = $warning =~ /add the column (.*?), .*--form lease/;
 	sql("ALTER TABLE report ADD $column");
 	must('create-queue', $url, qw(report --form lease));

@@ -333,7 +333,8 @@ warn_about_row_locks(ruststream *handle, const rs_plan *plan)
 	rs_notice(
 		&handle->notices,
 		"warning: queue \"%s\" has row locks, so a dump or a migration waits for the running "
-		"program, and blocks the application meanwhile; add the column locked_until "
+		"program, and blocks the application meanwhile; the program also cannot write its "
+		"own row; add the column locked_until "
 		"DATETIME(6), and repeat create-queue with --form lease, or attach with --locked-until",
 		plan->table.name);
 }
