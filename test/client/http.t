@@ -367,7 +367,7 @@ sub failed_renewals
 	ask($create{$name});
 	eventually
 	{
-		ClientTest::contents("$worker->{files}.err") =~ /claims wait/ || IO::Select->new($listener)->can_read(0)
+		ClientTest::contents("$worker->{files}.err") =~ /claims (wait|skip)/ || IO::Select->new($listener)->can_read(0)
 	};
 	ask($name eq 'postgres' ? 'DROP FUNCTION refuse CASCADE' : 'DROP TRIGGER refuse');
 	is_not_repeated($worker, $request, 'a worker does not claim its own request after the lease has expired');

@@ -76,7 +76,9 @@ claim_tasks(worker *me, int most)
 	{
 		/* The caller rolls back, and claims again after the next extension. */
 		if (rs_has_slot(&me->slots, PQgetvalue(me->result, i, 0)))
-			return rs_error_set(&me->error, RUSTSTREAM_BUSY, "", NULL, RS_OWN_LEASE_EXPIRED);
+			return rs_error_set(
+				&me->error, RUSTSTREAM_BUSY, "", NULL,
+				"claims wait until the expired lease of a running request is renewed");
 	}
 	me->claimed_at = me->extended_at = rs_monotonic();
 	me->count = PQntuples(me->result);

@@ -15,6 +15,9 @@
 #define MAX_KEYS 100
 #define LEAST_CANDIDATES 8
 
+/* The most searches of one claim, if each finds rows that are held back. */
+#define MAX_SEARCHES 16
+
 /* Searches are slow if this many in a row have taken this long.  One may have waited for a lock. */
 #define SLOW_SEARCHES 8
 #define SLOW_SEARCH (10 * RS_MILLISECOND)
@@ -215,16 +218,32 @@ watch_leases(rs_claim *claim, rs_binding *with)
 					"no thread could be started to extend leases");
 }
 
+/* Make the running claim roll back, and search again without this row and its ordering group. */
+void
+rs_hold_back(ruststream_worker *worker, const rs_value *id)
+{
+	rs_skip_list *skipped = &worker->skipped;
+
+	if (skipped->held_back_count < RS_MAX_HELD_BACK)
+		skipped->held_back[skipped->held_back_count++] = *id;
+}
+
 /*
  * Clear the expired leases in the ordering group of a claimed row.  Their deliveries may still run,
  * and must not extend or settle after ours has begun.  MySQL's search does this for FIFO groups.
+ * If such a delivery runs in this process, hold back the claimed row instead.
  */
 static bool
-revoke_leases(rs_binding with, rs_arena *arena)
+revoke_leases(ruststream_worker *worker, rs_binding with)
 {
-	rs_rows expired = {.arena = arena};
+	rs_rows expired = {.arena = &worker->arena};
 	bool done = rs_run(&with, RS_OP_EXPIRED, &expired);
 
+	if (done && rs_is_any_held(worker, &expired))
+	{
+		rs_hold_back(worker, &with.value[RS_PARAM_ID]);
+		return true;
+	}
 	for (int i = 0; done && i < expired.count; i++)
 	{
 		with.value[RS_PARAM_ID] = expired.row[i][0];
@@ -233,33 +252,34 @@ revoke_leases(rs_binding with, rs_arena *arena)
 	return done;
 }
 
-/* Return true, and log it, if a search has found a row whose request this worker is sending. */
+/* Write the lease of a found row, if the search has only read it.  Hold back a row of our own. */
 static bool
-has_found_own_request(ruststream_worker *worker, const rs_rows *found)
+lease_row(ruststream_worker *worker, rs_binding *with, const rs_value *columns)
 {
-	for (int i = 0; worker->slots.count > 0 && i < found->count; i++)
-	{
-		const char *id = rs_text_of_id(&worker->arena, &found->row[i][RS_CLAIMED_ID]);
+	const rs_value *id = &columns[RS_CLAIMED_ID];
 
-		/* If memory is exhausted, create_rows reports that. */
-		if (id == NULL || !rs_has_slot(&worker->slots, id))
-			continue;
-		if (rs_may_log(worker->log_limit, &worker->handle->notices))
-			rs_notice(&worker->handle->notices, "subscription \"%s\": " RS_OWN_LEASE_EXPIRED,
-					  worker->name);
-		return true;
-	}
-	return false;
+	with->value[RS_PARAM_ID] = *id;
+	if (!rs_is_held(worker, id))
+		return rs_run(with, RS_OP_STAMP, NULL) && revoke_leases(worker, *with);
+	rs_hold_back(worker, id);
+	/* If the row has no lease, another worker has probably just committed a settlement. */
+	if (columns[RS_CLAIMED_HAD_LEASE].integer != 0 &&
+		rs_may_log(worker->log_limit, &worker->handle->notices))
+		rs_notice(&worker->handle->notices,
+				  "subscription \"%s\": claims skip a running task whose lease has expired",
+				  worker->name);
+	return true;
 }
 
-/* Claim rows in the row lock or lease form. */
+/* Claim the rows of one search.  Claim none if one of them is held back. */
 static bool
-claim_directly(rs_claim *claim)
+try_claim(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 	rs_rows found = {.arena = &worker->arena};
 	bool leases = !claim->one_transaction;
+	int held_back = worker->skipped.held_back_count;
 	rs_time_text token = {""};
 
 	if (!begin_claim(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY))
@@ -269,16 +289,17 @@ claim_directly(rs_claim *claim)
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
 		return false;
-	if (has_found_own_request(worker, &found))
-		return rs_undo(worker);
-	if (found.count > 0 && worker->plan.table.coalescing && !rs_coalesce(&with, &found))
+	if (found.count > 0 && worker->plan.table.coalescing && !rs_coalesce(worker, &with, &found))
 		return false;
-	/* Write the leases, if this database's search has only read the rows. */
 	for (int i = 0; i < found.count; i++)
 	{
-		with.value[RS_PARAM_ID] = found.row[i][0];
-		if (!rs_run(&with, RS_OP_STAMP, NULL) || !revoke_leases(with, &worker->arena))
+		if (!lease_row(worker, &with, found.row[i]))
 			return false;
+	}
+	if (worker->skipped.held_back_count > held_back)
+		return rs_undo(worker);
+	for (int i = 0; i < found.count; i++)
+	{
 		if (found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0 &&
 			!rs_record_expiry(worker, found.row[i]))
 			return false;
@@ -298,7 +319,8 @@ claim_directly(rs_claim *claim)
 		rs_row *row = &claim->rows[i];
 
 		row->token = row->announced = token;
-		if (!check_lost_attempt(row, found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0))
+		if (!rs_hold_row(row) ||
+			!check_lost_attempt(row, found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0))
 			return false;
 	}
 	if (!rs_commit(worker))
@@ -308,6 +330,25 @@ claim_directly(rs_claim *claim)
 	if (rs_is_http(worker->program))
 		return true;
 	return watch_leases(claim, &with);
+}
+
+/* Claim rows in the row lock or lease form.  Skip rows that are held back, so that others run. */
+static bool
+claim_directly(rs_claim *claim)
+{
+	rs_skip_list *skipped = &claim->worker->skipped;
+	bool done = true;
+
+	for (int i = 0; done && i < MAX_SEARCHES && skipped->held_back_count < RS_MAX_HELD_BACK; i++)
+	{
+		int before = skipped->held_back_count;
+
+		done = try_claim(claim);
+		if (skipped->held_back_count == before)
+			break;
+	}
+	skipped->held_back_count = 0;
+	return done;
 }
 
 /* Renew a lease, which the watch may have been unable to extend.  Return false on failure. */

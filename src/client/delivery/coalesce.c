@@ -121,20 +121,30 @@ replace_older_rows(rs_binding *with, const rs_rows *bundle, rs_value *id)
 
 /*
  * Claim the newest row of the found row's bundle, and return it in place of the found row.  A row
- * without a key has no bundle.  Return no row if another session has just locked the newest one.
+ * without a key has no bundle.  Return no row if another session has just locked the newest one,
+ * or if this process still holds a row of the bundle.
  */
 bool
-rs_coalesce(rs_binding *with, rs_rows *found)
+rs_coalesce(ruststream_worker *worker, rs_binding *with, rs_rows *found)
 {
 	rs_value id = found->row[0][RS_CLAIMED_ID];
 	rs_rows bundle = {.arena = found->arena};
 
 	with->value[RS_PARAM_ID] = id;
-	if (!rs_run(with, RS_OP_LIST_BUNDLE, &bundle) || !lock_bundle(with, &bundle))
+	if (!rs_run(with, RS_OP_LIST_BUNDLE, &bundle))
+		return false;
+	found->count = 0;
+	if (rs_is_any_held(worker, &bundle))
+	{
+		/* A search skips the older rows together with the newest one, but only if that is due. */
+		rs_hold_back(worker, &bundle.row[bundle.count - 1][BUNDLE_ID]);
+		rs_hold_back(worker, &id);
+		return true;
+	}
+	if (!lock_bundle(with, &bundle))
 		return false;
 	if (bundle.count > 1 && !replace_older_rows(with, &bundle, &id))
 		return false;
-	found->count = 0;
 	with->value[RS_PARAM_ID] = id;
 	return rs_run(with, RS_OP_CLAIM_BUNDLE_ROW, found);
 }

@@ -215,9 +215,12 @@ rs_deliver(ruststream_worker *worker)
 		worker->miss_count = 0;
 		rs_decode(&claim);
 		if (rs_is_http(worker->program))
-			return rs_start_requests(&claim) ? RS_PROGRESS_DELIVERED : RS_PROGRESS_BROKEN;
-		progress = deliver_and_recover(&claim);
+			progress = rs_start_requests(&claim) ? RS_PROGRESS_DELIVERED : RS_PROGRESS_BROKEN;
+		else
+			progress = deliver_and_recover(&claim);
 	}
+	for (int i = 0; i < claim.count; i++)
+		rs_release_hold(&claim.rows[i]);
 	rs_unwatch_leases(&worker->watch, &failed_extension);
 	if (failed_extension.code != RUSTSTREAM_OK)
 		rs_report_failed_extension(worker, &failed_extension);

@@ -89,6 +89,7 @@ rs_start_requests(const rs_claim *claim)
 			rs_trace(worker, RS_STEP_HANDLER, NULL);
 		if (!rs_occupy_slot(&worker->slots, &arena, &row->delivery, &row->answer, &receiver))
 			return rs_out_of_memory(&worker->handle->error);
+		claimed->hold = NULL; /* it belongs to the slot now */
 	}
 	return true;
 }
@@ -313,7 +314,7 @@ settle_together(ruststream_worker *worker, rs_slot **slots, int count, rs_stage 
 
 /*
  * A row that another session has locked keeps its slot, but its lease can expire.  So it gets no
- * later settle_at: the loop must try it again before each claim, which could take the row.
+ * later settle_at: the loop must try it again soon, before another process takes the row.
  */
 static void
 settle(void *arg, rs_slot **slots, int count)
@@ -332,10 +333,14 @@ settle(void *arg, rs_slot **slots, int count)
 	/* If a migration is the cause, notice it before the next claim. */
 	worker->next_reload = worker->next_columns = 0;
 	/* Wait for a server that restarts, but only until the leases have expired. */
-	if (!rs_recover_session(worker, worker->plan.lease))
-		return;
-	for (int i = 0; i < count && worker->handle->session != NULL; i++)
-		rs_repeat_settlement(row_of(slots[i]), stage);
+	if (rs_recover_session(worker, worker->plan.lease))
+	{
+		for (int i = 0; i < count && worker->handle->session != NULL; i++)
+			rs_repeat_settlement(row_of(slots[i]), stage);
+	}
+	/* Give up the rows that are still not settled. */
+	for (int i = 0; i < count; i++)
+		rs_release_hold(row_of(slots[i]));
 }
 
 /*

@@ -84,6 +84,9 @@ typedef struct rs_returned_rows
 /* The most candidates that one claim skips because it has tried them. */
 #define RS_MAX_PASSED 64
 
+/* If a claim finds this many rows that are held back (delivery/held.c), it takes no row. */
+#define RS_MAX_HELD_BACK 256
+
 typedef struct rs_skip_list
 {
 	rs_returned_rows listed;   /* claims skip these */
@@ -97,6 +100,10 @@ typedef struct rs_skip_list
 	int failed_retries;  /* since a claim last found nothing */
 	rs_value yield;      /* the lower bound of the current claim only; or NULL */
 	rs_value next_yield; /* the same for the next claim */
+
+	/* Ids that only the running claim skips, because of tasks that this process still runs. */
+	rs_value held_back[RS_MAX_HELD_BACK];
+	int held_back_count;
 } rs_skip_list;
 
 /* A statement that a session keeps prepared. */

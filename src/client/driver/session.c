@@ -338,12 +338,15 @@ const rs_value *
 rs_skipped(const rs_session *session, int n)
 {
 	int listed = session->skipped != NULL ? session->skipped->listed.count : 0;
+	int held_back = session->skipped != NULL ? session->skipped->held_back_count : 0;
 
-	if (n < 0 || n >= listed + session->passed.count)
+	if (n < 0 || n >= listed + held_back + session->passed.count)
 		return NULL;
 	if (n < listed)
 		return &session->skipped->listed.row[n].id;
-	return &session->passed.row[n - listed][RS_CANDIDATE_ID];
+	if (n < listed + held_back)
+		return &session->skipped->held_back[n - listed];
+	return &session->passed.row[n - listed - held_back][RS_CANDIDATE_ID];
 }
 
 bool
@@ -353,6 +356,11 @@ rs_is_skipped(const rs_session *session, const rs_value *id)
 
 	if (session->skipped != NULL && rs_find_returned(&session->skipped->listed, id, &at))
 		return true;
+	for (int n = 0; session->skipped != NULL && n < session->skipped->held_back_count; n++)
+	{
+		if (rs_value_equal(id, &session->skipped->held_back[n]))
+			return true;
+	}
 	for (int n = 0; n < session->passed.count; n++)
 	{
 		if (rs_value_equal(id, &session->passed.row[n][0]))

@@ -102,7 +102,6 @@ extern void rs_http_close(void *connections);
 /* slots.c */
 #define RS_DEFAULT_CONCURRENCY 10
 #define RS_MAX_CONCURRENCY 1000
-#define RS_OWN_LEASE_EXPIRED "claims wait until the expired lease of a running request is renewed"
 
 /* A leased task, from its claim until its settlement.  Times are monotonic. */
 typedef struct rs_slot

@@ -42,7 +42,7 @@ static bool
 run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
 {
 	const rs_statement *statement = &command->statement;
-	int skipped = base->skipped->listed.count + base->passed.count;
+	int skipped = base->skipped->listed.count + base->skipped->held_back_count + base->passed.count;
 	int added = count_skip_lists(statement) * (skipped - 1);
 	rs_arena arena = {0};
 	rs_value *all =
