@@ -98,6 +98,7 @@ sub work
 		  run('subscribe', $engine->{url}, qw(s jobs --retry-delay 1h --max-retry-delay 5h --lease),
 			$lease, splice @options);
 		die $err if $code != 0;
+		@options = ('--trace');
 	}
 	return start({}, 'work', $engine->{url}, qw(s --drain), @options);
 }
@@ -365,10 +366,9 @@ sub failed_renewals
 	my $worker = work(['own'], 1, qw(--timeout 1h));
 	my $request = receive();
 	ask($create{$name});
-	eventually
-	{
-		ClientTest::contents("$worker->{files}.err") =~ /claims (wait|skip)/ || IO::Select->new($listener)->can_read(0)
-	};
+	# Wait until a second search has found the row.  Prefer the trace, because failed renewals can use up the log's limit.
+	my ($file, $found) = $name eq 'postgres' ? ('err', qr/claims wait/) : ('out', qr/CLAIM 1.*CLAIM 1/s);
+	eventually { ClientTest::contents("$worker->{files}.$file") =~ $found || IO::Select->new($listener)->can_read(0) };
 	ask($name eq 'postgres' ? 'DROP FUNCTION refuse CASCADE' : 'DROP TRIGGER refuse');
 	is_not_repeated($worker, $request, 'a worker does not claim its own request after the lease has expired');
 	return;

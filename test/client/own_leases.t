@@ -63,6 +63,8 @@ on_each_engine
 		my $token = $sql->("SELECT locked_until FROM $name");
 		$sql->(($column ? $insert->(2, 'a', -1) : '') . "UPDATE $name SET locked_until = $PAST WHERE id = 1");
 		await_claim($worker, $sql, $name);
+		like(ClientTest::contents("$worker->{files}.err"), qr/claims skip a running task/, "$name: the log explains it")
+		  if !$column;
 		if ($name ne 'fifo')
 		{
 			$sql->($insert->(3, 'b', 0));
