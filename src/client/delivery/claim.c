@@ -218,16 +218,6 @@ watch_leases(rs_claim *claim, rs_binding *with)
 					"no thread could be started to extend leases");
 }
 
-/* Make the running claim roll back, and search again without this row and its ordering group. */
-void
-rs_hold_back(ruststream_worker *worker, const rs_value *id)
-{
-	rs_skip_list *skipped = &worker->skipped;
-
-	if (skipped->held_back_count < RS_MAX_HELD_BACK)
-		skipped->held_back[skipped->held_back_count++] = *id;
-}
-
 /*
  * Clear the expired leases in the ordering group of a claimed row.  Their deliveries may still run,
  * and must not extend or settle after ours has begun.  MySQL's search does this for FIFO groups.

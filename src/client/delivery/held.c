@@ -80,6 +80,16 @@ rs_is_any_held(ruststream_worker *worker, const rs_rows *rows)
 	return false;
 }
 
+/* Make the running claim roll back, and search again without this row and its ordering group. */
+void
+rs_hold_back(ruststream_worker *worker, const rs_value *id)
+{
+	rs_skip_list *skipped = &worker->skipped;
+
+	if (skipped->held_back_count < RS_MAX_HELD_BACK)
+		skipped->held_back[skipped->held_back_count++] = *id;
+}
+
 /* Hold a row until rs_release_hold.  Return false, and set the error, if memory is exhausted. */
 bool
 rs_hold_row(rs_row *row)
