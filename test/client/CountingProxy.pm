@@ -1,0 +1,99 @@
+# A proxy in front of a MysqlServer, which records the round trips of its clients.
+#
+#	my $proxy = CountingProxy->new($server);
+#	must('work', $proxy->url, '--drain');
+#	my @trips = $proxy->take;      the requests since the last call; their number in scalar context
+package CountingProxy;
+use strict;
+use warnings;
+
+use File::Temp qw(tempdir);
+use IO::Select;
+use IO::Socket::UNIX;
+use POSIX qw(_exit);
+
+my %NAME = (0x02 => 'use', 0x03 => 'query', 0x16 => 'prepare', 0x17 => 'execute', 0x1f => 'reset');
+# The server does not answer COM_QUIT, COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
+my %IS_UNANSWERED = map { $_ => 1 } 0x01, 0x18, 0x19;
+
+# Remove the complete packets from a client's buffer, and log those that begin a request.
+sub record
+{
+	my ($log, $buffer) = @_;
+
+	while (length $$buffer >= 4)
+	{
+		my $size = 4 + (unpack('V', $$buffer) & 0xffffff);
+		last if length $$buffer < $size;
+		my ($sequence, $command, $text) = unpack 'x3 C C a*', substr($$buffer, 0, $size, '');
+		next if $sequence != 0 || $IS_UNANSWERED{$command};
+		syswrite $log, ($NAME{$command} // "command $command") . ' ' . ($text =~ tr/ -~/ /cr) . "\n";
+	}
+	return;
+}
+
+# Forward connections until the test has exited.
+sub serve
+{
+	my ($listening, $server, $log, $test) = @_;
+	my $open = IO::Select->new($listening);
+	my (%other, %buffer);
+	local $SIG{PIPE} = 'IGNORE';
+
+	while (getppid() == $test)
+	{
+		for my $from ($open->can_read(0.2))
+		{
+			if ($from == $listening)
+			{
+				my @ends = (scalar $listening->accept, IO::Socket::UNIX->new(Peer => $server->socket));
+				@other{@ends} = reverse @ends;
+				$buffer{ $ends[0] } = '';
+				$open->add(@ends);
+			}
+			elsif ($other{$from} && sysread $from, my $bytes, 65536)
+			{
+				record($log, \($buffer{$from} .= $bytes)) if exists $buffer{$from};
+				print { $other{$from} } $bytes;
+			}
+			elsif (my $to = delete $other{$from})
+			{
+				delete $other{$to};
+				delete @buffer{ $from, $to };
+				$open->remove($from, $to);
+			}
+		}
+	}
+	return;
+}
+
+sub new
+{
+	my ($class, $server) = @_;
+	my $directory = tempdir(DIR => $server->{directory});
+	my $listening = IO::Socket::UNIX->new(Local => "$directory/socket", Listen => 10) or die "socket: $!\n";
+	my $test = $$;
+
+	open(my $log, '>', "$directory/log") or die "$directory/log: $!\n";
+	open(my $reader, '<', "$directory/log") or die "$directory/log: $!\n";
+	if ((fork() // die "fork: $!\n") == 0)
+	{
+		serve($listening, $server, $log, $test);
+		_exit(0);
+	}
+	return bless { socket => "$directory/socket", reader => $reader }, $class;
+}
+
+sub url { return "mysql://root\@/app?socket=$_[0]{socket}"; }
+
+# Return one line per round trip since the last call, such as "query COMMIT".  Logins are not included.
+sub take
+{
+	my ($self) = @_;
+
+	$self->{reader}->clearerr;
+	chomp(my @trips = readline $self->{reader});
+	return @trips;
+}
+
+1;
