@@ -199,8 +199,7 @@ for my $case (
 sql('CREATE TABLE plain (id INTEGER PRIMARY KEY, due TEXT, until TEXT)');
 ($code, $out, $err) =
   run('attach', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
-ok( $code == 0
-	  && $err =~ /CREATE INDEX ruststream_claim_plain_\w{8} ON "plain" \(CASE .*julianday\("due"\).*, "id"\)/,
+ok( $code == 0 && $err =~ /CREATE INDEX ruststream_claim_plain_\w{8} ON "plain" \(CASE .*julianday\("due"\).*, "id"\)/,
 	'a missing index is reported');
 my ($indexed) = $err =~ /CREATE INDEX .* ON (.*)/;
 sql('CREATE INDEX by_text ON plain (due, id); CREATE INDEX by_day ON plain (date(due), id)');
