@@ -6,8 +6,8 @@
  *
  *	  mysql_loop SOCKET DATABASE
  *
-  * test/bench/mysql_schema.sql creates the table.  The loop prepares and sends the same statements
-  * as the library does for a handler of one SQL statement.
+  * test/bench/mysql_schema.sql creates the table.  The loop prepares its statements once,
+  * and sends them one by one.  Unlike the library, it does not reset its session.
  *
  *-------------------------------------------------------------------------
  */

@@ -1,10 +1,12 @@
--- The table for the benchmark on MySQL and MariaDB, with @rows rows.
+-- The queue of mysql_loop.c, and the table into which each task inserts a row.
 CREATE TABLE jobs (
 	id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
 	attempt INT,
 	locked_until DATETIME,
 	payload TEXT NOT NULL
 ) ENGINE = InnoDB;
-CREATE TABLE effect (job BIGINT NOT NULL PRIMARY KEY, payload TEXT NOT NULL) ENGINE = InnoDB;
-INSERT INTO jobs (payload) SELECT CONCAT('{"number": ', seq, '}') FROM seq_1_to_100000 WHERE seq <= @rows;
-ANALYZE TABLE jobs;
+CREATE TABLE effect (
+	job BIGINT NOT NULL,
+	payload TEXT NOT NULL,
+	at DECIMAL(17, 6) NOT NULL DEFAULT (UNIX_TIMESTAMP(NOW(6)))
+) ENGINE = InnoDB;

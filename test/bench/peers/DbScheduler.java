@@ -1,0 +1,60 @@
+import com.github.kagkarlsson.scheduler.Scheduler;
+import com.github.kagkarlsson.scheduler.task.helper.Tasks;
+import com.zaxxer.hikari.HikariDataSource;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.Scanner;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
+
+/**
+ * For each line "SOCKET TASKS" of the input, run that many tasks with db-scheduler, and print a line.
+ * One process serves all rounds, because Java is slow until it has compiled the code.
+ */
+public class DbScheduler {
+    private static final int PREFETCH = 20;
+
+    public static void main(String[] arguments) throws InterruptedException {
+        var input = new Scanner(System.in);
+        while (input.hasNext()) {
+            try (var pool = new HikariDataSource()) {
+                pool.setJdbcUrl("jdbc:mariadb://localhost/app?user=root&localSocket=" + input.next());
+                pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
+                pool.setMaximumPoolSize(3);
+                work(pool, input.nextInt());
+            }
+            System.out.println("finished");
+        }
+    }
+
+    private static void work(HikariDataSource pool, int tasks) throws InterruptedException {
+        var remaining = new CountDownLatch(tasks);
+        var task = Tasks.oneTime("insert").execute((instance, context) -> {
+            insert(pool, Long.parseLong(instance.getId()));
+            remaining.countDown();
+        });
+        var scheduler = Scheduler.create(pool, task)
+            .threads(1)
+            .pollingInterval(Duration.ofMillis(100))
+            .pollUsingFetchAndLockOnExecute(0.5, PREFETCH) // It refuses "lock and fetch" on MariaDB.
+            .alwaysPersistTimestampInUTC()
+            .build();
+        scheduler.start();
+        boolean finished = remaining.await(2, TimeUnit.MINUTES);
+        scheduler.stop();
+        if (!finished) {
+            throw new IllegalStateException("not every task has run");
+        }
+    }
+
+    private static void insert(HikariDataSource pool, long number) {
+        try (var connection = pool.getConnection();
+             var statement = connection.prepareStatement("INSERT INTO effect (job, payload) VALUES (?, ?)")) {
+            statement.setLong(1, number);
+            statement.setString(2, "{\"n\": " + number + "}");
+            statement.executeUpdate();
+        } catch (SQLException error) {
+            throw new IllegalStateException(error);
+        }
+    }
+}
