@@ -41,7 +41,7 @@ def look_up():
         "exact": at,
         "lte": now,
         "range": (now - timedelta(hours=1), now),
-        "date": at.date(),
+        "date": timezone.localdate(at),
         "gt": at,
         "lt": at,
     }
