@@ -108,13 +108,13 @@ sub follow_sqlite_guide
 		'sqlite.md: each task has its effect once');
 	my $guarded = documented('editions/sqlite.md', qr/--handler ("[^"]*'no address'[^"]*")/);
 	is(output_of($shell, <<"SHELL"), 'completed', 'sqlite.md: the handler with a guard waits for its table');
-ruststream create-queue \$url offer
-ruststream subscribe \$url offer offer --max-attempts 1 --handler $guarded
-\$sql "INSERT INTO offer (payload) VALUES (json_object('to', 'di')); ALTER TABLE sent RENAME TO old"
-ruststream work \$url offer --drain 2>/dev/null || true
+ruststream create-queue \$url newsletter
+ruststream subscribe \$url newsletter newsletter --max-attempts 1 --handler $guarded
+\$sql "INSERT INTO newsletter (payload) VALUES (json_object('to', 'di')); ALTER TABLE sent RENAME TO old"
+ruststream work \$url newsletter --drain 2>/dev/null || true
 \$sql "ALTER TABLE old RENAME TO sent"
-ruststream work \$url offer --drain 2>/dev/null
-\$sql "SELECT outcome FROM offer"
+ruststream work \$url newsletter --drain 2>/dev/null
+\$sql "SELECT outcome FROM newsletter"
 SHELL
 	cleans_up(
 		$shell,
@@ -148,11 +148,11 @@ sub follow_mysql_guide
 		'mysql.md: each task has its effect once');
 	my $consents = documented('editions/mysql.md', qr/`(IF\(:payload ->> 'consent'.*?)`/);
 	is(output_of($shell, <<"SHELL"), "completed\ndiscarded", 'mysql.md: the condition reads a boolean');
-ruststream create-queue \$url offer
-ruststream subscribe \$url offer offer --handler "SET \@ruststream_outcome = $consents"
-\$sql "INSERT INTO offer (payload) VALUES (JSON_OBJECT('consent', TRUE)), (JSON_OBJECT('consent', FALSE))"
-ruststream work \$url offer --drain 2>/dev/null
-\$sql "SELECT outcome FROM offer ORDER BY id"
+ruststream create-queue \$url newsletter
+ruststream subscribe \$url newsletter newsletter --handler "SET \@ruststream_outcome = $consents"
+\$sql "INSERT INTO newsletter (payload) VALUES (JSON_OBJECT('consent', TRUE)), (JSON_OBJECT('consent', FALSE))"
+ruststream work \$url newsletter --drain 2>/dev/null
+\$sql "SELECT outcome FROM newsletter ORDER BY id"
 SHELL
 	output_of($shell,
 		qq{ruststream subscribe \$url utc --schedule '0 3 * * *' --handler "DELETE FROM session WHERE expires < $in_utc"}
