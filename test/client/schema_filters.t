@@ -13,13 +13,13 @@ in_project(
 in_project(qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --no-compile --target .),
 	'sqlalchemy>=2,<3', 'alembic>=1.13,<2');
 
-# Add the table "note" with the commands that the guide recommends, and return their output.
+# Run commands of drizzle-kit for a schema with the tables "sent" and "note", and return their output.
 sub drizzle
 {
-	my ($url, $server) = @_;
+	my ($url, $server, $user, @commands) = @_;
 	my ($filter, @view) = $server ? '' : filters($url, 'Drizzle');
 	my $dialect = $server ? 'mysql' : 'sqlite';
-	my $address = $server ? 'mysql://root@localhost/app?socketPath=' . $server->socket : $url =~ s/^sqlite/file/r;
+	my $address = $server ? "mysql://$user\@localhost/app?socketPath=" . $server->socket : $url =~ s/^sqlite/file/r;
 
 	put('drizzle.config.ts',
 		"export default { dialect: '$dialect', schema: 'schema.ts', dbCredentials: { url: '$address' }, $filter }");
@@ -29,12 +29,7 @@ export const sent = ${dialect}Table("sent", { address: text() });
 export const note = ${dialect}Table("note", { body: text() });
 @view
 TS
-	return in_project(qw(node_modules/.bin/drizzle-kit push --verbose)) if !$server;
-	# The first migration creates all tables of the schema.
-	$server->sql('DROP TABLE sent');
-	my $output = join '', map { in_project('node_modules/.bin/drizzle-kit', $_) } qw(generate migrate);
-	$server->sql('DROP TABLE __drizzle_migrations');
-	return $output . in_project('sh', '-c', 'cat drizzle/*.sql');
+	return join '', map { in_project('node_modules/.bin/drizzle-kit', split) } @commands;
 }
 
 # Return the statements with which Doctrine would reach an empty schema.
@@ -97,8 +92,19 @@ on_each_engine
 
 	is(doctrine($url, $server), 'DROP TABLE sent', 'Doctrine sees only the table of the application');
 
-	my $output = drizzle($url, $server);
-	like($output, qr/CREATE TABLE `note`/, 'drizzle-kit creates a new table');
+	if ($server)
+	{
+		# The first migration creates all tables of the schema.
+		$sql->('DROP TABLE sent');
+		drizzle($url, $server, 'root', qw(generate migrate));
+		ok(delivers($url, $sql), 'a task runs after a migration of drizzle-kit');
+		$sql->('DROP TABLE __drizzle_migrations, note; CREATE USER drizzle@localhost');
+
+		my ($grant) = filters($url, 'Drizzle');
+		$sql->($grant =~ s/note/$_/r) for qw(note sent);
+	}
+	my $output = drizzle($url, $server, 'drizzle', 'push --verbose');
+	like($output, qr/CREATE TABLE `note`/, 'drizzle-kit push creates a new table');
 	unlike($output, qr/DROP/, '.. and drops nothing');
 	ok(delivers($url, $sql), '.. so a task still runs');
 
