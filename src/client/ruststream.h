@@ -339,6 +339,8 @@ typedef struct ruststream_subscription
 	/* For a URL: "Authorization=RUSTSTREAM_HEADER_SHOP,..", which names the worker's variables. */
 	const char *http_headers;
 	int concurrency; /* for a URL: the parallel requests of a worker, up to 1000; 10 by default */
+	/* SQLite: the most tasks that share a commit, up to 10000; 1 by default.  Needs handler. */
+	int deliveries_per_commit;
 	int64_t poll_interval; /* 1000 by default */
 } ruststream_subscription;
 
@@ -594,7 +596,8 @@ RUSTSTREAM_API ruststream_code ruststream_worker_open_batch(ruststream *handle,
 RUSTSTREAM_API ruststream_code ruststream_worker_needs_transaction(ruststream_worker *worker);
 
 /*
- * Deliver one row or one batch, or to a URL the rows of one claim, if any row is due.
+ * Deliver one row, one batch, the rows of one shared commit, or to a URL the rows of one claim, if
+ * any row is due.
  *
  * 	delivered	whether something was delivered; may be NULL
  *

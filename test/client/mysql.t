@@ -150,6 +150,8 @@ for my $case (
 	($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $case->[0]);
 	ok($code == 4 && index($err, $case->[1]) >= 0, "refused: $case->[1]") or diag("$code: $err");
 }
+($code, $out, $err) = run('subscribe', $url, qw(s jobs --deliveries-per-commit 2 --handler), 'DO 1');
+like($err, qr/hint.*batches.*row locks/, 'the refusal of shared commits names the alternative');
 
 # Deliver one row with this handler.  Return the exit code and the messages.
 sub deliver_one

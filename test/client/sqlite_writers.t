@@ -13,12 +13,15 @@ my $HANDLER = q{INSERT INTO leased (payload) VALUES ('next'), ('next'); INSERT I
 for my $case (
 	[ 'a worker', 1 ],
 	[ 'several workers', 4 ],
+	[ 'a worker with shared commits', 1, qw(--deliveries-per-commit 2) ],
 	[ 'a worker with batches', 1, qw(--batch-size 2 --transactional off) ])
 {
 	my ($what, $workers, @options) = @$case;
 	next if @options && !long_run();
+	# Only quick handlers share a commit.
+	my $handler = $what =~ /shared/ ? $HANDLER =~ s/50000/2000/r : $HANDLER;
 	new_database();
-	must('subscribe', url(), qw(s leased --workers), $workers, '--handler', $HANDLER, @options);
+	must('subscribe', url(), qw(s leased --workers), $workers, '--handler', $handler, @options);
 	sql('INSERT INTO leased (payload) VALUES (1), (2), (3), (4)');
 	my $worker = start({}, 'work', url());
 	my $failed = grep {

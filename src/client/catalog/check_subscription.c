@@ -101,6 +101,37 @@ bind_handler(rs_session *session, rs_plan *plan)
 	return refuse_if_lasting(session);
 }
 
+/* Refuse shared commits, unless a worker can interrupt the handler and undo all its work. */
+static bool
+check_sharing(rs_session *session, const rs_plan *plan)
+{
+	const ruststream_subscription *from = &plan->subscription;
+
+	if (from->deliveries_per_commit <= 1)
+		return true;
+	if (session->driver->dialect != RS_DIALECT_SQLITE)
+		return rs_refuse(
+			session,
+			"Use batches (batch_size) on a queue with row locks, which commit once per batch.",
+			"deliveries_per_commit needs SQLite or PostgreSQL");
+	if (from->schedule != NULL)
+		return rs_refuse(session, "Omit deliveries_per_commit.",
+						 "the runs of a schedule cannot share a commit");
+	if (from->batch_size > 0)
+		return rs_refuse(session, "Omit one of them.",
+						 "batch_size and deliveries_per_commit cannot be combined");
+	if (from->handler == NULL || !plan->policy.transactional)
+		return rs_refuse(
+			session,
+			"Omit deliveries_per_commit, or give a handler in SQL and leave transactional on.",
+			"deliveries_per_commit needs a transactional SQL handler");
+	if (plan->form != RS_FORM_LEASE)
+		return rs_refuse(session,
+						 "Use create-queue with --form lease, or attach with --locked-until.",
+						 "deliveries_per_commit needs a queue of the lease form");
+	return true;
+}
+
 static bool
 bind_dead_letter(rs_session *session, rs_plan *plan)
 {
@@ -172,7 +203,7 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 	if (!tolerates_missing_indexes(session, plan) && !rs_require_indexes(session, plan))
 		return false;
 
-	if (!bind_handler(session, plan))
+	if (!bind_handler(session, plan) || !check_sharing(session, plan))
 		return false;
 	/* The default policies depend on the dead letter. */
 	if (!bind_dead_letter(session, plan) || !bind_policy(session, plan))

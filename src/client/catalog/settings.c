@@ -89,6 +89,8 @@ static const setting of_subscription[MAX_SETTINGS] = {
 	{OF(poll_interval), TIME_FROM(1), .otherwise.integer = 1000},
 	{OF(batch_size), NUMBER, .most = 10000, .hint = "Use 1 to 10000, or omit it."},
 	{OF(concurrency), NUMBER, .most = RS_MAX_CONCURRENCY, .hint = "Use 1 to 1000, or omit it."},
+	{OF(deliveries_per_commit), NUMBER, .most = 10000, .hint = "Use 1 to 10000, or omit it.",
+	 .otherwise.integer = 1},
 	{OF(coalescing), FLAG},
 	{OF(schedule)},
 	{OF(catch_up), FLAG},

@@ -251,6 +251,8 @@ start_watch(rs_claim *claim, rs_session *session, int64_t timeout, rs_value *che
 	const rs_command *check = NULL;
 	const char *reported_id = NULL;
 
+	if (worker->sharing.is_open && (timeout == 0 || timeout > RS_SHARED_TIMEOUT_MS))
+		timeout = RS_SHARED_TIMEOUT_MS;
 	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
 	if (worker->is_registered &&
 		(session->driver->dialect != RS_DIALECT_SQLITE || !rs_handles_in_transaction(worker)))
@@ -383,7 +385,8 @@ spares_rows(const rs_claim *claim, rs_blame blame)
 {
 	ruststream_worker *worker = claim->worker;
 
-	if (blame == RS_BLAME_TASK)
+	/* After a shared transaction, the single delivery of the row decides this. */
+	if (blame == RS_BLAME_TASK || worker->sharing.is_open)
 		return false;
 	/* Smaller batches either fit, or isolate the row that is too large. */
 	if (blame == RS_BLAME_SIZE)

@@ -183,7 +183,7 @@ begin_claim(ruststream_worker *worker, rs_purpose purpose)
 {
 	rs_session *session = worker->handle->session;
 
-	if (!rs_begin(worker, purpose))
+	if (!worker->sharing.is_open && !rs_begin(worker, purpose))
 		return false;
 	if (!rs_notice_migration(worker) || rs_survives_migration(worker))
 		return true;
@@ -204,17 +204,18 @@ rs_make_token(rs_binding *with, rs_time_text *token)
 }
 
 /* Let the watch extend the leases of the claim's rows. */
-static bool
-watch_leases(rs_claim *claim, rs_binding *with)
+bool
+rs_keep_leases(rs_claim *claim)
 {
+	rs_binding with = rs_binding_of(claim->worker->handle->session, &claim->worker->plan);
 	rs_value unused[RS_MAX_PARAMETERS];
-	const rs_command *extend = rs_bind(with, RS_OP_EXTEND, 0, unused);
+	const rs_command *extend = rs_bind(&with, RS_OP_EXTEND, 0, unused);
 
 	if (extend == NULL)
 		return false;
 	if (rs_watch_leases(&claim->worker->watch, claim, extend))
 		return true;
-	return rs_raise(with->session, RUSTSTREAM_SYSTEM, "", NULL,
+	return rs_raise(with.session, RUSTSTREAM_SYSTEM, "", NULL,
 					"no thread could be started to extend leases");
 }
 
@@ -261,7 +262,10 @@ lease_row(ruststream_worker *worker, rs_binding *with, const rs_value *columns)
 	return true;
 }
 
-/* Claim the rows of one search.  Claim none if one of them is held back. */
+/*
+ * Claim the rows of one search.  Claim none if one of them is held back.  Only share.c may end a
+ * shared transaction, so fail there instead of rolling back.
+ */
 static bool
 try_claim(rs_claim *claim)
 {
@@ -287,7 +291,7 @@ try_claim(rs_claim *claim)
 			return false;
 	}
 	if (worker->skipped.held_back_count > held_back)
-		return rs_undo(worker);
+		return !worker->sharing.is_open && rs_undo(worker);
 	for (int i = 0; i < found.count; i++)
 	{
 		if (found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0 &&
@@ -298,7 +302,7 @@ try_claim(rs_claim *claim)
 		!rs_begin_run(with.session, with.plan, &found))
 		return false;
 	if (found.count == 0)
-		return rs_commit(worker);
+		return worker->sharing.is_open || rs_commit(worker);
 	if (!create_rows(claim, &found))
 		return false;
 	RS_FAILPOINT("after_claim");
@@ -313,13 +317,15 @@ try_claim(rs_claim *claim)
 			!check_lost_attempt(row, found.row[i][RS_CLAIMED_HAD_LEASE].integer != 0))
 			return false;
 	}
+	if (worker->sharing.is_open)
+		return true;
 	if (!rs_commit(worker))
 		return false;
 	RS_FAILPOINT("after_claim_commit");
 	/* The loop of the requests extends their leases itself. */
 	if (rs_is_http(worker->program))
 		return true;
-	return watch_leases(claim, &with);
+	return rs_keep_leases(claim);
 }
 
 /* Claim rows in the row lock or lease form.  Skip rows that are held back, so that others run. */
@@ -637,7 +643,7 @@ look_for_row(ruststream_worker *worker, bool *is_found)
 	return done;
 }
 
-/* Claim rows.  The transaction stays open only if there are rows in the row lock form. */
+/* Claim rows.  The transaction stays open only if it is shared, or has locked rows. */
 bool
 rs_claim_rows(rs_claim *claim)
 {
@@ -673,13 +679,11 @@ rs_claim_again(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
 	bool leases = worker->plan.form == RS_FORM_LEASE;
-	rs_binding with;
 
 	if (claim->one_transaction || atomic_load(&worker->stops))
 		return false;
 	if (leases && !rs_reset_session(worker))
 		return false;
-	with = rs_binding_of(worker->handle->session, &worker->plan);
 	rs_each_row (row, claim)
 	{
 		if (row->is_over)
@@ -690,6 +694,6 @@ rs_claim_again(rs_claim *claim)
 			return false;
 	}
 	if (leases)
-		return watch_leases(claim, &with);
+		return rs_keep_leases(claim);
 	return true;
 }

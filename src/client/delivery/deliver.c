@@ -166,9 +166,12 @@ deliver_and_recover(rs_claim *claim)
 	{
 		rs_progress progress = rs_recover(claim);
 
+		if (progress == RS_PROGRESS_DELIVERED)
+			rs_note_for_sharing(claim->rows, false);
 		if (progress != RS_PROGRESS_AGAIN)
 			return progress;
 	}
+	rs_note_for_sharing(claim->rows, true);
 	return RS_PROGRESS_DELIVERED;
 }
 
@@ -186,6 +189,19 @@ found_nothing(const rs_claim *claim)
 	if (rs_is_skipping(&worker->skipped))
 		return RS_PROGRESS_SKIPPED;
 	return RS_PROGRESS_NOTHING;
+}
+
+/* Deliver rows with a shared commit, and then the row that could not take part, if there is one. */
+static rs_progress
+deliver_shared(rs_claim *claim)
+{
+	rs_progress progress = rs_share_commit(claim);
+
+	if (progress == RS_PROGRESS_AGAIN)
+		return deliver_and_recover(claim);
+	if (progress == RS_PROGRESS_NOTHING)
+		return found_nothing(claim);
+	return progress;
 }
 
 /* Claim rows, deliver them and settle them.  For a URL, only start their requests (requests.c). */
@@ -206,7 +222,9 @@ rs_deliver(ruststream_worker *worker)
 		worker->limit = rs_request_limit(worker);
 	if (worker->limit == 0)
 		return RS_PROGRESS_NOTHING;
-	if (!rs_claim_rows(&claim))
+	if (rs_may_share(worker))
+		progress = deliver_shared(&claim);
+	else if (!rs_claim_rows(&claim))
 		progress = rs_recover(&claim);
 	else if (claim.count == 0)
 		return found_nothing(&claim);

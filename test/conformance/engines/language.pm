@@ -65,7 +65,8 @@ sub applies
 	  && !$scenario->{handler}
 	  && !$scenario->{says}
 	  && !$scenario->{schedule}
-	  && !grep({ defined $scenario->{settings}{$_} } qw(batch_size transactional decode coalescing))
+	  && !
+	  grep({ defined $scenario->{settings}{$_} } qw(batch_size transactional decode coalescing deliveries_per_commit))
 	  && ($scenario->{at} // '') ne 'committed';
 }
 

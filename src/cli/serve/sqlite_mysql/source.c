@@ -99,7 +99,8 @@ answer_overview(sqlite_mysql *me)
 #define SETTINGS                                                                                   \
 	"name,queue,handler,program,group_name,transactional,workers,batch_size,max_attempts,"         \
 	"dead_letter,on_error,on_decode_error,decode,backoff,retry_delay,max_retry_delay,lease,"       \
-	"timeout,max_wait,poll_interval,coalescing,schedule,catch_up,concurrency"
+	"timeout,max_wait,poll_interval,coalescing,schedule,catch_up,concurrency,deliveries_per_"      \
+	"commit"
 
 /* Do not show a handler's URL, which may contain a password or a token. */
 static const char settings_query[] =
@@ -110,9 +111,8 @@ static const char settings_query[] =
 	"max_attempts, dead_letter, on_error, on_decode_error, decode, backoff, "
 	"retry_delay_ms / 1e3, max_retry_delay_ms / 1e3, lease_ms / 1e3, timeout_ms / 1e3, "
 	"max_wait_ms / 1e3, "
-	"poll_interval_ms / 1e3, NULLIF(coalescing, 0), schedule, NULLIF(catch_up, 0), concurrency "
-	"FROM "
-	"ruststream_subscription WHERE name = ?";
+	"poll_interval_ms / 1e3, NULLIF(coalescing, 0), schedule, NULLIF(catch_up, 0), concurrency, "
+	"NULLIF(deliveries_per_commit, 1) FROM ruststream_subscription WHERE name = ?";
 
 static const char schedule_query[] =
 	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END"

@@ -68,6 +68,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	resumed INT NOT NULL DEFAULT 0 COMMENT 'counts the calls of resume, so that workers notice each one',
 	batch_size INT COMMENT 'the maximum number of rows per handler call',
 	concurrency INT COMMENT 'the parallel requests of a worker to a URL',
+	deliveries_per_commit INT NOT NULL DEFAULT 1 COMMENT 'only SQLite shares commits',
 	coalescing TINYINT NOT NULL DEFAULT 0,
 	schedule TEXT,
 	catch_up TINYINT NOT NULL DEFAULT 0,
@@ -90,6 +91,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	CONSTRAINT ruststream_paused_is_0_or_1 CHECK (paused IN (0, 1)),
 	CONSTRAINT ruststream_batch_size_is_between_1_and_10000 CHECK (batch_size BETWEEN 1 AND 10000),
 	CONSTRAINT ruststream_concurrency_is_between_1_and_1000 CHECK (concurrency BETWEEN 1 AND 1000),
+	CONSTRAINT ruststream_deliveries_per_commit_is_1 CHECK (deliveries_per_commit = 1),
 	CONSTRAINT ruststream_coalescing_is_0_or_1 CHECK (coalescing IN (0, 1)),
 	CONSTRAINT ruststream_catch_up_is_0_or_1 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT ruststream_handler_or_program_but_not_both

@@ -72,6 +72,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	resumed INTEGER NOT NULL DEFAULT 0, -- counts the calls of resume, so that workers notice each one
 	batch_size INTEGER,
 	concurrency INTEGER,
+	deliveries_per_commit INTEGER NOT NULL DEFAULT 1,
 	coalescing INTEGER NOT NULL DEFAULT 0,
 	schedule TEXT,
 	catch_up INTEGER NOT NULL DEFAULT 0,
@@ -94,6 +95,8 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	CONSTRAINT ruststream_paused_is_0_or_1 CHECK (paused IN (0, 1)),
 	CONSTRAINT ruststream_batch_size_is_between_1_and_10000 CHECK (batch_size BETWEEN 1 AND 10000),
 	CONSTRAINT ruststream_concurrency_is_between_1_and_1000 CHECK (concurrency BETWEEN 1 AND 1000),
+	CONSTRAINT ruststream_deliveries_per_commit_is_between_1_and_10000
+		CHECK (deliveries_per_commit BETWEEN 1 AND 10000),
 	CONSTRAINT ruststream_coalescing_is_0_or_1 CHECK (coalescing IN (0, 1)),
 	CONSTRAINT ruststream_catch_up_is_0_or_1 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT ruststream_handler_or_program_but_not_both
