@@ -18,17 +18,21 @@ FIFO = ['--group', 'group_name', '--fifo']
 PARTITION_KEY = ['--partition-key', 'partition_key']
 
 # A queue's name, the options of attach that belong to it, and the number of processes that serve it.
-SQLITE = {
+LEASES = {
 	'lease': (LEASE, 2),
 	'lease_fifo': (LEASE + FIFO, 2),
 	'lease_partition_keys': (LEASE + PARTITION_KEY, 2),
+}
+SQLITE = {
+	**LEASES,
+	'lease_shared_commits_keys': (LEASE + PARTITION_KEY, 2),
 	'advisory_lock': (KEY, 1),
 }
 MARIADB = {
 	'row_lock': ([], 2),
 	'row_lock_fifo': (FIFO, 2),
 	'row_lock_partition_keys': (PARTITION_KEY, 2),
-	**SQLITE,
+	**LEASES,
 	'advisory_lock': (KEY, 2),
 }
 
@@ -81,7 +85,7 @@ class Client(Subject):
 			handler = (HANDLER + self.handler_end).format(queue=name, snoozes='0' if 'fifo' in name else ':id % 50 = 1')
 			# Only the policy "retry" keeps a row's place in its FIFO group.
 			self.call('subscribe', name, name, '--handler', handler, '--lease', '1s', '--poll-interval', '100ms',
-				*(['--on-error', 'retry'] if 'fifo' in name else []))
+				*(['--on-error', 'retry'] if 'fifo' in name else []), *(['--deliveries-per-commit', '5'] if 'shared' in name else []))
 			for number in range(processes):
 				worker = Worker(name, [self.options.client, 'work', self.url, name, '--trace'], f'{self.place}/{name}-{number}')
 				self.workers += (worker,)
