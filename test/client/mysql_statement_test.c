@@ -86,6 +86,7 @@ bind(MYSQL_BIND *bound, rs_parameter parameter)
 			return;
 		case RS_PARAM_NOW:
 		case RS_PARAM_UNTIL:
+		case RS_PARAM_LOWER_BOUND_DUE:
 		case RS_PARAM_TOKEN:
 		case RS_PARAM_ANNOUNCED:
 			bound->buffer_type = MYSQL_TYPE_STRING;

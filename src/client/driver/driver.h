@@ -438,6 +438,20 @@ typedef struct rs_command
 	char text[];
 } rs_command;
 
+/* A position in claim order consists of the priority, retry_after and the id. */
+#define RS_POSITION_COLUMNS 3
+
+/* Where a worker's searches begin while they are slow (mysql/cursor.c). */
+typedef struct rs_cursor
+{
+	bool is_set;
+	rs_value position[RS_POSITION_COLUMNS]; /* without pointers, because plans are copied */
+	char texts[RS_POSITION_COLUMNS][256];   /* of these values */
+	int64_t until;                          /* monotonic */
+	int64_t lost;                           /* the time that slow searches have recently taken */
+	int64_t round_trip;                     /* 0 until it is measured */
+} rs_cursor;
+
 /* A loaded queue or subscription: its settings, its table's structure, and its statements. */
 typedef struct rs_plan
 {
@@ -465,6 +479,9 @@ typedef struct rs_plan
 	rs_policy policy;
 	int64_t lease;                                               /* microseconds; whole seconds */
 	rs_command *commands[RS_OPERATION_COUNT][RS_MAX_STATEMENTS]; /* rendered at first use */
+
+	/* MySQL: the cursor outlasts a session, but not a change of the table or the settings. */
+	rs_cursor cursor;
 } rs_plan;
 
 /* -------------------------------------------------------------- operation.c */

@@ -116,18 +116,13 @@ static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_COME_DUE};
 static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_COME_DUE};
 static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_COME_DUE};
 
-/* Read the range of each priority in claim order, so that rows due later are never read. */
+/* Read the due rows by priority.  Start with the first priority, or the next after :priority. */
 static bool
-read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
+read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_rows *rows)
 {
 	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
-	int wanted = rows->count + limit;
 
-	if (with->plan->queue.retry_after_column == NULL)
-		return read_range(with, of.all, wanted, rows);
-	if (with->plan->queue.priority_column == NULL)
-		return read_range(with, of.due, wanted, rows);
-	for (int which = FIRST_PRIORITY; rows->count < wanted; which = NEXT_PRIORITY)
+	for (int which = start; rows->count < wanted; which = NEXT_PRIORITY)
 	{
 		rs_rows level = {.arena = rows->arena};
 
@@ -144,6 +139,69 @@ read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 			return false;
 	}
 	return true;
+}
+
+/* Read the range of each priority in claim order, so that rows due later are never read. */
+static bool
+read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
+{
+	int wanted = rows->count + limit;
+
+	if (with->plan->queue.retry_after_column == NULL)
+		return read_range(with, of.all, wanted, rows);
+	if (with->plan->queue.priority_column == NULL)
+		return read_range(with, of.due, wanted, rows);
+	return read_priorities(with, of, FIRST_PRIORITY, wanted, rows);
+}
+
+/* ------------------------------------------------------- unordered queues */
+
+/* Return true if plain reads take locks, so that a claim must not search for priorities. */
+static bool
+locks_all_reads(const rs_plan *plan)
+{
+	return plan->form == RS_FORM_ROW_LOCK && plan->table.isolation == RS_ISOLATION_SERIALIZABLE;
+}
+
+static bool
+claim_from_start(rs_binding *with, int limit, rs_rows *rows)
+{
+	if (locks_all_reads(with->plan))
+		return read_range(with, RS_OP_CLAIM_ROW, limit, rows);
+	return read_ranges(with, of_rows, limit, rows);
+}
+
+static bool
+claim_from_cursor(rs_binding *with, int limit, rs_rows *rows)
+{
+	const ruststream_queue *queue = &with->plan->queue;
+
+	if (!read_range(with, RS_OP_CLAIM_FROM, limit, rows))
+		return false;
+	if (queue->retry_after_column == NULL || queue->priority_column == NULL ||
+		locks_all_reads(with->plan))
+		return true;
+	return read_priorities(with, of_rows, NEXT_PRIORITY, limit, rows);
+}
+
+/* Search from the cursor, if there is one (cursor.c).  If that finds no row, search all rows. */
+static bool
+claim_unordered(rs_binding *with, int limit, rs_rows *rows)
+{
+	int64_t began = rs_monotonic();
+
+	assert(rows->count == 0);
+	if (rs_mysql_bind_cursor(with))
+	{
+		if (!claim_from_cursor(with, limit, rows))
+			return false;
+		if (rows->count > 0)
+			return rs_mysql_advance_cursor(with, rows, rs_monotonic() - began);
+		began = rs_monotonic();
+	}
+	if (!claim_from_start(with, limit, rows))
+		return false;
+	return rs_mysql_renew_cursor(with, rows, rs_monotonic() - began);
 }
 
 /* --------------------------------------------------------- partition keys */
@@ -344,7 +402,5 @@ rs_mysql_search(rs_binding *with, int limit, rs_rows *rows)
 		return claim_fifo_head(with, rows);
 	if (plan->queue.partition_key_column != NULL)
 		return claim_by_partition_key(with, rows);
-	if (plan->form == RS_FORM_ROW_LOCK && plan->table.isolation == RS_ISOLATION_SERIALIZABLE)
-		return read_range(with, RS_OP_CLAIM_ROW, limit, rows);
-	return read_ranges(with, of_rows, limit, rows);
+	return claim_unordered(with, limit, rows);
 }

@@ -133,6 +133,11 @@ extern void rs_mysql_note_kept_writes(rs_session *base);
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);
 extern bool rs_mysql_find_head(rs_binding *with, rs_rows *head);
 
+/* cursor.c */
+extern bool rs_mysql_bind_cursor(rs_binding *with);
+extern bool rs_mysql_advance_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration);
+extern bool rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration);
+
 /* literal.c */
 extern void rs_mysql_write_literal(FILE *out, const rs_value *value,
 								   bool uses_connection_collation);

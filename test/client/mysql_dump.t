@@ -1,0 +1,74 @@
+# The client on MariaDB or MySQL while an old snapshot, such as that of a dump, keeps the index entries of finished tasks.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use MysqlTest;
+use Test::More;
+
+my $TASKS = 100;
+my $dump = $server->session;
+
+sub pages { return (split ' ', sql("SHOW GLOBAL STATUS LIKE 'Innodb_buffer_pool_read_requests'"))[1]; }
+
+# Publish tasks that are all due at the same time, so that only the id tells them from the finished ones.
+sub publish
+{
+	my ($count, $times) = @_;
+	sql("INSERT INTO jobs (retry_after) SELECT '2020-01-01' FROM seq_1_to_$count AS a, seq_1_to_$times AS b");
+	return;
+}
+
+sub pages_per_task
+{
+	my ($count) = @_;
+
+	sql('DELETE FROM effect');
+	publish($count, 1);
+	my $before = pages();
+	work();
+	return (pages() - $before) / $count;
+}
+
+for my $case (
+	[qw(row_lock --priority priority --retry-after retry_after)],
+	[qw(lease --retry-after retry_after)],
+	[qw(row_lock --priority priority)])
+{
+	new_queue(@$case);
+	subscribe($EFFECT);
+	my $usual = pages_per_task($TASKS);
+
+	$dump->do('START TRANSACTION WITH CONSISTENT SNAPSHOT');
+	# MySQL passes finished tasks faster, so it needs more of them for a slow search.
+	publish(1000, $server->is_mariadb ? 20 : 50);
+	sql('DELETE FROM jobs');
+	# A drain searches once for its only task, and once more to see that the queue is empty.
+	my $full_search = pages_per_task(1) / 2;
+	my $added = pages_per_task($TASKS) - $usual;
+
+	cmp_ok($added, '<', $full_search / 2, "@$case: most claims do not pass the finished tasks");
+	is(sql('SELECT COUNT(*), GROUP_CONCAT(id ORDER BY number) = GROUP_CONCAT(id ORDER BY id) FROM effect'),
+		"$TASKS 1", '.. and the tasks run in order');
+
+	# The task with the payload "last" publishes task 1, which lies in front of all others.
+	my $urgent = "INSERT INTO jobs (id, retry_after) SELECT 1, '2020-01-01' FROM DUAL WHERE :payload = 'last'";
+	my $last = "INSERT INTO jobs (payload, priority) VALUES ('last', 1)";
+
+	subscribe($urgent);
+	publish(30, 1);
+	sql($last);
+	work();
+	is(sql('SELECT COUNT(*) FROM jobs'), 0, '.. a drain finds a task that appears in front of the cursor');
+
+	# Each task publishes another one, so a search from the cursor always finds a row.
+	subscribe("$EFFECT; $urgent; INSERT INTO jobs (priority) VALUES (1)");
+	publish(30, 1);
+	sql($last);
+	my $worker = start_worker();
+	ok(wait_for('SELECT COUNT(*) FROM effect WHERE id = 1', 1), '.. and so does a worker with an endless backlog');
+	stop_worker($worker);
+	$dump->do('COMMIT');
+}
+
+done_testing();
