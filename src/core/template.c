@@ -417,14 +417,14 @@ put_to_utc(rendering *out)
 	out->statement.uses_session_offset = true;
 }
 
-/* Write the placeholder {index}. */
+/* Write the placeholder {index} or {id_index}.  index may be NULL. */
 static void
-put_force_index(rendering *out)
+put_force_index(rendering *out, const char *index)
 {
-	if (out->table->claim_index == NULL || out->dialect != RS_DIALECT_MYSQL)
+	if (index == NULL || out->dialect != RS_DIALECT_MYSQL)
 		return;
 	put_text(out, " FORCE INDEX (");
-	put_name(out, out->table->claim_index);
+	put_name(out, index);
 	put_text(out, ")");
 }
 
@@ -474,7 +474,9 @@ put_placeholder(rendering *out, const char *placeholder)
 	else if (is_word(placeholder, length, "may_start_bundle"))
 		put_template(out, MAY_START_BUNDLE);
 	else if (is_word(placeholder, length, "index"))
-		put_force_index(out);
+		put_force_index(out, table->claim_index);
+	else if (is_word(placeholder, length, "id_index"))
+		put_force_index(out, table->id_index);
 	else if (is_word(placeholder, length, "last_counted"))
 		put_number(out, rs_next_attempt(table, INT64_MAX) - 1);
 	else if (is_word(placeholder, length, "other_workers"))

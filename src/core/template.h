@@ -18,6 +18,7 @@
  *	{locked_until:now}	a time parameter, in the form of the column with this role
  *	{to_utc}			MySQL: converts the preceding value of retry_after to UTC
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
+ *	{id_index}			MySQL: the same for the unique index of the id
  *	{last_counted}		the largest attempt to which its column can add 1
  *	{other_workers}		workers_per_key minus 1
  *	{a|b}				the separator of a list with optional items: a before the first

@@ -6,6 +6,7 @@ use Cwd qw(abs_path);
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(run start finish eventually program documented long_run);
+use CountingProxy;
 use File::Temp qw(tempdir);
 use IO::Handle;
 use IPC::Open2;
@@ -24,7 +25,12 @@ my ($engine, $form, $scenario);
 sub fresh
 {
 	my ($how, %settings) = @_;
-	$scenario = { form => $form, roles => [ @$ROLES, qw(processed_at outcome) ], retention => 0, settings => {} };
+	$scenario = {
+		form => $form,
+		roles => [ @$ROLES, qw(processed_at outcome) ],
+		retention => $settings{retention} // 0,
+		settings => {}
+	};
 	$engine->setup($scenario);
 	my $refusal = $engine->attach($scenario);
 	die $refusal if $refusal;
@@ -442,15 +448,8 @@ sub crashes
 	my ($log) = @_;
 	my %points = (
 		row_lock => [qw(after_claim after_handler after_settle before_commit after_commit)],
-		lease => [qw(after_claim after_claim_commit after_handler after_settle:2 before_commit:2 after_commit:2)],
-		advisory_lock => [qw(after_lock after_take after_handler after_settle:2 after_commit:2 after_unlock:2)]);
-	# The number of remaining rows.
-	my %left = (
-		after_commit => 0,
-		'after_settle:2' => 2,
-		'before_commit:2' => 2,
-		'after_commit:2' => 1,
-		'after_unlock:2' => 1);
+		lease => [qw(after_claim after_claim_commit after_handler after_settle before_commit after_commit)],
+		advisory_lock => [qw(after_lock after_take after_handler after_settle after_commit)]);
 
 	fresh([ '--exec', sprintf($READ, $log) ]);
 	for my $point (@{ $points{$form} })
@@ -461,7 +460,7 @@ sub crashes
 		my ($code) = finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $engine->url, '--drain'));
 		is($code, -9, "$form: killed $point");
 		after_kill();
-		my $left = $left{$point} // 3;
+		my $left = $point eq 'after_commit' ? 0 : 3;
 		is(one('SELECT COUNT(*) FROM jobs'), $left, '.. the unsettled rows remain');
 		unlink $log;
 		run('work', $engine->url, '--drain');
@@ -469,6 +468,116 @@ sub crashes
 		my $again = do { open(my $in, '<', $log) or die "$log: $!" if $left > 0; $left > 0 ? scalar(() = <$in>) : 0 };
 		is($again, $left, '.. but the settled rows are not');
 	}
+	return;
+}
+
+# ---------------------------------------------------------------- shared acks
+
+sub insert_many { $engine->sql('INSERT INTO jobs (payload) VALUES ' . join ', ', ("('a')") x $_[0]); return; }
+
+sub costs
+{
+	my $proxy = $engine->{server} && $form ne 'advisory_lock' && CountingProxy->new($engine->{server});
+	my $count = $proxy ? 1000 : 200;
+	my %handlers = (acked => 'SELECT :payload');
+
+	$handlers{completed} =
+		"UPDATE jobs SET outcome = 'completed', processed_at = "
+	  . $engine->value('processed_at', 0)
+	  . ' WHERE locked_until IS NOT NULL AND id % 2 = 0'
+	  if $form eq 'lease';
+	for my $kind (sort keys %handlers)
+	{
+		for my $retention (0, '1h')
+		{
+			fresh([ '--handler', $handlers{$kind} ], batch_size => 100, retention => $retention);
+			insert_many($count);
+			my (undef, $trace) = run('work', ($proxy || $engine)->url, qw(--drain --trace));
+			is(one('SELECT acked - failed FROM ruststream_counter'), $count, "$form: $kind rows, retention $retention");
+			my $is_done = "outcome = 'completed'" . ($form eq 'lease' ? ' AND locked_until IS NULL' : '');
+			is(one("SELECT COUNT(*) FROM jobs WHERE $is_done"), $retention ? $count : 0, '.. are kept or deleted');
+			my $commits = grep { $_ eq 'COMMIT' } split /\n/, $trace;
+			ok($commits > 0 && $commits <= 0.05 * $count, ".. with $commits commits for $count rows");
+			next unless $proxy;
+			my $trips = $proxy->take;
+			cmp_ok($trips, '<=', 0.5 * $count, ".. and $trips round trips");
+		}
+	}
+	return unless $proxy;
+	fresh([], batch_size => 1001);
+	insert_many(1001);
+	ended(call());
+	is(rows() . one('SELECT acked FROM ruststream_counter'), 1001, "$form: a batch can need several lists of ids");
+	return;
+}
+
+sub undone_ack
+{
+	fresh([], retention => '1h');
+	$engine->sql(
+		$engine->{server}
+		? "CREATE TRIGGER undo_ack BEFORE UPDATE ON jobs FOR EACH ROW SET NEW.processed_at = IF(NEW.id = 2, NULL, NEW.processed_at)"
+		: "CREATE TRIGGER undo_ack AFTER UPDATE OF outcome ON jobs BEGIN UPDATE jobs SET processed_at = NULL WHERE id = 2; END"
+	);
+	insert(qw(note a b c));
+	is( calls(ended(call())),
+		'call; note 1; a 1; b 1; c 1' . ($form eq 'row_lock' ? '; call; note 1; b 1; call; c 1' : ''),
+		"$form: an undone ack splits the batch only if the handler's writes are undone too");
+	is(one('SELECT COUNT(*) FROM noted'), 1, '.. so they commit once');
+	is(one('SELECT id FROM jobs WHERE processed_at IS NULL'), 2, '.. the other rows are completed');
+	is(one('SELECT message FROM ruststream_failure'), 'the settlement of row 2 was undone', '.. and only one fails');
+	return;
+}
+
+sub cancelled_row
+{
+	fresh([], retention => '1h');
+	insert(qw(a b wait c));
+	my $child = call();
+	until_waiting($child);
+	run('cancel', $engine->url, 'jobs', 2);
+	my ($code, @said) = ended($child);
+	is( one('SELECT outcome FROM jobs ORDER BY id'),
+		'completed cancelled completed completed',
+		"$form: a cancel affects only its row");
+	is(one('SELECT acked - failed FROM ruststream_counter'), 3, '.. which counts as neither acked nor failed');
+	like("@said", qr/(- SETTLE ack ){3,}- COMMIT/, '.. and the others share their commit');
+	return;
+}
+
+# A batch has most rows of its table, so the server would prefer a scan.
+sub locked_neighbour
+{
+	for my $retention (0, '1h')
+	{
+		fresh([], batch_size => 100, retention => $retention);
+		insert_many(50);
+		my $other = $engine->session;
+		$other->do('ANALYZE TABLE jobs; BEGIN; SELECT id FROM jobs WHERE id = 25 FOR UPDATE');
+		my $child = call();
+		ok( eventually(sub { one('SELECT id FROM jobs WHERE processed_at IS NULL') eq '25' }),
+			"$form: a batch does not wait for the lock of another row, retention $retention");
+		$other->do('ROLLBACK');
+		ended($child);
+	}
+	return;
+}
+
+# The shared ack fails, and the failure of the first row then waits for a lock.
+sub slow_failure
+{
+	fresh([], lease => '2s');
+	insert(qw(kept a b));
+	my $other = $engine->session;
+	$other->do('SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN; SELECT 1 FROM ruststream_failure FOR UPDATE');
+	my $child = call();
+	until_line($child, '- SETTLE retry_after');
+	my $token = one('SELECT MAX(locked_until) FROM jobs');
+	ok(eventually(sub { one("SELECT id FROM jobs WHERE locked_until > '$token' ORDER BY id") eq '2 3' }),
+		'lease: after a failed ack, the remaining leases are still renewed');
+	$other->do('ROLLBACK');
+	ended($child);
+	is(rows(), 'kept 2 waiting', '.. until their rows are completed');
 	return;
 }
 
@@ -503,6 +612,11 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 			leases() if $form eq 'lease';
 			# The small size has the others in one form.  The conformance suite has batches in each form.
 			return unless long_run() || $form eq ($name eq 'sqlite' ? 'lease' : 'row_lock');
+			costs();
+			undone_ack();
+			cancelled_row() if $form ne 'row_lock';
+			locked_neighbour() if $engine->{server} && $form ne 'advisory_lock';
+			slow_failure() if $engine->{server} && $form eq 'lease';
 			answers();
 			failures();
 			writes();

@@ -74,6 +74,7 @@ bind(MYSQL_BIND *bound, rs_parameter parameter)
 	switch (parameter)
 	{
 		case RS_PARAM_ID:
+		case RS_PARAM_IDS:
 			bound->buffer_type = MYSQL_TYPE_LONGLONG;
 			bound->buffer = &id;
 			return;
@@ -309,6 +310,7 @@ main(int argc, char **argv)
 				continue;
 			tables++;
 			table.claim_index = claim_index(&table);
+			table.id_index = "PRIMARY";
 			check_table(&table);
 		}
 	}

@@ -467,6 +467,7 @@ test_statement_mysql(void)
 	print_statements_of_dialect(RS_DIALECT_MYSQL);
 	table.only = false;
 	table.claim_index = "a `claim` index";
+	table.id_index = "PRIMARY";
 	printf("%s, with its index\n", tables[1].label);
 	print_statements(RS_DIALECT_MYSQL, &table);
 }

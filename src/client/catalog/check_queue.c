@@ -265,7 +265,6 @@ static bool
 check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 {
 	const char *id = plan->table.column[RS_ROLE_ID];
-	bool is_unique = false;
 	bool is_primary = false; /* InnoDB appends the primary key to every other index */
 
 	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
@@ -273,7 +272,8 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 		const rs_value *part = indexes->row[i];
 		bool fits = makes_unique(indexes, i, id);
 
-		is_unique |= fits;
+		if (fits && !is_primary)
+			plan->table.id_index = part[INDEX_NAME].text;
 		plan->has_replaced_column |= has_followed_other_column(plan, part);
 		is_primary |= fits && strcmp(part[INDEX_NAME].text, "PRIMARY") == 0;
 	}
@@ -287,7 +287,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 		}
 	}
 	plan->table.claim_index = plan->index[RS_INDEX_CLAIM];
-	if (is_unique)
+	if (plan->table.id_index != NULL)
 		return true;
 	return rs_refuse(
 		session,

@@ -262,6 +262,21 @@ lease_row(ruststream_worker *worker, rs_binding *with, const rs_value *columns)
 	return true;
 }
 
+/* Do the same for all found rows, if possible in one statement. */
+static bool
+lease_rows(ruststream_worker *worker, rs_binding *with, const rs_rows *found)
+{
+	if (found->count > 1 && rs_count_statements(with, RS_OP_STAMP_MANY) > 0 &&
+		!rs_is_any_held(worker, found))
+		return rs_stamp_together(with, found);
+	for (int i = 0; i < found->count; i++)
+	{
+		if (!lease_row(worker, with, found->row[i]))
+			return false;
+	}
+	return true;
+}
+
 /*
  * Claim the rows of one search.  Claim none if one of them is held back.  Only share.c may end a
  * shared transaction, so fail there instead of rolling back.
@@ -285,11 +300,8 @@ try_claim(rs_claim *claim)
 		return false;
 	if (found.count > 0 && worker->plan.table.coalescing && !rs_coalesce(worker, &with, &found))
 		return false;
-	for (int i = 0; i < found.count; i++)
-	{
-		if (!lease_row(worker, &with, found.row[i]))
-			return false;
-	}
+	if (!lease_rows(worker, &with, &found))
+		return false;
 	if (worker->skipped.held_back_count > held_back)
 		return !worker->sharing.is_open && rs_undo(worker);
 	for (int i = 0; i < found.count; i++)

@@ -7,8 +7,11 @@
  * row is settled by its own outcome.  The forms differ in their transactions:
  *
  *	row lock	BEGIN, CLAIM n, SAVEPOINT, HANDLER, [ROLLBACK TO,] SETTLE .., COMMIT
- *	lease		BEGIN, CLAIM n, COMMIT; [BEGIN(level),] HANDLER; a COMMIT per row
+ *	lease		BEGIN, CLAIM n, COMMIT; [BEGIN(level),] HANDLER; SETTLE, COMMIT
  *	advisory	BEGIN, CLAIM n, COMMIT; LOCK ..; BEGIN, TAKE .., COMMIT; then as for leases
+ *
+ * With leases or advisory locks, the acks of a batch share one COMMIT (batch.c), and each other
+ * settlement has its own.
  *
  * The core's rs_settle names the steps after the handler.  An error of the handler is settled by
  * the subscription's policy.  Any other error, and a transient one anywhere, rolls back the whole
@@ -49,7 +52,7 @@ take_step(rs_claim *claim, rs_row *row, rs_step step)
 		case RS_STEP_SETTLE:
 			if (claim->is_started && !rs_is_beyond_rollback(worker))
 				row->undone = session->undone;
-			if (!rs_write_settlement(row))
+			if (!row->shares_ack && !rs_write_settlement(row))
 				return false;
 			RS_FAILPOINT("after_settle");
 			return rs_record_failure(row);
@@ -102,6 +105,44 @@ settle_rows(rs_claim *claim)
 	return true;
 }
 
+/* Write the shared acks of a batch in a transaction of their own, and conclude their rows. */
+static bool
+commit_shared_acks(rs_claim *claim)
+{
+	if (!rs_begin(claim->worker, RS_FOR_US) || !rs_write_shared_acks(claim))
+		return false;
+	RS_FAILPOINT("after_settle");
+	RS_FAILPOINT("before_commit");
+	claim->stage = RS_STAGE_COMMIT;
+	if (!rs_commit(claim->worker))
+		return false;
+	RS_FAILPOINT("after_commit");
+	rs_each_row (row, claim)
+	{
+		if (row->shares_ack)
+			rs_conclude(row, true);
+	}
+	return true;
+}
+
+/* Write the acks of a batch together.  settle_rows then settles the remaining rows. */
+static bool
+ack_batch(rs_claim *claim)
+{
+	bool done;
+
+	if (!claim->is_batch || !rs_choose_shared_acks(claim))
+		return true;
+	claim->stage = RS_STAGE_SETTLE;
+	claim->settling = NULL;
+	if (claim->one_transaction)
+		return rs_write_shared_acks(claim);
+	done = commit_shared_acks(claim);
+	/* If one of the remaining rows waits for a lock, the others must keep their leases. */
+	rs_watch_resume(&claim->worker->watch, claim);
+	return done;
+}
+
 /* --------------------------------------------------------------- the loop */
 
 /* Begin the handler's savepoint or transaction, and call the handler. */
@@ -144,6 +185,8 @@ deliver(rs_claim *claim)
 		if (!settle_rows(claim) || !handle_rows(claim))
 			return false;
 		claim->is_handled = true;
+		if (!ack_batch(claim))
+			return false;
 	}
 	if (!settle_rows(claim))
 		return false;

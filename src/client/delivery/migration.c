@@ -37,6 +37,7 @@ rs_notice_migration(ruststream_worker *worker)
  * our statements would be off by the server's offset from UTC.  With other decimals, we would round
  * due times wrongly.  And an SQL handler should not start if it would fail at a later statement,
  * because it may not be transactional.  Nor should any handler if its task could not be settled.
+ * Finally, the statements of a batch name the index of the id, which may have been renamed.
  */
 bool
 rs_still_fits_schema(ruststream_worker *worker)
@@ -51,7 +52,8 @@ rs_still_fits_schema(ruststream_worker *worker)
 	is_same = rs_bind_queue(session, &current) &&
 			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
 					 sizeof(current.table.is_zoned)) == 0 &&
-			  current.due_unit == worker->plan.due_unit;
+			  current.due_unit == worker->plan.due_unit &&
+			  strcmp(current.table.id_index, worker->plan.table.id_index) == 0;
 	rs_arena_free(&current.arena);
 	return is_same && rs_check_settlements(session, &worker->plan) &&
 		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));

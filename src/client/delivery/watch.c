@@ -385,8 +385,27 @@ void
 rs_watch_stop(rs_watch *watch, rs_row *row)
 {
 	pthread_mutex_lock(&watch->mutex);
+	if (row->next_extension != 0)
+		row->stopped_extension = row->next_extension;
 	row->next_extension = 0;
 	pthread_mutex_unlock(&watch->mutex);
+}
+
+/* Undo rs_watch_stop for the claim's remaining rows. */
+void
+rs_watch_resume(rs_watch *watch, const rs_claim *claim)
+{
+	int64_t first = INT64_MAX;
+
+	pthread_mutex_lock(&watch->mutex);
+	rs_each_row (row, claim)
+	{
+		if (row->is_over || row->next_extension != 0 || row->stopped_extension == 0)
+			continue;
+		row->next_extension = row->stopped_extension;
+		first = MIN(first, row->next_extension);
+	}
+	(void) wake_and_unlock(watch, first);
 }
 
 /*

@@ -515,6 +515,12 @@ extern const rs_command *rs_bind(rs_binding *with, rs_operation operation, int i
 /* Execute such a statement, and keep it prepared.  rows may be NULL. */
 extern bool rs_execute_command(rs_session *session, rs_rows *rows, const rs_command *command,
 							   const rs_value *values);
+/* Return how often a statement of MySQL uses a parameter. */
+extern int rs_count_uses(const rs_statement *statement, rs_parameter parameter);
+/* Execute a statement with a list.  MySQL has no arrays, so repeat the "?" of that parameter. */
+extern bool rs_execute_with_list(rs_session *session, rs_rows *rows, const rs_command *command,
+								 const rs_value *values, rs_parameter parameter,
+								 const rs_value *list, int length);
 /* Fail unless the database can prepare the first statement of an operation. */
 extern bool rs_check_operation(rs_binding *with, rs_operation operation);
 /* Execute one statement of an operation, or all of them.  rows may be NULL. */

@@ -132,6 +132,62 @@ rs_execute_command(rs_session *session, rs_rows *rows, const rs_command *command
 	return rs_execute_sql(session, rows, sql, values, command->statement.parameter_count);
 }
 
+int
+rs_count_uses(const rs_statement *statement, rs_parameter parameter)
+{
+	int count = 0;
+
+	for (int i = 0; i < statement->parameter_count; i++)
+	{
+		if (statement->parameters[i] == parameter)
+			count++;
+	}
+	return count;
+}
+
+bool
+rs_execute_with_list(rs_session *session, rs_rows *rows, const rs_command *command,
+					 const rs_value *values, rs_parameter parameter, const rs_value *list,
+					 int length)
+{
+	const rs_statement *statement = &command->statement;
+	int added = rs_count_uses(statement, parameter) * (length - 1);
+	rs_arena arena = {0};
+	rs_value *all =
+		rs_alloc(&arena, sizeof(rs_value) * (size_t) (statement->parameter_count + added));
+	char *to = rs_alloc(&arena, statement->length + strlen("?,") * (size_t) added + 1);
+	rs_sql sql = {.text = to, .uses_session_offset = statement->uses_session_offset};
+	size_t copied = 0;
+	int count = 0;
+	bool done;
+
+	assert(length > 0);
+	if (!rs_check_memory(session, &arena))
+	{
+		rs_arena_free(&arena);
+		return false;
+	}
+	for (int i = 0; i < statement->parameter_count; i++)
+	{
+		if (statement->parameters[i] != parameter)
+		{
+			all[count++] = values[i];
+			continue;
+		}
+		to = mempcpy(to, command->text + copied, statement->positions[i] - copied);
+		copied = statement->positions[i];
+		assert(command->text[copied] == '?');
+		for (int n = 1; n < length; n++)
+			to = stpcpy(to, "?,");
+		for (int n = 0; n < length; n++)
+			all[count++] = list[n];
+	}
+	strcpy(to, command->text + copied);
+	done = rs_execute_sql(session, rows, sql, all, count);
+	rs_arena_free(&arena);
+	return done;
+}
+
 bool
 rs_check_operation(rs_binding *with, rs_operation operation)
 {

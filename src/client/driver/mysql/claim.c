@@ -23,60 +23,20 @@
 
 #define MAX_CANDIDATES 16
 
-/* Return the number of a statement's parameters that stand for the list of skipped rows. */
-static int
-count_skip_lists(const rs_statement *statement)
-{
-	int count = 0;
-
-	for (int i = 0; i < statement->parameter_count; i++)
-	{
-		if (statement->parameters[i] == RS_PARAM_SKIPPED)
-			count++;
-	}
-	return count;
-}
-
-/* Execute a statement.  MySQL has no arrays, so repeat the "?" of a list for each skipped row. */
+/* Execute a statement with the list of skipped rows. */
 static bool
 run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
 {
-	const rs_statement *statement = &command->statement;
-	int skipped = base->skipped->listed.count + base->skipped->held_back_count + base->passed.count;
-	int added = count_skip_lists(statement) * (skipped - 1);
-	rs_arena arena = {0};
-	rs_value *all =
-		rs_alloc(&arena, sizeof(rs_value) * (size_t) (statement->parameter_count + added));
-	char *to = rs_alloc(&arena, statement->length + strlen("?,") * (size_t) added + 1);
-	rs_sql sql = {.text = to, .uses_session_offset = statement->uses_session_offset};
-	size_t copied = 0;
-	int count = 0;
+	int count = base->skipped->listed.count + base->skipped->held_back_count + base->passed.count;
+	rs_value *ids = malloc(sizeof(rs_value) * (size_t) count);
 	bool done;
 
-	assert(skipped > 0);
-	if (!rs_check_memory(base, &arena))
-	{
-		rs_arena_free(&arena);
-		return false;
-	}
-	for (int i = 0; i < statement->parameter_count; i++)
-	{
-		if (statement->parameters[i] != RS_PARAM_SKIPPED)
-		{
-			all[count++] = values[i];
-			continue;
-		}
-		to = mempcpy(to, command->text + copied, statement->positions[i] - copied);
-		copied = statement->positions[i];
-		assert(command->text[copied] == '?');
-		for (int n = 1; n < skipped; n++)
-			to = stpcpy(to, "?,");
-		for (int n = 0; n < skipped; n++)
-			all[count++] = *rs_skipped(base, n);
-	}
-	strcpy(to, command->text + copied);
-	done = rs_execute_sql(base, rows, sql, all, count);
-	rs_arena_free(&arena);
+	if (ids == NULL)
+		return rs_out_of_memory(base->error);
+	for (int n = 0; n < count; n++)
+		ids[n] = *rs_skipped(base, n);
+	done = rs_execute_with_list(base, rows, command, values, RS_PARAM_SKIPPED, ids, count);
+	free(ids);
 	return done;
 }
 
@@ -93,7 +53,8 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 	command = rs_bind(with, operation, 0, values);
 	if (command == NULL)
 		return false;
-	if (rs_skipped(with->session, 0) != NULL && count_skip_lists(&command->statement) > 0)
+	if (rs_skipped(with->session, 0) != NULL &&
+		rs_count_uses(&command->statement, RS_PARAM_SKIPPED) > 0)
 		return run_skipping(with->session, command, values, rows);
 	return rs_execute_command(with->session, rows, command, values);
 }
