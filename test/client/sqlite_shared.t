@@ -72,6 +72,16 @@ sql('UPDATE jobs SET attempt = 2');
 subscribe($HANDLER, @SHARE);
 is(join('', map { is_shared($_) } drain()), '0' x 30, 'later attempts run singly');
 
+# "slow" watches the clock for 8 ms.  SQLite reads it anew for each result row, unless 'now' is a constant.
+my $WAITS = q{
+	WITH RECURSIVE n (now, until) AS (
+		SELECT 'now', julianday('now', '+0.008 seconds') WHERE :payload = 'slow'
+		UNION ALL SELECT * FROM n WHERE julianday(now) < until)
+	SELECT * FROM n};
+prepare([], (@GOOD, 'slow') x 25);
+subscribe($WAITS, qw(--deliveries-per-commit 10));
+is(max(map { calls($_) } drain()), 3, 'a task of more than 5 ms ends its transaction, and the next one runs singly');
+
 my @MIXED = map { (@GOOD, $_, 'adopt') } ('error', 'rollback', 'discard', 'orphan', 'late orphan') x 5;
 my $DEFERS = q{INSERT INTO strict_child SELECT :id WHERE :payload = 'orphan'; DELETE FROM strict_child;
 	PRAGMA defer_foreign_keys = on};
@@ -92,6 +102,18 @@ for my $case ([ 'failing tasks', $HANDLER ], [ 'PRAGMA defer_foreign_keys', $DEF
 	my @repeated = map { @transactions[ $_ + 1 .. $_ + calls($transactions[$_]) ] } @undone;
 	is(scalar(grep { is_shared($_) } @repeated), 0, '.. whose tasks then ran singly');
 }
+
+# Each key has two rows.  A rollback must also bring back the rows that its claims have replaced.
+my @coalesced;
+for my $options ([], \@SHARE)
+{
+	prepare(['--partition-key'], map { ('replaced', $_) } @MIXED);
+	sql('UPDATE jobs SET partition_key = (id + 1) / 2');
+	subscribe($HANDLER, qw(--coalescing --create-index), @$options);
+	is(max(map { is_shared($_) } drain()), @$options ? 1 : 0, "coalescing shares commits on request (@$options)");
+	push @coalesced, results();
+}
+is($coalesced[1], $coalesced[0], '.. with the results of single deliveries');
 
 # Without a timeout, only the shared transaction interrupts an endless task.  Its lease then becomes visible.
 prepare([], (@GOOD) x 3, 'endless');
