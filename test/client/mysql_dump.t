@@ -71,4 +71,17 @@ for my $case (
 	$dump->do('COMMIT');
 }
 
+# Each task has its own priority, so the search for a batch is slow even without a snapshot.  Each batch publishes the
+# next one, and the 15th also publishes an urgent task.
+new_queue(qw(row_lock --priority priority --retry-after retry_after));
+sql('INSERT INTO jobs (priority) SELECT id FROM other');
+subscribe(
+	'INSERT INTO effect (id) VALUES (0); SET @batch = (SELECT COUNT(*) FROM effect);'
+	  . ' INSERT INTO jobs (priority) SELECT 100 * @batch + id FROM other;'
+	  . ' INSERT INTO jobs (priority) SELECT 0 FROM DUAL WHERE @batch = 15',
+	qw(--batch-size 100 --transactional off));
+my $worker = start_worker();
+ok(wait_for('SELECT MIN(priority) > 1500 FROM jobs', 1), 'a backlog with many priorities does not hide an urgent task');
+stop_worker($worker);
+
 done_testing();

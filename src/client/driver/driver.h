@@ -447,7 +447,8 @@ typedef struct rs_cursor
 	bool is_set;
 	rs_value position[RS_POSITION_COLUMNS]; /* without pointers, because plans are copied */
 	char texts[RS_POSITION_COLUMNS][256];   /* of these values */
-	int64_t until;                          /* monotonic */
+	int64_t renewed_at;                     /* monotonic */
+	int64_t saved;                          /* the duration of the search that it saves */
 	int64_t lost;                           /* the time that slow searches have recently taken */
 	int64_t round_trip;                     /* 0 until it is measured */
 } rs_cursor;

@@ -39,7 +39,7 @@ rs_mysql_bind_cursor(rs_binding *with)
 {
 	const rs_cursor *cursor = &with->plan->cursor;
 
-	if (!cursor->is_set || rs_monotonic() >= cursor->until)
+	if (!cursor->is_set || rs_monotonic() >= cursor->renewed_at + CURSOR_LIFE * cursor->saved)
 		return false;
 	for (int i = 0; i < RS_POSITION_COLUMNS; i++)
 	{
@@ -94,9 +94,12 @@ rs_mysql_advance_cursor(rs_binding *with, const rs_rows *claimed, int64_t durati
 
 	if (!set_cursor(with, claimed))
 		return false;
-	/* Each priority has its own finished tasks, so the cursor now saves a longer search. */
+	/*
+	 * Each priority has its own finished tasks, so the cursor may now save a longer search.  Do not
+	 * add up these searches, because with many priorities the cursor would never expire.
+	 */
 	if (cursor->position[0].integer != priority && is_slow(cursor, duration))
-		cursor->until += CURSOR_LIFE * duration;
+		cursor->saved = MAX(cursor->saved, duration);
 	return true;
 }
 
@@ -141,6 +144,7 @@ rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration
 	if (lost < TOLERATED_LOSS)
 		return true;
 	/* A single long search may have waited for a lock on the table. */
-	cursor->until = rs_monotonic() + CURSOR_LIFE * MIN(duration, lost);
+	cursor->saved = MIN(duration, lost);
+	cursor->renewed_at = rs_monotonic();
 	return claimed->count == 0 || set_cursor(with, claimed);
 }
