@@ -442,7 +442,8 @@ rs_handle(rs_claim *claim)
 		/* An earlier call may have ended with a transient failure. */
 		row->answer = common;
 		row->is_answered = row->has_error = false;
-		row->delivery.connection = session->native;
+		if (claim->worker->sql == NULL && claim->worker->program == NULL)
+			row->delivery.connection = rs_expose_connection(session);
 	}
 	done = call_watched(claim, session, claim->is_batch ? &common : &claim->rows->answer);
 	duration = MAX(rs_monotonic() - started_at, 1);

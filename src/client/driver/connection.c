@@ -194,5 +194,5 @@ ruststream_connection(ruststream *handle)
 {
 	if (handle->session == NULL)
 		return NULL;
-	return handle->session->native;
+	return rs_expose_connection(handle->session);
 }

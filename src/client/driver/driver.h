@@ -324,6 +324,8 @@ typedef struct rs_driver
 	 * a session.
 	 */
 	bool (*reset)(rs_session *session);
+	/* Make the native connection safe for the application's own statements.  May be NULL. */
+	void (*expose)(rs_session *session);
 	/* After a failed callback: fail if the connection's last error is transient. */
 	bool (*check_failure)(rs_session *session);
 	/* Fail if a handler has ended our transaction, or has violated a deferred constraint. */
@@ -366,6 +368,9 @@ extern const rs_driver rs_mysql_driver;
 extern rs_session *rs_session_open(const ruststream *handle, bool is_brief, rs_error *error);
 /* Let the application prepare a new or reset connection.  Drivers call this. */
 extern bool rs_prepare_connection(rs_session *session);
+
+/* Return the native connection.  The application's code must get it in no other way. */
+extern void *rs_expose_connection(rs_session *session);
 extern void rs_session_close(rs_session *session); /* NULL is allowed */
 /*
  * Fail unless the session's server accepts writes.  A failure closes the session and sets *session

@@ -68,12 +68,21 @@ rs_session_open(const ruststream *handle, bool is_brief, rs_error *error)
 	return NULL;
 }
 
+void *
+rs_expose_connection(rs_session *session)
+{
+	if (session->driver->expose != NULL)
+		session->driver->expose(session);
+	return session->native;
+}
+
 bool
 rs_prepare_connection(rs_session *session)
 {
 	const rs_preparer *preparer = &session->preparer;
 
-	if (preparer->callback == NULL || preparer->callback(preparer->arg, session->native))
+	if (preparer->callback == NULL ||
+		preparer->callback(preparer->arg, rs_expose_connection(session)))
 		return true;
 	return rs_raise(session, RUSTSTREAM_UNAVAILABLE, "",
 					"Check the callback of ruststream_on_connect.",

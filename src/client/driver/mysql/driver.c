@@ -87,8 +87,8 @@ sees_foreign_keys(rs_session *base, bool *sees_all)
 	bool done;
 
 	/* A session notices a GRANT or REVOKE on its database only when it selects that database. */
-	if (mysql_select_db(session->db, session->database) != 0)
-		return rs_mysql_fail(base, NULL);
+	if (!rs_mysql_run(base, session->use_database))
+		return false;
 	*sees_all = rs_mysql_run(base, "SHOW CREATE TABLE ruststream_privilege_probe") ||
 				session->code == ER_NO_SUCH_TABLE;
 	if (!*sees_all)
@@ -176,12 +176,6 @@ find_version(rs_session *base)
 		   rs_mysql_of(base)->code == ER_NO_SUCH_TABLE;
 }
 
-static bool
-run_statement(rs_session *base, const char *statement)
-{
-	return mysql_query(base->native, statement) == 0 || rs_mysql_fail(base, NULL);
-}
-
 /* Create one of our tables if it is missing, or else the missing indexes of its definition. */
 static bool
 repair_table(rs_session *base, const char *table, const char *definition)
@@ -193,7 +187,7 @@ repair_table(rs_session *base, const char *table, const char *definition)
 	if (!rs_query(base, NULL, find_table, RS_VALUES(rs_text(table))))
 		return false;
 	if (base->found == 0)
-		return run_statement(base, definition);
+		return rs_mysql_run(base, definition);
 	for (const char *line = definition; line != NULL; line = strchr(line + 1, '\n'))
 	{
 		char index[65];
@@ -206,7 +200,7 @@ repair_table(rs_session *base, const char *table, const char *definition)
 			return false;
 		(void) snprintf(statement, sizeof(statement), "CREATE INDEX %s ON %s (%s)", index, table,
 						columns);
-		if (base->found == 0 && !run_statement(base, statement))
+		if (base->found == 0 && !rs_mysql_run(base, statement))
 			return false;
 	}
 	return true;
@@ -225,7 +219,7 @@ repair_view(rs_session *base, const char *definition)
 
 	if (!rs_query(base, NULL, query, RS_VALUES(rs_text("ruststream_status"))))
 		return false;
-	return base->found > 0 || run_statement(base, definition);
+	return base->found > 0 || rs_mysql_run(base, definition);
 }
 
 /*
@@ -244,7 +238,7 @@ create_if_missing(rs_session *base, const char *statement)
 	assert(strstr(statement, "INTO ruststream_version") != NULL);
 	if (!find_version(base))
 		return false;
-	return base->number > 0 || run_statement(base, statement);
+	return base->number > 0 || rs_mysql_run(base, statement);
 }
 
 /*
@@ -264,7 +258,7 @@ install(ruststream *handle, bool with_wal)
 	if (!locked)
 		return rs_raise(base, RUSTSTREAM_BUSY, "", "Wait until it has finished.",
 						"another installation is running in this database");
-	done = rs_make_tables(base, run_statement, create_if_missing);
+	done = rs_make_tables(base, rs_mysql_run, create_if_missing);
 	rs_mysql_unlock_key(base, INSTALL_KEY);
 	return done;
 }
@@ -307,6 +301,7 @@ const rs_driver rs_mysql_driver = {
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,
+	.expose = rs_mysql_expose,
 	.reset = rs_mysql_reset,
 	.check_failure = rs_mysql_check_failure,
 	.check_writes = rs_mysql_check_writes,

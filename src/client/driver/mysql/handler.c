@@ -20,7 +20,8 @@ enum
 {
 	ANSWER_OUTCOME,
 	ANSWER_DELAY, /* in microseconds, or -1 if it is invalid */
-	ANSWER_REASON
+	ANSWER_REASON,
+	ANSWER_CLOCK /* two columns */
 };
 
 /*
@@ -108,10 +109,14 @@ read_answer(rs_session *base, rs_arena *arena, rs_answer *answer)
 	static const char query[] =
 		"SELECT @ruststream_outcome, IF(@ruststream_delay IS NULL OR"
 		" CAST(@ruststream_delay AS CHAR) REGEXP '^ *[0-9.]+(e[+-]?[0-9]+)? *$',"
-		" CAST(@ruststream_delay * 1000000 AS SIGNED), -1), @ruststream_reason LIMIT 1";
+		" CAST(@ruststream_delay * 1000000 AS SIGNED), -1), @ruststream_reason, " RS_MYSQL_CLOCK
+		" LIMIT 1";
 	rs_rows variables = {.arena = arena};
 
-	return rs_mysql_read(base, query, &variables) && parse_answer(base, variables.row[0], answer);
+	if (!rs_mysql_read(base, query, &variables))
+		return false;
+	rs_mysql_note_clock(base, &variables.row[0][ANSWER_CLOCK]);
+	return parse_answer(base, variables.row[0], answer);
 }
 
 bool

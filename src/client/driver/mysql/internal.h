@@ -23,6 +23,22 @@ typedef struct rs_mysql_product
 	const char *begin_writing; /* turns off autocommit and READ ONLY */
 } rs_mysql_product;
 
+/* Whether a connection accepts several statements in one request (request.c). */
+typedef enum rs_mysql_joining
+{
+	RS_JOINING_NOT_YET,
+	RS_JOINING_ON,
+	RS_JOINING_NEVER
+} rs_mysql_joining;
+
+/* The statements that go to the server in front of the next one.  None of them returns rows. */
+typedef struct rs_mysql_deferred
+{
+	char text[2048]; /* separated by ";" */
+	int count;
+	int control_count; /* the number of statements up to the last one of transaction control */
+} rs_mysql_deferred;
+
 typedef struct rs_mysql_session
 {
 	rs_session base;
@@ -37,14 +53,15 @@ typedef struct rs_mysql_session
 	/* The session as the server has made it (settings.c). */
 	rs_arena arena;               /* the following texts */
 	const char *database;         /* of the URL, in the server's spelling */
+	const char *use_database;     /* a USE statement for that database */
 	const char *handler_settings; /* a SET statement that restores its first settings */
 	const char *our_settings;     /* a SET statement for all other statements */
-	const char *find_defaults;    /* a query for the defaults as one text, and autocommit */
-	const char *defaults;         /* the first such text */
-	rs_mysql_quoting quoting;     /* in the first SQL mode */
-	size_t max_packet;            /* max_allowed_packet */
-	bool has_own_collation;       /* the first collation is not the default of utf8mb4 */
-	bool has_fixed_offset;        /* its time zone is UTC or an offset */
+	const char *find_defaults; /* a query for the defaults as one text, autocommit and the clock */
+	const char *defaults;      /* the first such text */
+	rs_mysql_quoting quoting;  /* in the first SQL mode */
+	size_t max_packet;         /* max_allowed_packet */
+	bool has_own_collation;    /* the first collation is not the default of utf8mb4 */
+	bool has_fixed_offset;     /* its time zone is UTC or an offset */
 	bool has_init_connect;
 	int64_t opened_at; /* monotonic */
 
@@ -56,6 +73,15 @@ typedef struct rs_mysql_session
 	int fifo_misses;   /* consecutive claims of a FIFO group that found one of its rows locked */
 	rs_error loss;     /* if is_lost, the error that has shown it */
 
+	/* The state that saves round trips. */
+	rs_mysql_joining joining;
+	rs_mysql_deferred deferred;
+	bool is_reset_often; /* it serves an SQL handler, so a prepared statement would run only once */
+	bool has_floats;     /* a result had a FLOAT column, which loses digits as text */
+	bool has_clock;      /* rs_mysql_note_clock has set the next two, and they are still unused */
+	int64_t clock;       /* the server's time */
+	int64_t clock_read_at; /* monotonic */
+
 	/* Since the session was opened or reset. */
 	bool is_used;        /* an SQL handler has run */
 	int64_t own_commits; /* the statements START TRANSACTION and COMMIT that we have sent */
@@ -64,6 +90,12 @@ typedef struct rs_mysql_session
 #define rs_mysql_of(base) ((rs_mysql_session *) (base))
 
 #define RS_MYSQL_AUTOCOMMIT_ON "SET SESSION autocommit = 1"
+
+/* Two columns: the running clock, and the time of the statement.  See read_clock in time.c. */
+#define RS_MYSQL_CLOCK                                                                             \
+	"TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))"                                   \
+	" + TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)),"                                           \
+	" TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))"
 
 #define RS_MYSQL_ARGUMENTS_HINT                                                                    \
 	"Make the handler's CALL fit the procedure, and subscribe again. Arguments go by position."
@@ -95,22 +127,35 @@ extern bool rs_mysql_use_handler_settings(rs_session *base);
 extern bool rs_mysql_use_our_settings(rs_session *base, bool done);
 extern bool rs_mysql_reset(rs_session *base);
 
-/* statement.c */
+/* error.c */
+extern rs_failure rs_mysql_kind_of(unsigned code);
 extern bool rs_mysql_refuses_call(unsigned code);
 extern bool rs_mysql_may_come_from_deployment(unsigned code);
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
-extern bool rs_mysql_check_failure(rs_session *base);
 extern bool rs_mysql_fail_as_lost(rs_session *base);
+extern bool rs_mysql_check_usable(rs_session *base);
+
+/* statement.c */
+extern bool rs_mysql_check_failure(rs_session *base);
 extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);
-extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
 extern void rs_mysql_refresh_status(rs_session *base);
 extern bool rs_mysql_check_prepares(rs_session *base, const char *text);
 extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text,
 							 const rs_value *values, int count, rs_rows *rows);
 extern void rs_mysql_drop(void *prepared);
 
+/* request.c */
+extern bool rs_mysql_flush(rs_session *base);
+extern bool rs_mysql_send(rs_session *base, const char *text);
+extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
+extern bool rs_mysql_defer_setting(rs_session *base, const char *text);
+extern bool rs_mysql_defer_control(rs_session *base, const char *text);
+extern void rs_mysql_start_joining(rs_session *base);
+extern void rs_mysql_expose(rs_session *base);
+
 /* time.c */
+extern void rs_mysql_note_clock(rs_session *base, const rs_value *columns);
 extern rs_time_text rs_mysql_format_time(int64_t time, bool is_token);
 extern bool rs_mysql_now(rs_session *base, int64_t *result);
 extern bool rs_mysql_to_local_time(rs_session *base, rs_arena *arena, rs_value *time);
@@ -139,6 +184,8 @@ extern bool rs_mysql_advance_cursor(rs_binding *with, const rs_rows *claimed, in
 extern bool rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration);
 
 /* literal.c */
+extern char *rs_mysql_with_literals(const char *text, const rs_value *values, int count,
+									size_t max_packet);
 extern void rs_mysql_write_literal(FILE *out, const rs_value *value,
 								   bool uses_connection_collation);
 

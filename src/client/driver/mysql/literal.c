@@ -81,3 +81,51 @@ rs_mysql_write_literal(FILE *out, const rs_value *value, bool uses_connection_co
 	else
 		write_string(out, "utf8mb4", value, false);
 }
+
+/* Write one statement with literals for its placeholders.  Return false if that is impossible. */
+static bool
+write_with_literals(FILE *out, const char *text, const rs_value *values, int count)
+{
+	const char *cursor = text;
+	rs_token token;
+	int n = 0;
+
+	while ((token = rs_scan(RS_DIALECT_MYSQL, &cursor)).kind != RS_TOKEN_END)
+	{
+		if (*token.start == ';')
+			return false;
+		if (*token.start != '?')
+			continue;
+		/* The server refuses invalid text in a literal, even for a binary column. */
+		if (n == count ||
+			(values[n].kind == RS_TEXT && !rs_is_utf8(values[n].text, values[n].length)))
+			return false;
+		(void) fwrite(text, 1, (size_t) (token.start - text), out);
+		rs_mysql_write_literal(out, &values[n++], /* uses_connection_collation */ false);
+		text = cursor;
+	}
+	(void) fputs(text, out);
+	return n == count && ferror(out) == 0;
+}
+
+/*
+ * Return one of our statements with its values as literals.  The caller frees the result.  Return
+ * NULL if the statement must be prepared instead, for example because the text would be too large.
+ */
+char *
+rs_mysql_with_literals(const char *text, const rs_value *values, int count, size_t max_packet)
+{
+	const size_t command_size = 1;
+	char *result = NULL;
+	size_t length = 0;
+	FILE *out = open_memstream(&result, &length);
+	bool done;
+
+	if (out == NULL)
+		return NULL;
+	done = write_with_literals(out, text, values, count);
+	if (fclose(out) == 0 && done && command_size + length < max_packet)
+		return result;
+	free(result);
+	return NULL;
+}

@@ -19,6 +19,7 @@
 enum
 {
 	FIRST_DATABASE,
+	FIRST_USE_DATABASE,
 	FIRST_SQL_MODE,
 	FIRST_HAS_BACKSLASHES,
 	FIRST_HAS_ANSI_QUOTES,
@@ -51,6 +52,7 @@ remember(rs_mysql_session *session, const rs_value *first)
 	const char *transaction = session->product->transaction_prefix;
 
 	session->database = first[FIRST_DATABASE].text;
+	session->use_database = first[FIRST_USE_DATABASE].text;
 	session->quoting.has_backslashes = is_true(&first[FIRST_HAS_BACKSLASHES]);
 	session->quoting.has_ansi_quotes = is_true(&first[FIRST_HAS_ANSI_QUOTES]);
 	session->has_own_collation = collation != NULL;
@@ -74,8 +76,9 @@ remember(rs_mysql_session *session, const rs_value *first)
 				 " /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
 				 " idle_write_transaction_timeout = 0 */",
 				 transaction, transaction, first[FIRST_LIMITS].text);
-	session->find_defaults = rs_print(&session->arena, "SELECT " DEFAULTS ", @@autocommit LIMIT 1",
-									  session->product->limits);
+	session->find_defaults =
+		rs_print(&session->arena, "SELECT " DEFAULTS ", @@autocommit, " RS_MYSQL_CLOCK " LIMIT 1",
+				 session->product->limits);
 }
 
 /*
@@ -85,7 +88,7 @@ remember(rs_mysql_session *session, const rs_value *first)
 static bool
 use_autocommit(rs_session *base)
 {
-	return rs_mysql_run(base, RS_MYSQL_AUTOCOMMIT_ON);
+	return rs_mysql_defer_control(base, RS_MYSQL_AUTOCOMMIT_ON);
 }
 
 /*
@@ -101,7 +104,9 @@ rs_mysql_first_settings(rs_session *base)
 	rs_rows first = {.arena = &session->arena};
 	const char *query =
 		rs_print(&session->arena,
-				 "SELECT CAST(DATABASE() AS BINARY), @@sql_mode,"
+				 "SELECT CAST(DATABASE() AS BINARY),"
+				 " CAST(CONCAT('USE `', REPLACE(DATABASE(), '`', '``'), '`') AS BINARY),"
+				 " @@sql_mode,"
 				 " FIND_IN_SET('NO_BACKSLASH_ESCAPES', @@sql_mode) = 0,"
 				 " FIND_IN_SET('ANSI_QUOTES', @@sql_mode) > 0,"
 				 " IF(LEFT(@@collation_connection, 7) = 'utf8mb4',"
@@ -129,11 +134,11 @@ rs_mysql_set_up(rs_session *base)
 	rs_mysql_session *session = rs_mysql_of(base);
 
 	session->needs_set_up = true;
-	if (!rs_mysql_run(base, session->our_settings))
+	if (!rs_mysql_defer_setting(base, session->our_settings))
 		return false;
 	/* This also makes the session notice a GRANT or REVOKE on the database. */
-	if (mysql_select_db(session->db, session->database) != 0)
-		return rs_mysql_fail(base, NULL);
+	if (!rs_mysql_defer_setting(base, session->use_database))
+		return false;
 	session->needs_set_up = false;
 	return true;
 }
@@ -141,7 +146,7 @@ rs_mysql_set_up(rs_session *base)
 bool
 rs_mysql_use_handler_settings(rs_session *base)
 {
-	return rs_mysql_run(base, rs_mysql_of(base)->handler_settings);
+	return rs_mysql_defer_setting(base, rs_mysql_of(base)->handler_settings);
 }
 
 /* Switch back after a handler or its check, whose result is "done".  Keep its error if possible. */
@@ -149,8 +154,10 @@ bool
 rs_mysql_use_our_settings(rs_session *base, bool done)
 {
 	rs_error error = *base->error;
+	/* After a failure, the caller needs current status flags, which an error does not carry. */
+	bool is_set_up = rs_mysql_set_up(base) && (done || rs_mysql_flush(base));
 
-	if (!rs_mysql_set_up(base) && (done || base->error->kind == RS_LOST))
+	if (!is_set_up && (done || base->error->kind == RS_LOST))
 		return false;
 	*base->error = error;
 	return done;
@@ -176,11 +183,16 @@ rs_mysql_reset(rs_session *base)
 	if (session->is_lost || mysql_reset_connection(session->db) != 0)
 		return false;
 	rs_forget_statements(base);
+	session->deferred = (rs_mysql_deferred){0};
+	rs_mysql_start_joining(base);
 	session->is_used = false;
 	session->own_commits = 0;
 	is_same = rs_prepare_connection(base) && rs_mysql_read(base, session->find_defaults, &found) &&
 			  strcmp(found.row[0][0].text, session->defaults) == 0;
 	has_autocommit = is_same && is_true(&found.row[0][1]);
+	if (is_same)
+		rs_mysql_note_clock(base, &found.row[0][2]);
+	session->is_reset_often = true;
 	rs_arena_free(&arena);
 	return is_same && (has_autocommit || use_autocommit(base)) && rs_mysql_set_up(base);
 }

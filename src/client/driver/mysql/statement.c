@@ -1,132 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * statement.c
- *	  The driver for MySQL and MariaDB: statements, their values and their errors.
+ *	  The driver for MySQL and MariaDB: statements, their values and their results.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/driver/mysql/internal.h"
 
-#include <errmsg.h>
-#include <errno.h>
-#include <poll.h>
-#include <sys/socket.h>
-
-/* Errors of MySQL that the headers of MariaDB do not name. */
-#define MYSQL_SESSION_KILLED 3169
-#define MYSQL_LOCK_NOWAIT 3572
-#define MYSQL_DISCONNECTED 4031
-
 #define BINARY_CHARACTER_SET 63
 
-/* ----------------------------------------------------------------- errors */
-
-static rs_failure
-kind_of(unsigned code)
-{
-	if ((code >= CR_MIN_ERROR && code <= CR_MAX_ERROR && code != CR_OUT_OF_MEMORY) ||
-		(code >= CER_MIN_ERROR && code <= CR_MARIADB_LAST_ERROR) || code == ER_SERVER_SHUTDOWN ||
-		code == ER_CONNECTION_KILLED || code == MYSQL_SESSION_KILLED || code == MYSQL_DISCONNECTED)
-		return RS_LOST;
-	if (code == ER_LOCK_DEADLOCK || code == ER_LOCK_WAIT_TIMEOUT || code == ER_CHECKREAD ||
-		code == MYSQL_LOCK_NOWAIT)
-		return RS_TRANSIENT;
-	/* A migration has outdated the transaction's snapshot, or a prepared statement. */
-	if (code == ER_TABLE_DEF_CHANGED || code == ER_NEED_REPREPARE)
-		return RS_TRANSIENT;
-	return RS_FAILED;
-}
-
-/* Return true for an error with which the server refuses a CALL, before the procedure starts. */
-bool
-rs_mysql_refuses_call(unsigned code)
-{
-	return code == ER_SP_DOES_NOT_EXIST || code == ER_PROCACCESS_DENIED_ERROR ||
-		   code == ER_SP_WRONG_NO_OF_ARGS || code == ER_SP_NOT_VAR_ARG || code == ER_BAD_DB_ERROR ||
-		   code == ER_DBACCESS_DENIED_ERROR;
-}
-
-/* Return true if this error can mean that an object is missing, forbidden or has changed. */
-bool
-rs_mysql_may_come_from_deployment(unsigned code)
-{
-	return rs_mysql_refuses_call(code) || code == ER_NO_SUCH_TABLE || code == ER_BAD_FIELD_ERROR ||
-		   code == ER_WRONG_VALUE_COUNT_ON_ROW || code == ER_TABLEACCESS_DENIED_ERROR ||
-		   code == ER_COLUMNACCESS_DENIED_ERROR || code == ER_VIEW_INVALID ||
-		   code == ER_NO_SUCH_USER;
-}
-
-static const char *
-hint_of(unsigned code)
-{
-	if (code == ER_SP_WRONG_NO_OF_ARGS || code == ER_SP_NOT_VAR_ARG)
-		return RS_MYSQL_ARGUMENTS_HINT;
-	if (code == ER_BINLOG_STMT_MODE_AND_ROW_ENGINE)
-		return "Claims and settlements run at READ COMMITTED, which the server's binlog_format "
-			   "STATEMENT cannot log. Set it to ROW or MIXED.";
-	if (code == ER_LOCK_WAIT_TIMEOUT)
-		return "Another transaction held a lock for longer than innodb_lock_wait_timeout.";
-	if (code == ER_ACCESS_DENIED_ERROR)
-		return "The password comes from the URL, or from the environment variable "
-			   "RUSTSTREAM_PASSWORD.";
-	return NULL;
-}
-
-/*
- * Give up the connection because of the session's error, which later statements report again.
- * Shut its socket down.  Otherwise libmariadb may wait for a result while it closes a statement,
- * and a callback could still commit a transaction that we take for rolled back.
- */
-bool
-rs_mysql_fail_as_lost(rs_session *base)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-
-	if (!session->is_lost)
-	{
-		session->is_lost = true;
-		session->loss = *base->error;
-		(void) shutdown((int) mysql_get_socket(session->db), SHUT_RDWR);
-	}
-	return rs_fail_as(base, RS_LOST);
-}
-
-/* Report the last error of a statement, or, if it is NULL or has none, that of the connection. */
-bool
-rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-	unsigned code = mysql_errno(session->db);
-	const char *state = mysql_sqlstate(session->db);
-	const char *message = mysql_error(session->db);
-	ruststream_code ours = RUSTSTREAM_DATABASE;
-	rs_failure kind;
-
-	if (prepared != NULL && mysql_stmt_errno(prepared) != 0)
-	{
-		code = mysql_stmt_errno(prepared);
-		state = mysql_stmt_sqlstate(prepared);
-		message = mysql_stmt_error(prepared);
-	}
-	session->code = code;
-	kind = kind_of(code);
-	if (session->is_lost || kind == RS_LOST)
-	{
-		kind = RS_LOST;
-		ours = RUSTSTREAM_UNAVAILABLE;
-	}
-	else if (code == CR_OUT_OF_MEMORY)
-		ours = RUSTSTREAM_NO_MEMORY;
-
-	/* All errors from a user's SIGNAL have the same number, so omit it. */
-	if (code == ER_SIGNAL_EXCEPTION)
-		rs_raise(base, ours, state, hint_of(code), "%.900s", message);
-	else
-		rs_raise(base, ours, state, hint_of(code), "%.900s (error %u)", message, code);
-	if (kind == RS_LOST)
-		return rs_mysql_fail_as_lost(base);
-	return rs_fail_as(base, kind);
-}
+/* ----------------------------------------------------------------- status */
 
 /*
  * Get current status flags.  An error carries none, although a procedure may have begun a
@@ -150,23 +33,11 @@ rs_mysql_refresh_status(rs_session *base)
 bool
 rs_mysql_check_failure(rs_session *base)
 {
-	if (kind_of(mysql_errno(base->native)) == RS_TRANSIENT)
+	if (rs_mysql_kind_of(mysql_errno(base->native)) == RS_TRANSIENT)
 		return rs_mysql_fail(base, NULL);
 	/* The callback may have closed a failed statement, which clears the error number. */
 	rs_mysql_refresh_status(base);
 	return true;
-}
-
-/* Reset the error number before a statement.  If the session is lost, fail with the cause. */
-static bool
-check_usable(rs_session *base)
-{
-	rs_mysql_of(base)->code = 0;
-	if (!rs_mysql_of(base)->is_lost)
-		return true;
-	if (base->error->code != RUSTSTREAM_UNAVAILABLE)
-		rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "%s", rs_mysql_of(base)->loss.message);
-	return rs_fail_as(base, RS_LOST);
 }
 
 /* ----------------------------------------------------- statements as text */
@@ -204,13 +75,10 @@ read_text_rows(rs_session *base, rs_rows *rows)
 bool
 rs_mysql_read(rs_session *base, const char *text, rs_rows *rows)
 {
-	int status;
-
-	if (!check_usable(base))
+	if (!rs_mysql_send(base, text))
 		return false;
 	/* A procedure has a result for each of its queries, and then one of its own. */
-	for (status = mysql_query(base->native, text); status == 0;
-		 status = mysql_next_result(base->native))
+	for (int status = 0; status == 0; status = mysql_next_result(base->native))
 	{
 		if (mysql_field_count(base->native) > 0 && !read_text_rows(base, rows))
 			return false;
@@ -225,32 +93,6 @@ bool
 rs_mysql_run(rs_session *base, const char *text)
 {
 	return rs_mysql_read(base, text, NULL);
-}
-
-/*
- * The same for a statement that waits for no lock and returns no rows.  If it gets no answer in
- * time, the connection is lost, for example because a load balancer has dropped it.
- */
-bool
-rs_mysql_run_promptly(rs_session *base, const char *text)
-{
-	struct pollfd answer = {.fd = (int) mysql_get_socket(base->native), .events = POLLIN};
-	unsigned seconds = 0;
-	int ready;
-
-	if (!check_usable(base))
-		return false;
-	if (mysql_send_query(base->native, text, (unsigned long) strlen(text)) != 0)
-		return rs_mysql_fail(base, NULL);
-	(void) mysql_get_optionv(base->native, MYSQL_OPT_CONNECT_TIMEOUT, &seconds);
-	do
-		ready = poll(&answer, 1, (int) seconds * 1000);
-	while (ready == -1 && errno == EINTR);
-	if (ready != 0)
-		return mysql_read_query_result(base->native) == 0 || rs_mysql_fail(base, NULL);
-	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the server has not answered for %u s",
-			 seconds);
-	return rs_mysql_fail_as_lost(base);
 }
 
 /* ---------------------------------------------------- prepared statements */
@@ -275,7 +117,7 @@ drop_failed(void **prepared)
 static bool
 prepare(rs_session *base, void **prepared, const char *text)
 {
-	if (!check_usable(base))
+	if (!rs_mysql_check_usable(base) || !rs_mysql_flush(base))
 		return false;
 	if (*prepared != NULL)
 		return true;
@@ -457,13 +299,101 @@ read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
 	return done;
 }
 
-/* Execute a statement.  If a table has changed, prepare and execute it once more. */
-bool
-rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
+/* Convert a value that has arrived as text to the kind that a prepared statement would return. */
+static rs_value
+value_of_text(const MYSQL_FIELD *field, const char *text, size_t length)
+{
+	column typed;
+
+	if (text == NULL)
+		return RS_VALUE_NULL;
+	(void) bind_column(field, &typed);
+	if (typed.value.kind == RS_REAL)
+	{
+		locale_t previous = rs_use_c_locale();
+
+		typed.value.real = strtod(text, NULL);
+		(void) uselocale(previous);
+		return typed.value;
+	}
+	if (typed.value.kind == RS_INTEGER)
+	{
+		if (text[0] == '-' || strtoull(text, NULL, 10) <= INT64_MAX)
+			return rs_integer(strtoll(text, NULL, 10));
+		typed.value = (rs_value){.kind = RS_TEXT, .is_number = true};
+	}
+	typed.value.text = text;
+	typed.value.length = length;
+	return typed.value;
+}
+
+/* Pass the rows of a stored text result to rs_receive_row, or else set has_floats. */
+static bool
+convert_rows(rs_session *base, MYSQL_RES *result, rs_rows *rows)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	int count = (int) mysql_num_fields(result);
+	MYSQL_ROW row;
+
+	if (count > RS_MAX_COLUMNS)
+		return rs_refuse(base, NULL, "a result has too many columns");
+	for (int i = 0; i < count; i++)
+		session->has_floats |= result->fields[i].type == MYSQL_TYPE_FLOAT;
+	if (session->has_floats)
+		return true;
+	while ((row = mysql_fetch_row(result)) != NULL)
+	{
+		const unsigned long *lengths = mysql_fetch_lengths(result);
+		rs_value values[RS_MAX_COLUMNS];
+
+		for (int i = 0; i < count; i++)
+			values[i] = value_of_text(&result->fields[i], row[i], lengths[i]);
+		if (!rs_receive_row(base, rows, values, count))
+			return false;
+	}
+	return true;
+}
+
+/* -------------------------------------------------------------- execution */
+
+/* Report the result of a statement that returns no rows. */
+static bool
+note_changes(rs_session *base, rs_rows *rows, uint64_t generated_id, uint64_t changed)
+{
+	rs_value id = rs_integer((int64_t) generated_id);
+
+	/* Return a generated id, as RETURNING does in other databases.  See also RS_OP_EXTEND. */
+	if (id.integer != 0 && !rs_receive_row(base, rows, &id, 1))
+		return false;
+	base->found = MAX(base->found, (int64_t) changed);
+	return true;
+}
+
+/* Execute a statement with literals.  If that sets has_floats, the caller must repeat the query. */
+static bool
+execute_text(rs_session *base, const char *text, rs_rows *rows)
+{
+	MYSQL *db = base->native;
+	MYSQL_RES *result;
+	bool done;
+
+	if (!rs_mysql_send(base, text))
+		return false;
+	if (mysql_field_count(db) == 0)
+		return note_changes(base, rows, mysql_insert_id(db), mysql_affected_rows(db));
+	result = mysql_store_result(db);
+	if (result == NULL)
+		return rs_mysql_fail(base, NULL);
+	done = convert_rows(base, result, rows);
+	mysql_free_result(result);
+	return done;
+}
+
+/* Prepare a statement if necessary, and execute it.  If a table has changed, do both once more. */
+static bool
+execute_prepared(rs_session *base, void **prepared, const char *text, const rs_value *values,
 				 int count, rs_rows *rows)
 {
-	rs_value id;
-
 	for (int tries = 1;; tries++)
 	{
 		unsigned code;
@@ -477,10 +407,27 @@ rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_v
 	}
 	if (mysql_stmt_field_count(*prepared) > 0)
 		return read_rows(base, *prepared, rows) || drop_failed(prepared);
-	/* Return a generated id, as RETURNING does in other databases.  See also RS_OP_EXTEND. */
-	id = rs_integer((int64_t) mysql_stmt_insert_id(*prepared));
-	if (id.integer != 0 && !rs_receive_row(base, rows, &id, 1))
-		return false;
-	base->found = MAX(base->found, (int64_t) mysql_stmt_affected_rows(*prepared));
-	return true;
+	return note_changes(base, rows, mysql_stmt_insert_id(*prepared),
+						mysql_stmt_affected_rows(*prepared));
+}
+
+/* Execute a statement.  Prefer text if a reset would soon discard the prepared statement. */
+bool
+rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
+				 int count, rs_rows *rows)
+{
+	const rs_mysql_session *session = rs_mysql_of(base);
+	char *with_literals = NULL;
+
+	if (session->is_reset_often && !session->has_floats)
+		with_literals = rs_mysql_with_literals(text, values, count, session->max_packet);
+	if (with_literals != NULL)
+	{
+		bool done = execute_text(base, with_literals, rows);
+
+		free(with_literals);
+		if (!session->has_floats)
+			return done;
+	}
+	return execute_prepared(base, prepared, text, values, count, rows);
 }

@@ -14,6 +14,9 @@
  */
 #include "client/driver/mysql/internal.h"
 
+/* For how long our own clock may advance a reading of the server's clock. */
+#define CLOCK_LIFETIME RS_SECOND
+
 /* Write "YYYY-MM-DD HH:MM:SS.ffffff".  A token is rounded up, so that no lease gets shorter. */
 rs_time_text
 rs_mysql_format_time(int64_t time, bool is_token)
@@ -33,23 +36,45 @@ rs_mysql_format_time(int64_t time, bool is_token)
 	return result;
 }
 
+/* Return true if the columns of RS_MYSQL_CLOCK differ too much to trust the first. */
+static bool
+is_stopped(int64_t running, int64_t of_statement)
+{
+	return llabs(running - of_statement) > RS_SECOND;
+}
+
+/*
+ * Keep the columns of RS_MYSQL_CLOCK, which another query has returned as text.  They save the next
+ * rs_mysql_now a round trip.  That time lags by the latency of the answer, so a later claim could
+ * miss a new task.  Therefore a commit or rollback discards the reading.
+ */
+void
+rs_mysql_note_clock(rs_session *base, const rs_value *columns)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	session->has_clock = false;
+	if (columns[0].kind == RS_NULL)
+		return;
+	session->clock = strtoll(columns[0].text, NULL, 10);
+	session->clock_read_at = rs_monotonic();
+	session->has_clock = !is_stopped(session->clock, strtoll(columns[1].text, NULL, 10));
+}
+
 /*
  * Read the running clock.  A handler can stop UTC_TIMESTAMP and NOW by setting "timestamp".
  * SYSDATE keeps running, but it is a local time.  So trust it only for a small correction.
  */
-bool
-rs_mysql_now(rs_session *base, int64_t *result)
+static bool
+read_clock(rs_session *base, int64_t *result)
 {
-	static const char corrected[] =
-		"SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))"
-		" + TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)),"
-		" TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) LIMIT 1";
+	static const char corrected[] = "SELECT " RS_MYSQL_CLOCK " LIMIT 1";
 	rs_arena arena = {0};
 	rs_rows times = {.arena = &arena};
 	bool done = rs_execute(base, &times, corrected, NULL, 0);
 
 	*result = base->number;
-	if (done && llabs(*result - times.row[0][1].integer) > RS_SECOND)
+	if (done && is_stopped(*result, times.row[0][1].integer))
 	{
 		done = rs_mysql_run(base, "SET timestamp = DEFAULT") &&
 			   rs_execute(base, &times, corrected, NULL, 0);
@@ -58,6 +83,19 @@ rs_mysql_now(rs_session *base, int64_t *result)
 	}
 	rs_arena_free(&arena);
 	return done;
+}
+
+bool
+rs_mysql_now(rs_session *base, int64_t *result)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	int64_t age = rs_monotonic() - session->clock_read_at;
+
+	if (!session->has_clock || age > CLOCK_LIFETIME)
+		return read_clock(base, result);
+	session->has_clock = false;
+	*result = session->clock + age;
+	return true;
 }
 
 /* The result has whole seconds, like the time of a schedule's run. */
@@ -86,10 +124,10 @@ rs_mysql_execute_in_zone(rs_session *base, void **prepared, rs_sql sql, const rs
 
 	if (rs_mysql_of(base)->has_fixed_offset || !sql.uses_session_offset)
 		return rs_mysql_execute(base, prepared, sql.text, values, count, rows);
-	if (!rs_mysql_run(base, fix_offset))
+	if (!rs_mysql_defer_setting(base, fix_offset))
 		return false;
 	done = rs_mysql_execute(base, prepared, sql.text, values, count, rows);
-	if (rs_mysql_run(base, "SET time_zone = @ruststream_zone"))
+	if (rs_mysql_defer_setting(base, "SET time_zone = @ruststream_zone"))
 		return done;
 	rs_mysql_of(base)->needs_set_up = true;
 	return false;

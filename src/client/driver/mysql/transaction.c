@@ -19,13 +19,16 @@
 static bool
 has_status(rs_session *base, unsigned flag)
 {
+	/* If this fails, the connection is lost, and the next statement reports that. */
+	if (rs_mysql_of(base)->deferred.control_count > 0)
+		(void) rs_mysql_flush(base);
 	return (rs_mysql_of(base)->db->server_status & flag) != 0;
 }
 
 bool
 rs_mysql_savepoint(rs_session *base)
 {
-	return rs_mysql_run(base, "SAVEPOINT ruststream_claim");
+	return rs_mysql_defer_control(base, "SAVEPOINT ruststream_claim");
 }
 
 bool
@@ -40,16 +43,16 @@ rs_mysql_begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 	if (purpose == RS_FOR_US)
 	{
 		session->own_commits++;
-		return rs_mysql_run_promptly(base, "START TRANSACTION READ WRITE");
+		return rs_mysql_defer_control(base, "START TRANSACTION READ WRITE");
 	}
 	assert(table != NULL);
 	(void) snprintf(level, sizeof(level), "SET TRANSACTION ISOLATION LEVEL %s",
 					rs_isolation_word(table->isolation));
 	if (table->isolation != RS_ISOLATION_DEFAULT &&
-		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_run_promptly(base, level))
+		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_defer_control(base, level))
 		return false;
 	/* The next statement starts a transaction that can write, even if a handler set READ ONLY. */
-	if (!rs_mysql_run_promptly(base, session->product->begin_writing))
+	if (!rs_mysql_defer_control(base, session->product->begin_writing))
 		return false;
 	/* In the row lock form, the savepoint is set later, after the claim. */
 	return rs_table_form(table) == RS_FORM_ROW_LOCK || rs_mysql_savepoint(base);
@@ -61,6 +64,7 @@ rs_mysql_commit(rs_session *base)
 	/* Turning autocommit on commits the transaction. */
 	const char *text = RS_MYSQL_AUTOCOMMIT_ON;
 
+	rs_mysql_of(base)->has_clock = false;
 	if (has_status(base, SERVER_STATUS_AUTOCOMMIT))
 	{
 		rs_mysql_of(base)->own_commits++;
@@ -77,6 +81,7 @@ bool
 rs_mysql_commit_and_chain(rs_session *base)
 {
 	rs_mysql_of(base)->own_commits++;
+	rs_mysql_of(base)->has_clock = false;
 	return rs_mysql_run(base, "COMMIT AND CHAIN");
 }
 
@@ -140,6 +145,7 @@ rs_mysql_rollback(rs_session *base)
 	rs_mysql_session *session = rs_mysql_of(base);
 	bool done;
 
+	session->has_clock = false;
 	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
 	if (session->may_be_open || has_status(base, SERVER_STATUS_IN_TRANS))
 		done = rs_mysql_run(base, ROLLBACK);
