@@ -17,9 +17,6 @@
  */
 #include "client/delivery/delivery.h"
 
-/* A transaction of this age takes no further task, because other writers wait for it. */
-#define SHARING_TIME (5 * RS_MILLISECOND)
-
 /* The tasks whose handlers the open transaction has started. */
 typedef struct started_tasks
 {
@@ -67,7 +64,7 @@ rs_note_for_sharing(const rs_row *row, bool is_settled)
 	if (undone != NULL)
 		*undone = 0;
 	row->worker->sharing.follows_quick_ack =
-		is_settled && is_ack(row) && row->answer.duration < SHARING_TIME;
+		is_settled && is_ack(row) && row->answer.duration < RS_SHARING_MS * RS_MILLISECOND;
 }
 
 /* Return true if the worker's next claim should begin a shared transaction. */
@@ -126,7 +123,7 @@ fill_transaction(rs_claim *claim, started_tasks *started)
 	const rs_claim empty = *claim;
 	ruststream_worker *worker = claim->worker;
 	rs_session *session = worker->handle->session;
-	int64_t until = rs_monotonic() + SHARING_TIME;
+	int64_t until = rs_monotonic() + RS_SHARING_MS * RS_MILLISECOND;
 
 	do
 	{
