@@ -31,6 +31,7 @@ sub fresh
 		retention => $settings{retention} // 0,
 		settings => {}
 	};
+	@$scenario{qw(roles retention)} = ($ROLES, undef) if $settings{delete_finished};
 	$engine->setup($scenario);
 	my $refusal = $engine->attach($scenario);
 	die $refusal if $refusal;
@@ -548,15 +549,16 @@ sub cancelled_row
 # A batch has most rows of its table, so the server would prefer a scan.
 sub locked_neighbour
 {
-	for my $retention (0, '1h')
+	for my $setting ([ retention => 0 ], [ retention => '1h' ], [ delete_finished => 1 ])
 	{
-		fresh([], batch_size => 100, retention => $retention);
+		fresh([], batch_size => 100, @$setting);
+		my $unfinished = 'SELECT id FROM jobs' . ($scenario->{retention} ? ' WHERE processed_at IS NULL' : '');
 		insert_many(50);
 		my $other = $engine->session;
 		$other->do('ANALYZE TABLE jobs; BEGIN; SELECT id FROM jobs WHERE id = 25 FOR UPDATE');
 		my $child = call();
-		ok( eventually(sub { one('SELECT id FROM jobs WHERE processed_at IS NULL') eq '25' }),
-			"$form: a batch does not wait for the lock of another row, retention $retention");
+		ok( eventually(sub { one($unfinished) eq '25' }),
+			"$form: a batch does not wait for the lock of another row, @$setting");
 		$other->do('ROLLBACK');
 		ended($child);
 	}
