@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * batch.c
- *	  Write the leases and the acks of several rows together.
+ *	  Write the acks of several rows together.
  *
  * The acks of a batch share one transaction.  On MySQL they also share their statements, because
  * each statement is a round trip.  Advisory locks are the exception: there, an ack compares the
@@ -13,40 +13,6 @@
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
-
-/* The most ids of a statement.  MariaDB turns a list of 1,000 into a join, which may scan. */
-#define MAX_IDS 500
-
-/* Execute a statement for a list of ids.  rows may be NULL. */
-static bool
-run_for_ids(rs_binding *with, rs_operation operation, const rs_value *ids, int count, rs_rows *rows)
-{
-	rs_value values[RS_MAX_PARAMETERS];
-	const rs_command *command = rs_bind(with, operation, 0, values);
-
-	if (command == NULL)
-		return false;
-	return rs_execute_with_list(with->session, rows, command, values, RS_PARAM_IDS, ids, count);
-}
-
-/* Write the leases of the rows that a search has locked. */
-bool
-rs_stamp_together(rs_binding *with, const rs_rows *found)
-{
-	for (int next = 0; next < found->count;)
-	{
-		rs_value ids[MAX_IDS];
-		int count = 0;
-
-		while (next < found->count && count < MAX_IDS)
-			ids[count++] = found->row[next++][RS_CLAIMED_ID];
-		if (!run_for_ids(with, RS_OP_STAMP_MANY, ids, count, NULL))
-			return false;
-	}
-	return true;
-}
-
-/* ------------------------------------------------------------------- acks */
 
 static bool
 is_plain_ack(const rs_row *row)
@@ -92,15 +58,15 @@ has_id(const rs_rows *rows, const rs_value *id)
 static bool
 ack_locked(rs_binding *with, const rs_value *ids, int count)
 {
-	if (!run_for_ids(with, RS_OP_ACK_MANY, ids, count, NULL))
+	if (!rs_run_for_ids(with, RS_OP_ACK_MANY, ids, count, NULL))
 		return false;
 	if (with->session->found < count && rs_count_statements(with, RS_OP_ACK_MANY_COMPLETED) > 0 &&
-		!run_for_ids(with, RS_OP_ACK_MANY_COMPLETED, ids, count, NULL))
+		!rs_run_for_ids(with, RS_OP_ACK_MANY_COMPLETED, ids, count, NULL))
 		return false;
 	/* A trigger of MySQL cannot undo a DELETE. */
 	if (!rs_table_keeps_ended(&with->plan->table))
 		return true;
-	if (!run_for_ids(with, RS_OP_ANY_CLAIMABLE, ids, count, NULL))
+	if (!rs_run_for_ids(with, RS_OP_ANY_CLAIMABLE, ids, count, NULL))
 		return false;
 	if (with->session->found == 0)
 		return true;
@@ -115,13 +81,13 @@ ack_list(rs_row **rows, int count)
 {
 	rs_binding with = rs_binding_of_row(rows[0]);
 	rs_rows owned = {.arena = &rows[0]->worker->arena};
-	rs_value ids[MAX_IDS];
+	rs_value ids[RS_MAX_IDS];
 	int locked = 0;
 
-	assert(count > 0 && count <= MAX_IDS);
+	assert(count > 0 && count <= RS_MAX_IDS);
 	for (int i = 0; i < count; i++)
 		ids[i] = rows[i]->id;
-	if (!run_for_ids(&with, RS_OP_LOCK_OWNED, ids, count, &owned))
+	if (!rs_run_for_ids(&with, RS_OP_LOCK_OWNED, ids, count, &owned))
 		return false;
 	for (int i = 0; i < count; i++)
 	{
@@ -143,7 +109,7 @@ have_same_tokens(const rs_row *one, const rs_row *other)
 static bool
 ack_in_lists(rs_claim *claim)
 {
-	rs_row *list[MAX_IDS];
+	rs_row *list[RS_MAX_IDS];
 	int count = 0;
 
 	rs_each_row (row, claim)
@@ -151,7 +117,7 @@ ack_in_lists(rs_claim *claim)
 		if (!row->shares_ack)
 			continue;
 		rs_watch_stop(&claim->worker->watch, row);
-		if (count == MAX_IDS || (count > 0 && !have_same_tokens(list[0], row)))
+		if (count == RS_MAX_IDS || (count > 0 && !have_same_tokens(list[0], row)))
 		{
 			if (!ack_list(list, count))
 				return false;

@@ -243,6 +243,23 @@ revoke_leases(ruststream_worker *worker, rs_binding with)
 	return done;
 }
 
+/* Write the leases of the rows that a search has locked. */
+static bool
+stamp_together(rs_binding *with, const rs_rows *found)
+{
+	for (int next = 0; next < found->count;)
+	{
+		rs_value ids[RS_MAX_IDS];
+		int count = 0;
+
+		while (next < found->count && count < RS_MAX_IDS)
+			ids[count++] = found->row[next++][RS_CLAIMED_ID];
+		if (!rs_run_for_ids(with, RS_OP_STAMP_MANY, ids, count, NULL))
+			return false;
+	}
+	return true;
+}
+
 /* Write the lease of a found row, if the search has only read it.  Hold back a row of our own. */
 static bool
 lease_row(ruststream_worker *worker, rs_binding *with, const rs_value *columns)
@@ -268,7 +285,7 @@ lease_rows(ruststream_worker *worker, rs_binding *with, const rs_rows *found)
 {
 	if (found->count > 1 && rs_count_statements(with, RS_OP_STAMP_MANY) > 0 &&
 		!rs_is_any_held(worker, found))
-		return rs_stamp_together(with, found);
+		return stamp_together(with, found);
 	for (int i = 0; i < found->count; i++)
 	{
 		if (!lease_row(worker, with, found->row[i]))

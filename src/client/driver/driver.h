@@ -527,6 +527,11 @@ extern int rs_count_uses(const rs_statement *statement, rs_parameter parameter);
 extern bool rs_execute_with_list(rs_session *session, rs_rows *rows, const rs_command *command,
 								 const rs_value *values, rs_parameter parameter,
 								 const rs_value *list, int length);
+/* The most ids of a statement.  MariaDB turns a list of 1,000 into a join, which may scan. */
+#define RS_MAX_IDS 500
+/* Execute a statement for a list of ids.  rows may be NULL. */
+extern bool rs_run_for_ids(rs_binding *with, rs_operation operation, const rs_value *ids, int count,
+						   rs_rows *rows);
 /* Fail unless the database can prepare the first statement of an operation. */
 extern bool rs_check_operation(rs_binding *with, rs_operation operation);
 /* Execute one statement of an operation, or all of them.  rows may be NULL. */

@@ -189,6 +189,18 @@ rs_execute_with_list(rs_session *session, rs_rows *rows, const rs_command *comma
 }
 
 bool
+rs_run_for_ids(rs_binding *with, rs_operation operation, const rs_value *ids, int count,
+			   rs_rows *rows)
+{
+	rs_value values[RS_MAX_PARAMETERS];
+	const rs_command *command = rs_bind(with, operation, 0, values);
+
+	if (command == NULL)
+		return false;
+	return rs_execute_with_list(with->session, rows, command, values, RS_PARAM_IDS, ids, count);
+}
+
+bool
 rs_check_operation(rs_binding *with, rs_operation operation)
 {
 	rs_value unused[RS_MAX_PARAMETERS];
