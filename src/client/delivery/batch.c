@@ -20,8 +20,7 @@ is_plain_ack(const rs_row *row)
 	return !row->is_over && !row->has_error && row->answer.outcome == RS_OUTCOME_ACK;
 }
 
-/* Set shares_ack for the rows that the handler has acked.  Return false unless there are several.
- */
+/* Set shares_ack for the rows that the handler has acked.  Return true if there are several. */
 bool
 rs_choose_shared_acks(rs_claim *claim)
 {
