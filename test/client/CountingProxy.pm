@@ -3,6 +3,8 @@
 #	my $proxy = CountingProxy->new($server);
 #	must('work', $proxy->url, '--drain');
 #	my @trips = $proxy->take;      the requests since the last call; their number in scalar context
+#
+# With a pattern as the second argument of new, the first request that matches gets only one packet of its answer.
 package CountingProxy;
 use strict;
 use warnings;
@@ -35,9 +37,9 @@ sub record
 # Forward connections until the test has exited.
 sub serve
 {
-	my ($listening, $server, $log, $test) = @_;
+	my ($listening, $server, $log, $test, $cut) = @_;
 	my $open = IO::Select->new($listening);
-	my (%other, %buffer);
+	my (%other, %buffer, %cut_reads);
 	local $SIG{PIPE} = 'IGNORE';
 
 	while (getppid() == $test)
@@ -54,12 +56,23 @@ sub serve
 			elsif ($other{$from} && sysread $from, my $bytes, 65536)
 			{
 				record($log, \($buffer{$from} .= $bytes)) if exists $buffer{$from};
+				if ($cut && exists $buffer{$from} && $bytes =~ $cut)
+				{
+					$cut_reads{ $other{$from} } = 0;
+					undef $cut;
+				}
+				elsif (exists $cut_reads{$from})
+				{
+					next if $cut_reads{$from}++ > 0;
+					$bytes = substr $bytes, 0, 4 + (unpack('V', $bytes) & 0xffffff);
+				}
 				print { $other{$from} } $bytes;
 			}
 			elsif (my $to = delete $other{$from})
 			{
 				delete $other{$to};
 				delete @buffer{ $from, $to };
+				delete @cut_reads{ $from, $to };
 				$open->remove($from, $to);
 			}
 		}
@@ -69,7 +82,7 @@ sub serve
 
 sub new
 {
-	my ($class, $server) = @_;
+	my ($class, $server, $cut) = @_;
 	my $directory = tempdir(DIR => $server->{directory});
 	my $listening = IO::Socket::UNIX->new(Local => "$directory/socket", Listen => 10) or die "socket: $!\n";
 	my $test = $$;
@@ -78,7 +91,7 @@ sub new
 	open(my $reader, '<', "$directory/log") or die "$directory/log: $!\n";
 	if ((fork() // die "fork: $!\n") == 0)
 	{
-		serve($listening, $server, $log, $test);
+		serve($listening, $server, $log, $test, $cut);
 		_exit(0);
 	}
 	return bless { socket => "$directory/socket", reader => $reader }, $class;

@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must program);
+use ClientTest qw(run must start program);
 use CountingProxy;
 use MysqlTest;
 use Test::More;
@@ -104,6 +104,19 @@ subtest 'connect_timeout does not limit a statement that shares a request' => su
 	sql('INSERT INTO jobs (id) VALUES (1)');
 	unlike((run('work', "$url&connect_timeout=1", '--drain'))[2], qr/has not answered/, 'the worker waits');
 	is(left(), '01', '.. for a slow ack');
+};
+
+# The proxy imitates a server that gets the KILL QUERY of a timeout between two statements.
+subtest 'a timeout ends a request whose remaining results never come' => sub {
+	my $cutting = CountingProxy->new($server, qr/SAVEPOINT.*INSERT INTO effect/s);
+
+	new_queue('row_lock');
+	subscribe($EFFECT, qw(--timeout 1s));
+	sql('INSERT INTO jobs (id) VALUES (1)');
+	my $worker = start({}, 'work', $cutting->url);
+	ok(wait_for($LEFT, '01'), 'the task has its effect once');
+	stop_worker($worker);
+	cmp_ok(scalar(grep { /SAVEPOINT.*INSERT INTO effect/ } $cutting->take), '>', 1, '.. from a later delivery');
 };
 
 subtest 'the worker returns to a database with an unusual name' => sub {

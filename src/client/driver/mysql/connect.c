@@ -224,6 +224,35 @@ connect_killer(rs_session *killer, const rs_mysql_session *session)
 	return is_connected;
 }
 
+/*
+ * If KILL QUERY arrives between two statements of a request, the server skips the remaining ones
+ * without an error, although it has announced their results.  The worker would wait forever.  So
+ * end a session that is idle while the worker waits.  Return false if the killer has failed.
+ */
+static bool
+kill_if_stuck(MYSQL *killer, rs_mysql_session *session)
+{
+	char text[128];
+	MYSQL_RES *result;
+	bool is_idle;
+
+	if (!atomic_load(&session->awaits_results))
+		return true;
+	/* TIME counts whole seconds, so the last results have had at least one second to arrive. */
+	(void) snprintf(text, sizeof(text),
+					"SELECT 1 FROM information_schema.PROCESSLIST"
+					" WHERE ID = %lu AND INFO IS NULL AND TIME > 1",
+					session->thread_id);
+	if (mysql_query(killer, text) != 0 || (result = mysql_store_result(killer)) == NULL)
+		return false;
+	is_idle = mysql_num_rows(result) > 0;
+	mysql_free_result(result);
+	if (!is_idle)
+		return true;
+	(void) snprintf(text, sizeof(text), "KILL CONNECTION %lu", session->thread_id);
+	return mysql_query(killer, text) == 0;
+}
+
 /* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
 void
 rs_mysql_interrupt(rs_session *base)
@@ -236,7 +265,7 @@ rs_mysql_interrupt(rs_session *base)
 	(void) snprintf(text, sizeof(text), "KILL QUERY %lu", session->thread_id);
 	session->killer = NULL;
 	if ((other.db != NULL || connect_killer(&other.base, session)) &&
-		mysql_query(other.db, text) == 0)
+		mysql_query(other.db, text) == 0 && kill_if_stuck(other.db, session))
 		session->killer = other.db;
 	else
 		mysql_close(other.db);

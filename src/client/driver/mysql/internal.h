@@ -10,6 +10,7 @@
 
 #include <mysql.h>
 #include <mysqld_error.h>
+#include <stdatomic.h>
 
 #include "client/driver/driver.h"
 
@@ -76,6 +77,7 @@ typedef struct rs_mysql_session
 	/* The state that saves round trips. */
 	rs_mysql_joining joining;
 	rs_mysql_deferred deferred;
+	atomic_bool awaits_results; /* of a request's later statements; the watch thread reads it */
 	bool is_reset_often; /* it serves an SQL handler, so a prepared statement would run only once */
 	bool has_floats;     /* a result had a FLOAT column, which loses digits as text */
 	bool has_clock;      /* rs_mysql_note_clock has set the next two, and they are still unused */

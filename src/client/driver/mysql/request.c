@@ -62,8 +62,10 @@ send_joined(rs_session *base, const char *text, int count)
 	 */
 	bool done = send_text(base, text, !base->in_handler);
 
+	atomic_store(&session->awaits_results, true);
 	while (done && ++succeeded < count)
 		done = mysql_next_result(session->db) == 0 || rs_mysql_fail(base, NULL);
+	atomic_store(&session->awaits_results, false);
 	if (succeeded < session->deferred.count)
 		session->needs_set_up = true;
 	/* Our callers rely on their transaction, and would blame a missing savepoint on the handler. */
