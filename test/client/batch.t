@@ -557,7 +557,7 @@ sub locked_neighbour
 		my $other = $engine->session;
 		$other->do('ANALYZE TABLE jobs; BEGIN; SELECT id FROM jobs WHERE id = 25 FOR UPDATE');
 		my $child = call();
-		ok( eventually(sub { one($unfinished) eq '25' }),
+		ok(eventually(sub { one($unfinished) eq '25' }),
 			"$form: a batch does not wait for the lock of another row, @$setting");
 		$other->do('ROLLBACK');
 		ended($child);
