@@ -279,24 +279,7 @@ lease_row(ruststream_worker *worker, rs_binding *with, const rs_value *columns)
 	return true;
 }
 
-/* Write the leases of the rows that a search has locked. */
-static bool
-stamp_together(rs_binding *with, const rs_rows *found)
-{
-	for (int next = 0; next < found->count;)
-	{
-		rs_value ids[RS_MAX_IDS];
-		int count = 0;
-
-		while (next < found->count && count < RS_MAX_IDS)
-			ids[count++] = found->row[next++][RS_CLAIMED_ID];
-		if (!rs_run_for_ids(with, RS_OP_STAMP_MANY, ids, count, NULL))
-			return false;
-	}
-	return true;
-}
-
-/* Lease all found rows, if possible in one statement. */
+/* Do the same for all found rows, if possible in one statement. */
 static bool
 lease_rows(ruststream_worker *worker, rs_binding *with, const rs_rows *found)
 {

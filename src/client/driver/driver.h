@@ -538,13 +538,6 @@ extern bool rs_check_operation(rs_binding *with, rs_operation operation);
 extern bool rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows);
 extern bool rs_run(rs_binding *with, rs_operation operation, rs_rows *rows);
 
-/* The most ids of a statement.  MariaDB turns a list of 1,000 into a join, which may scan. */
-#define RS_MAX_IDS 500
-
-/* Execute a statement for a list of ids.  rows may be NULL. */
-extern bool rs_run_for_ids(rs_binding *with, rs_operation operation, const rs_value *ids, int count,
-						   rs_rows *rows);
-
 /* ------------------------------------------------------------- connection.c */
 
 struct ruststream

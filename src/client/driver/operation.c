@@ -230,15 +230,3 @@ rs_run(rs_binding *with, rs_operation operation, rs_rows *rows)
 	}
 	return true;
 }
-
-bool
-rs_run_for_ids(rs_binding *with, rs_operation operation, const rs_value *ids, int count,
-			   rs_rows *rows)
-{
-	rs_value values[RS_MAX_PARAMETERS];
-	const rs_command *command = rs_bind(with, operation, 0, values);
-
-	if (command == NULL)
-		return false;
-	return rs_execute_with_list(with->session, rows, command, values, RS_PARAM_IDS, ids, count);
-}
