@@ -3,6 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest qw(must start);
 use MysqlTest;
 use Test::More;
 
@@ -69,6 +70,26 @@ for my $case (
 	ok(wait_for('SELECT COUNT(*) FROM effect WHERE id = 1', 1), '.. and so does a worker with an endless backlog');
 	stop_worker($worker);
 	$dump->do('COMMIT');
+}
+
+# If the statistics show an almost empty table, a scan of the claim's index looks as cheap as a lookup of the id.
+for my $retention ('0', '1d')
+{
+	my $queue = "sampled_$retention";
+	my $other_worker = $server->session;
+
+	new_queue('lease');
+	must('create-queue', $url, $queue, '--retention', $retention);
+	must('subscribe', $url, $queue, $queue, '--handler', $EFFECT);
+	$dump->do('START TRANSACTION WITH CONSISTENT SNAPSHOT');
+	sql("ALTER TABLE $queue STATS_AUTO_RECALC = 0;
+		INSERT INTO $queue (payload) SELECT '{}' FROM seq_1_to_1000 AS a, seq_1_to_20 AS b; DELETE FROM $queue;
+		ANALYZE TABLE $queue; INSERT INTO $queue (id, payload) VALUES (90001, '{}'), (90002, '{}')");
+	$other_worker->do("BEGIN; UPDATE $queue SET attempt = 2 WHERE id = 90002");
+	my $worker = start({}, 'work', $url);
+	ok(wait_for('SELECT COUNT(*) FROM effect', 1), "retention $retention: an ack waits for no row of another worker");
+	$_->do('ROLLBACK') for $other_worker, $dump;
+	stop_worker($worker);
 }
 
 # Each task has its own priority, so the search for a batch is slow even without a snapshot.  Each batch publishes the
