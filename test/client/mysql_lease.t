@@ -103,4 +103,23 @@ subscribe('SET @ruststream_delay = 1e308', qw(--on-error discard));
 ok($code == 0 && $err =~ /out of range/, 'statements are closed after one has failed in the middle of its result')
   or diag($err);
 
+# A queue with partition keys has an index on locked_until.  Like cancel, the session locks the row before it deletes it.
+{
+	my $deadlocks = "SELECT `COUNT` FROM information_schema.INNODB_METRICS WHERE NAME = 'lock_deadlocks'";
+	my $canceller = $server->session;
+
+	new_queue(qw(lease --partition-key account));
+	subscribe("DO GET_LOCK('before_ack', 600)", qw(--lease 1h));
+	$canceller->do("DO GET_LOCK('before_ack', 600); INSERT INTO jobs (id) VALUES (1)");
+	my $before = sql($deadlocks);
+	my $acking = start_worker('--drain');
+	wait_for('SELECT COUNT(locked_until) FROM jobs', 1);
+	$canceller->do("BEGIN; SELECT id FROM jobs WHERE id = 1 FOR UPDATE; DO RELEASE_LOCK('before_ack')");
+	ok(wait_for("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_state = 'LOCK WAIT'", 1),
+		'an ack waits for a session that cancels its task');
+	$canceller->do('DELETE FROM jobs WHERE id = 1; COMMIT');
+	stop_worker($acking);
+	is(sql($deadlocks), $before, '.. without a deadlock');
+}
+
 done_testing();
