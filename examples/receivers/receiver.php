@@ -32,7 +32,7 @@ function receive(string $id, string $body): int
     // Complete the task first. No row changes if the task is no longer running.
     $complete = $db->prepare(
         "UPDATE job SET processed_at = UTC_TIMESTAMP(6), outcome = 'completed'
-         WHERE id = ? AND processed_at IS NULL AND locked_until IS NOT NULL"
+         WHERE id = ? AND (processed_at IS NULL AND locked_until IS NOT NULL) IS TRUE"
     );
     $complete->execute([rawurldecode($id)]);
     if ($complete->rowCount() === 0) {

@@ -35,7 +35,7 @@ def receive(request)
     # Complete the task first. No row changes if the task is no longer running.
     changed = Credit.connection.update(Credit.sanitize_sql([<<~SQL, id]))
       UPDATE job SET processed_at = datetime('now'), outcome = 'completed'
-      WHERE id = ? AND processed_at IS NULL AND locked_until IS NOT NULL
+      WHERE id = ? AND (processed_at IS NULL AND locked_until IS NOT NULL) IS TRUE
     SQL
     raise ActiveRecord::Rollback if changed.zero?
 

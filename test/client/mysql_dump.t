@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(must start);
+use ClientTest qw(documented must start);
 use MysqlTest;
 use Test::More;
 
@@ -90,6 +90,19 @@ for my $retention ('0', '1d')
 	ok(wait_for('SELECT COUNT(*) FROM effect', 1), "retention $retention: an ack waits for no row of another worker");
 	$_->do('ROLLBACK') for $other_worker, $dump;
 	stop_worker($worker);
+}
+
+# An application completes the only task of a queue.  A scan of an index would also lock the gap behind that task.
+{
+	my $complete = documented('editions/application-handlers.md', qr/^(UPDATE job .*?)\n```/ms) =~ s/\?/1/r;
+	my $receiver = $server->session;
+
+	must('create-queue', $url, qw(job --form lease));
+	sql("ALTER TABLE job STATS_AUTO_RECALC = 0; INSERT INTO job (id, locked_until) VALUES (1, '2100-01-01')");
+	$receiver->do("BEGIN; $complete");
+	is(sql('SET innodb_lock_wait_timeout = 1; INSERT INTO job (id) VALUES (2); SELECT COUNT(*) FROM job'),
+		2, "the guide's statement does not block a publisher");
+	$receiver->do('ROLLBACK');
 }
 
 # Each task has its own priority, so the search for a batch is slow even without a snapshot.  Each batch publishes the
