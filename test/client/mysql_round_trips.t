@@ -100,9 +100,9 @@ subtest 'numbers keep their digits' => sub {
 subtest 'connect_timeout does not limit a statement that shares a request' => sub {
 	new_queue('lease');
 	subscribe($EFFECT, qw(--transactional off));
-	sql('CREATE TRIGGER slow BEFORE DELETE ON jobs FOR EACH ROW DO SLEEP(1.2)');
+	sql('CREATE TRIGGER slow BEFORE DELETE ON jobs FOR EACH ROW DO SLEEP(4.2)');
 	sql('INSERT INTO jobs (id) VALUES (1)');
-	unlike((run('work', "$url&connect_timeout=1", '--drain'))[2], qr/has not answered/, 'the worker waits');
+	unlike((run('work', "$url&connect_timeout=4", '--drain'))[2], qr/has not answered/, 'the worker waits');
 	is(left(), '01', '.. for a slow ack');
 };
 
