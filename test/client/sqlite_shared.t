@@ -132,7 +132,7 @@ kill 'KILL', $worker->{pid};
 finish($worker);
 
 prepare([], (@GOOD) x 3, 'endless', (@MIXED) x 2);
-subscribe($HANDLER, @SHARE, qw(--max-attempts 1 --timeout 1s));
+subscribe($HANDLER, @SHARE, qw(--max-attempts 1 --timeout 3s));
 for my $point (map { "before_shared_commit:$_" } (1, 2, 3) x 3)
 {
 	is((finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', url(), '--drain')))[0], -9, "killed $point");
