@@ -1,5 +1,5 @@
 -- Prepare the demo when the server of the Dockerfile starts for the first time.
-CREATE EXTENSION ruststream_derive CASCADE;
+CREATE EXTENSION ruststream;
 CREATE ROLE shop LOGIN;
 CREATE SCHEMA shop AUTHORIZATION shop;
 \connect - shop
