@@ -4,6 +4,9 @@
 # its own, and runs as the ordinary role that owns the database.  In Markdown, the blocks marked
 # "sql" run.  So do comments that begin with "<!-- sql", which stand in for other products.  A table
 # in psql's format, in comments directly below a statement, is its expected output.
+#
+# The server is installed exactly as the README says.  Only the pages and recipes on views run on a
+# second server, which has ruststream_derive too.
 use strict;
 use warnings;
 
@@ -92,21 +95,33 @@ is_deeply(
 my @files = grep { !m{/(?:sql/\w+|client-reference|second-server)\.md$} } @pages,
   grep { !/move-from-pg-cron|move-to-extension/ } glob(source_dir() . '/examples/*.sql');
 
-my $node = new_node('docs', extension => 0);
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');
-my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
-$node->safe_psql('template1', 'CREATE EXTENSION ruststream');
+# Return the SQL that a reader of this Markdown would paste.
+sub sql_of { return join '', $_[0] =~ /^(?:```|<!-- )sql\n(.*?)^(?:```|-->)$/msg; }
 
-# Create a database with the edition that a page is about, and connect as the role.
+my $readme = slurp_file(source_dir() . '/README.md');
+my ($install) = $readme =~ /^## Install\n(.*?)^## /ms;
+my $queues = new_node('queues', preload => 0, extension => 0, conf => join("\n", $install =~ /`(\w+ = .*?)`/g));
+my $views = new_node('views', views => 1);
+my $superuser = $queues->safe_psql('postgres', 'SELECT current_user');
+
+$_->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor') for $queues, $views;
+$queues->safe_psql('template1', sql_of($install));
+$views->safe_psql('template1', 'CREATE EXTENSION ruststream_derive CASCADE');
+
+# The page on installing describes both extensions.
+my ($view_recipes) = slurp_file(source_dir() . '/examples/README.md') =~ /^## Views and changes\n(.*?)^## /ms;
+my %is_on_views = map { basename($_) => 1 } 'installing.md', glob(source_dir() . '/docs/derive/*.md'),
+  $view_recipes =~ /\(([\w-]+\.sql)\)/g;
+
+# Create a database with the edition that a page is about, and connect as the page's reader.
 sub installation
 {
-	my ($name, $database, $sql) = @_;
+	my ($name, $database) = @_;
 	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
 
 	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n"
 	  if $name eq 'plain-sql.md' || $name eq 'follow-by-trigger.sql';
-	$create .= ";\n\\connect $database\nCREATE EXTENSION ruststream_derive"
-	  if $sql =~ /ruststream[._](?:derive|on_change|stat_view)/;
+	return "$create TEMPLATE template0;\n\\connect $database\n" if $name eq 'installing.md';
 	return "$create;\n\\connect $database app\n";
 }
 
@@ -142,14 +157,15 @@ foreach my $file (@files)
 	my $name = $file =~ m{/workers/(\w+/README\.md)\z} ? $1 : basename($file);
 	my $database = lc $name =~ s/\W/_/gr;
 	my $text = slurp_file($file);
-	my $sql = $name =~ /\.sql\z/ ? $text : join '', $text =~ /^(?:```|<!-- )sql\n(.*?)^(?:```|-->)$/msg;
+	my $sql = $name =~ /\.sql\z/ ? $text : sql_of($text);
 	next if $sql eq '';
 
 	push @with_tabs, $name if $sql =~ /\t/;
 	my ($script, @expected) = mark_outputs($sql);
+	my $node = $is_on_views{$name} ? $views : $queues;
 	my ($status, $output, $error) = $node->psql(
 		'postgres',
-		installation($name, $database, $sql) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
+		installation($name, $database) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
 		extra_params => [ map { "--pset=$_" } qw(format=aligned tuples_only=off footer=off) ]);
 	my @seen = $output =~ m{^<output>\n(.*?)^</output>$}msg;
 
@@ -159,12 +175,16 @@ foreach my $file (@files)
 
 # Many readers paste the first examples as the superuser, into a database of their application.
 my ($first_view) = slurp_file(source_dir() . '/docs/derive/derive.md') =~ /^## (.*?)^## /ms;
-my ($status, undef, $error) = $node->psql(
-	'postgres',
-	join '',
-	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream_derive CASCADE;\n",
-	(slurp_file(source_dir() . '/README.md') . $first_view) =~ /^```sql\n(.*?)^```$/msg);
-is($status, 0, "a superuser can paste the README and the first view into an ordinary role's database") or diag($error);
+foreach
+  my $case ([ $queues, 'the README and then the tutorial', $readme . slurp_file(source_dir() . '/docs/tutorial.md') ],
+	[ $views, 'the first view', $first_view ])
+{
+	my ($node, $what, $text) = @$case;
+	my ($status, undef, $error) =
+	  $node->psql('postgres', "CREATE DATABASE pasted OWNER app;\n\\connect pasted\n" . sql_of($text));
+
+	is($status, 0, "a superuser can paste $what into an ordinary role's database") or diag($error);
+}
 
 is_deeply(\@with_tabs, [], 'no SQL has a tab, which psql would take as a request to complete a word');
 
