@@ -180,6 +180,12 @@ on_each_engine
 		is($sql->("SELECT COUNT(*) FROM jobs WHERE urgency = -5 AND due $is_kept"),
 			2, "the hints keep the defaults $priority and $time");
 	}
+	for ([ 'DATETIME', 1000000 ], [ 'DATETIME(2)', 10000 ])
+	{
+		my ($time, $unit) = @$_;
+		my ($default) = $create->('INT NOT NULL', $time) =~ /DEFAULT (.*?)"/;
+		is($sql->("SELECT MICROSECOND($default) % $unit"), 0, "the server need not round the hint's default for $time");
+	}
 	for my $time ('DATETIME', 'TIMESTAMP(3) NULL')
 	{
 		$create->('SMALLINT UNSIGNED', $time);

@@ -15,8 +15,10 @@
 #include "client/driver/driver.h"
 
 /* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
-#define RS_MYSQL_CLOCK                                                                             \
-	"(UTC_TIMESTAMP(6) + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) MICROSECOND)"
+#define RS_MYSQL_CLOCK_WITH(decimals)                                                              \
+	"(UTC_TIMESTAMP(" decimals ") + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(" decimals "),"        \
+	" SYSDATE(" decimals ")) MICROSECOND)"
+#define RS_MYSQL_CLOCK RS_MYSQL_CLOCK_WITH("6")
 #define RS_SQLITE_CLOCK "(strftime('%Y-%m-%d %H:%M:%f000', 'now'))"
 
 /* settings.c: read or write the rows of ruststream_queue and ruststream_subscription. */

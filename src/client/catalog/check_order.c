@@ -30,11 +30,15 @@ static const char *
 clock_default(rs_dialect dialect, rs_plan *plan)
 {
 	const char *type;
+	int decimals = 6;
 
 	if (dialect == RS_DIALECT_SQLITE)
 		return RS_SQLITE_CLOCK;
+	/* MySQL would round further decimals to the nearest value, so a new task might not be due. */
+	for (int64_t unit = plan->due_unit; unit > 1; unit /= 10)
+		decimals--;
 	if (!plan->table.is_zoned[RS_ROLE_RETRY_AFTER])
-		return RS_MYSQL_CLOCK;
+		return rs_print(&plan->arena, RS_MYSQL_CLOCK_WITH("%d"), decimals, decimals, decimals);
 	/* Other expressions yield a local time, which is ambiguous in the hour that repeats. */
 	type = column_of(plan, RS_ROLE_RETRY_AFTER)[RS_COLUMN_FULL_TYPE].text;
 	return rs_print(&plan->arena, "CURRENT_TIMESTAMP%s", type + strlen("timestamp"));
