@@ -207,14 +207,33 @@ rs_is_empty_sql(rs_dialect dialect, const char *text)
 	return token.kind == RS_TOKEN_END;
 }
 
+/* Return true if the text after SET begins by turning on the session's autocommit. */
+static bool
+turns_on_autocommit(const char *text)
+{
+	rs_token token;
+
+	do
+	{
+		token = rs_scan(RS_DIALECT_MYSQL, &text);
+		if (strncmp(token.start, "@@", 2) == 0)
+			text++;
+	} while (rs_is_keyword(token, "session local") || *token.start == '.' ||
+			 strncmp(token.start, "@@", 2) == 0);
+	return rs_is_keyword(token, "autocommit") && *rs_scan(RS_DIALECT_MYSQL, &text).start == '=' &&
+		   rs_is_keyword(rs_scan(RS_DIALECT_MYSQL, &text), "1 on true");
+}
+
 bool
 rs_mysql_commits(const char *text)
 {
 	rs_token first = rs_scan(RS_DIALECT_MYSQL, &text);
-	/* The exceptions are ROLLBACK [WORK] TO, CREATE [OR REPLACE] TEMPORARY and DROP TEMPORARY. */
-	const char *exception = rs_is_keyword(first, "rollback") ? "to" : "temporary";
+	/* These do not commit: ROLLBACK TO, CREATE TEMPORARY, DROP TEMPORARY and DROP PREPARE. */
+	const char *exception = rs_is_keyword(first, "rollback") ? "to" : "temporary prepare";
 	rs_token next;
 
+	if (rs_is_keyword(first, "set"))
+		return turns_on_autocommit(text);
 	do
 		next = rs_scan(RS_DIALECT_MYSQL, &text);
 	while (rs_is_keyword(next, "work or replace"));

@@ -273,11 +273,15 @@ for my $form (long_run() ? sort keys %FORM : 'row_lock')
 {
 	new_queue($form, qw(--retry-after retry_after));
 	for my $statement (
-		'FLUSH STATUS', 'CHECK TABLE other',
+		'FLUSH STATUS',
+		'CHECK TABLE other',
 		"XA START 'x'",
 		'/* ; */ create table another (id INT)',
 		'RENAME TABLE other TO another',
-		'ROLLBACK', 'TRUNCATE other')
+		'ROLLBACK',
+		'TRUNCATE other',
+		'SET autocommit = 1',
+		$form eq 'row_lock' ? 'SET TRANSACTION ISOLATION LEVEL SERIALIZABLE' : ())
 	{
 		my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler), "$EFFECT; $statement");
 

@@ -1106,6 +1106,12 @@ test_scan(void)
 											 "ROLLBACK",
 											 "RENAME TABLE a TO b",
 											 "DROP TABLE temporary",
+											 "DROP PREPARE s",
+											 "SET autocommit = 1",
+											 "set @@session.autocommit=ON",
+											 "SET autocommit = 0",
+											 "SET @autocommit = 1",
+											 "SET GLOBAL autocommit = 1",
 											 "SELECT 'COMMIT'"};
 	static const char *const indexes[] = {
 		"ON t (a) WHERE (\"done at\" is null)", "ON t (a) WHERE nowhere ISNULL",

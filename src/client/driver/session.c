@@ -217,9 +217,9 @@ const char *
 rs_transaction_hint(rs_form form)
 {
 	if (form == RS_FORM_ROW_LOCK)
-		return "Remove each statement that ends a transaction. Or create the queue with --form "
-			   "lease, "
-			   "and subscribe with --transactional off. Row locks always need a transaction.";
+		return "Remove each statement that ends a transaction or cannot run in one. Or create the "
+			   "queue with --form lease, and subscribe with --transactional off. Row locks always "
+			   "need a transaction.";
 	return "Remove each statement that ends a transaction or cannot run in one, or subscribe with "
 		   "--transactional off.";
 }

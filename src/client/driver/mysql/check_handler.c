@@ -269,6 +269,18 @@ check_parameters(rs_session *base, const rs_plan *plan)
 	return true;
 }
 
+/* Return true if a statement cannot run in the transaction that the plan's handlers get. */
+static bool
+conflicts_with_transaction(const rs_plan *plan, const char *text)
+{
+	if (rs_mysql_commits(text))
+		return rs_has_handler_transaction(plan);
+	/* This must precede the first use of a table, but a claim with row locks has used the queue. */
+	return plan->form == RS_FORM_ROW_LOCK &&
+		   rs_is_keyword(rs_scan(RS_DIALECT_MYSQL, &text), "set") &&
+		   rs_is_keyword(rs_scan(RS_DIALECT_MYSQL, &text), "transaction");
+}
+
 bool
 rs_mysql_check_handler(rs_session *base, const rs_plan *plan)
 {
@@ -283,7 +295,7 @@ rs_mysql_check_handler(rs_session *base, const rs_plan *plan)
 	{
 		const char *text = statements.text[n];
 
-		if (rs_has_handler_transaction(plan) && rs_mysql_commits(text))
+		if (conflicts_with_transaction(plan, text))
 			done = rs_refuse_in_transaction(base, plan, rs_scan(RS_DIALECT_MYSQL, &text));
 		else
 			done = rs_mysql_check_statement(base, &arena, &statements, n);
