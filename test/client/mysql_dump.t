@@ -118,4 +118,25 @@ my $worker = start_worker();
 ok(wait_for('SELECT MIN(priority) > 1500 FROM jobs', 1), 'a backlog with many priorities does not hide an urgent task');
 stop_worker($worker);
 
+# Two migrations or backups each block a search for a second.  Ten times that would last for the whole backlog.
+{
+	my $backup = $server->session;
+
+	new_queue(qw(row_lock --priority priority));
+	sql('INSERT INTO jobs (priority) SELECT 1 FROM other');
+	subscribe("$EFFECT; DO SLEEP(0.1)");
+	my $blocked = start_worker();
+	for (1 .. 2)
+	{
+		$backup->do('LOCK TABLES jobs READ');
+		wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE LIKE 'Waiting for table%'", 1);
+		$backup->do('DO SLEEP(1); UNLOCK TABLES');
+	}
+	$backup->do('LOCK TABLES jobs WRITE; INSERT INTO jobs (id, priority) VALUES (1000, 0); UNLOCK TABLES');
+	wait_for('SELECT COUNT(*) FROM effect WHERE id = 1000', 1);
+	cmp_ok(sql('SELECT COUNT(*) FROM effect WHERE number < (SELECT number FROM effect WHERE id = 1000)'),
+		'<', 70, 'waits for a lock on the table do not hide an urgent task');
+	stop_worker($blocked);
+}
+
 done_testing();

@@ -85,6 +85,17 @@ is_slow(const rs_cursor *cursor, int64_t duration)
 	return duration >= SLOW_SEARCH + SEARCH_TRIPS * cursor->round_trip;
 }
 
+/*
+ * Return the part of a search's duration that counts.  A search may have waited for a lock on the
+ * table, and urgent tasks must not wait ten times as long.  Finished tasks slow down each search,
+ * so a few searches suffice to learn their cost.
+ */
+static int64_t
+counted_part(const rs_cursor *cursor, int64_t duration)
+{
+	return MIN(duration, cursor->lost + 2 * TOLERATED_LOSS);
+}
+
 /* Move the cursor, after a search that began there has claimed rows. */
 bool
 rs_mysql_advance_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration)
@@ -99,7 +110,7 @@ rs_mysql_advance_cursor(rs_binding *with, const rs_rows *claimed, int64_t durati
 	 * add up these searches, because with many priorities the cursor would never expire.
 	 */
 	if (cursor->position[0].integer != priority && is_slow(cursor, duration))
-		cursor->saved = MAX(cursor->saved, duration);
+		cursor->saved = MAX(cursor->saved, counted_part(cursor, duration));
 	return true;
 }
 
@@ -140,10 +151,10 @@ rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration
 		cursor->is_set = false;
 		return true;
 	}
-	cursor->lost = MIN(lost, TOLERATED_LOSS) + duration;
+	cursor->lost = MIN(lost, TOLERATED_LOSS) + counted_part(cursor, duration);
 	if (lost < TOLERATED_LOSS)
 		return true;
-	/* A single long search may have waited for a lock on the table. */
+	/* Do not trust a single long search. */
 	cursor->saved = MIN(duration, lost);
 	cursor->renewed_at = rs_monotonic();
 	return claimed->count == 0 || set_cursor(with, claimed);
