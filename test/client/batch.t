@@ -232,13 +232,12 @@ sub stopped
 
 sub session_lost
 {
-	my ($kill) = @_;
 	fresh([]);
 	insert(qw(a wait b));
 	my $child = call();
 	until_waiting($child);
 	# Repeat until the sessions are gone, because KILL returns before a session has released its locks.
-	eventually { !$kill->() };
+	eventually { !$engine->{server}->kill_sessions };
 	print { $child->{in} } "go on\ngo on\n";
 	my ($code, @said) = ended($child);
 	is($code, 0, "$form: a connection that is lost in the handler") or diag(join "\n", @said);
@@ -585,15 +584,6 @@ sub slow_failure
 
 # ----------------------------------------------------------------------- all
 
-# End the other sessions and return their number.
-my %KILL = (
-	mariadb => sub {
-		my @ids =
-		  $engine->sql("SELECT id FROM information_schema.processlist WHERE id <> CONNECTION_ID() AND db = 'app'");
-		eval { $engine->sql("KILL $_") } for @ids;
-		return scalar @ids;
-	});
-
 for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 {
 	require "engines/$name.pm";
@@ -625,7 +615,7 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 			order();
 			killed();
 			stopped();
-			session_lost($KILL{$name}) if $KILL{$name};
+			session_lost() if $engine->{server};
 			busy() if $name eq 'sqlite';
 			programs($log);
 			statements($name);

@@ -265,9 +265,7 @@ sub end_sessions
 	}
 	elsif ($name eq 'mysql')
 	{
-		my $ids = ask("SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()");
-		# A session may have ended meanwhile.
-		eval { ask("KILL $_") } for split /,/, $ids;
+		$mysql->kill_sessions;
 	}
 	return;
 }
@@ -382,8 +380,7 @@ sub outage
 	my $worker = work(['own'], 1, qw(--timeout 1h));
 	my $request = receive();
 	ask('ALTER USER sender ACCOUNT LOCK');
-	# The list can include a closed session, which may have ended meanwhile.
-	eval { ask("KILL $_") } for split /,/, ask("SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'sender'");
+	$mysql->kill_sessions("USER = 'sender'");
 	$mysql->wait_for('SELECT COUNT(*) FROM jobs WHERE locked_until < UTC_TIMESTAMP()', 1);
 	ask('ALTER USER sender ACCOUNT UNLOCK');
 	is_not_repeated($worker, $request, 'a running request is not sent again after an outage');

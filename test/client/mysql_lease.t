@@ -90,9 +90,7 @@ eventually
 ($code, $out, $err) = finish($worker);
 kill 'CONT', $server->{pid};
 is($code, 1, 'a worker exits although the server hangs');
-# KILL fails if the server has noticed in the meantime that the worker is gone.
-eval { sql("KILL QUERY $_") }
-  for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
+$server->kill_sessions("STATE = 'User sleep'");
 is(sql('SELECT COUNT(*) FROM jobs'), 1, '.. and its row is left');
 
 # The query for a handler's outcome gets an error instead of a row.  The sanitizer fails the worker if statements leak.

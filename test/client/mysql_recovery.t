@@ -172,10 +172,7 @@ for my $form (sort keys %FORM)
 	{
 		$worker = start_program($form, @$options);
 		# Wait only for these connections, because the worker opens a new one to report a long task.
-		my $killed =
-		  sql("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
-		# KILL may fail, because the list can include a connection that was already closing.
-		eval { sql("KILL CONNECTION $_") } for split /,/, $killed;
+		my $killed = join ',', $server->kill_sessions;
 		wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID IN ($killed)", 0);
 		touch('go');
 		ok(wait_for('SELECT COUNT(*) FROM jobs', 0),

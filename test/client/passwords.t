@@ -189,11 +189,7 @@ subtest mysql => sub {
 		url => sub { $server->url(@_) },
 		change => q{ALTER USER rotating IDENTIFIED BY '%s'},
 		refusal => 'Access denied',
-		disconnect => sub {
-			# A session may end before it is killed.
-			eval { ask("KILL $_") }
-			  for split /\n/, ask(q{SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'rotating'});
-		}
+		disconnect => sub { $server->kill_sessions("USER = 'rotating'") }
 	};
 	ask("CREATE USER $_ IDENTIFIED BY 'secret0'; GRANT ALL ON app.* TO $_") for qw(rotating successor);
 	must('install', $server->url);

@@ -335,6 +335,20 @@ sub wait_for
 	return 1;
 }
 
+# Kill the other sessions whose row in PROCESSLIST meets a condition, by default those of the database app.  Return their
+# ids.  A session can still hold its locks afterwards.
+sub kill_sessions
+{
+	my ($self, $condition) = @_;
+	$condition //= "DB = 'app'";
+	my @ids = split /\n/,
+	  $self->sql("SELECT ID FROM information_schema.PROCESSLIST WHERE ID <> CONNECTION_ID() AND $condition");
+
+	# KILL fails if the session has ended meanwhile.
+	eval { $self->sql("KILL $_") } for @ids;
+	return @ids;
+}
+
 # Wait until the server has ended the sessions of killed processes.  Until then they hold their locks.
 sub wait_until_alone
 {
