@@ -8,10 +8,10 @@ use Exporter 'import';
 use File::Basename qw(dirname);
 use File::Temp qw(tempdir);
 use IO::Handle;
-use List::Util qw(min);
 use POSIX qw(WNOHANG);
-use Time::HiRes qw(sleep time);
+use Time::HiRes qw(time);
 
+use Poll;
 use Sqlite;
 
 our @EXPORT =
@@ -132,14 +132,8 @@ sub deadline { return time() + ($ENV{PG_TEST_TIMEOUT_DEFAULT} // 120); }
 sub eventually(&)
 {
 	my ($condition) = @_;
-	my $until = deadline();
 
-	# The pauses grow, because a condition often starts a program.
-	for (my $pause = 0.02; !$condition->(); $pause = min(0.1, 1.25 * $pause))
-	{
-		confess 'the wait has timed out' if time() > $until;
-		sleep $pause;
-	}
+	poll($condition, deadline()) or confess 'the wait has timed out';
 	return 1;
 }
 

@@ -16,9 +16,9 @@ use File::Temp qw(tempdir);
 use IO::Select;
 use IO::Socket::INET;
 use IO::Socket::UNIX;
-use List::Util qw(min);
 use Time::HiRes qw(sleep time);
 
+use Poll;
 use Session;
 
 my %own;    # pids of servers, by the process that started them
@@ -324,14 +324,11 @@ sub reset
 sub wait_for
 {
 	my ($self, $text, $wanted) = @_;
-	my $until = time() + 60;
+	my $found;
 
-	for (my $pause = 0.02; (my $found = $self->sql($text)) ne $wanted; $pause = min(0.1, 1.25 * $pause))
-	{
-		die "waited for \"$wanted\" but found \"$found\": $text\n" if time() > $until;
-		# InnoDB refreshes its list of transactions only after 0.1 s without a reader.
-		sleep($text =~ /innodb_trx/i ? 0.11 : $pause);
-	}
+	# InnoDB refreshes its list of transactions only after 0.1 s without a reader.
+	poll(sub { ($found = $self->sql($text)) eq $wanted }, time() + 60, $text =~ /innodb_trx/i ? 0.11 : 0)
+	  or die "waited for \"$wanted\" but found \"$found\": $text\n";
 	return 1;
 }
 

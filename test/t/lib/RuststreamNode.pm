@@ -9,10 +9,13 @@ use parent 'PostgreSQL::Test::Cluster';
 
 use Carp qw(croak);
 use DBI;
-use List::Util qw(min);
+use File::Basename qw(dirname);
 use PostgreSQL::Test::Utils ();
 use Test::More ();
-use Time::HiRes qw(sleep time);
+use Time::HiRes qw(time);
+
+use lib dirname(__FILE__) . '/../../conformance';
+use Poll;
 
 # Return a new session of a role, by default the superuser.  Die if the connection fails.
 sub open_session
@@ -107,12 +110,12 @@ sub poll_query_until
 	my $result;
 
 	$expected //= 't';
-	for (my $pause = 0.01; time < $deadline; $pause = min(0.1, 1.5 * $pause))
-	{
+	my $has_come = sub {
 		$result = eval { rows_of($$session //= $self->open_session($database), $query) } // do { undef $$session; $@ };
-		return 1 if $result eq $expected;
-		sleep $pause;
-	}
+		return $result eq $expected;
+	};
+
+	return 1 if poll($has_come, $deadline);
 	Test::More::diag("timed out waiting for \"$expected\" from:\n$query\nThe last result was:\n$result");
 	return 0;
 }
