@@ -25,6 +25,24 @@ start_python_bench() {
 	sync -f .
 }
 
+# Return true if Go 1.21 or later is on the PATH, which River needs.
+has_go() { [[ $(go env GOTOOLCHAIN 2>/dev/null) ]]; }
+
+# Build the workers in Go.  Create River's tables and the function publish_to_river in the database extension.
+install_river() {
+	local directory=$WORK/source/test/bench/languages
+	cp "$TOP/examples/workers/go/worker.go" "$directory"
+	go build -C "$directory" -modcacherw -trimpath -o bench .
+	PGDATABASE=extension "$directory/bench" migrate
+	sql -d extension <<'SQL'
+CREATE FUNCTION publish_to_river(first integer, last integer) RETURNS void LANGUAGE sql AS $$
+	INSERT INTO river_job (kind, max_attempts, args)
+	SELECT 'task', 25, jsonb_build_object('number', i) FROM generate_series(first, last) AS i;
+	SELECT pg_notify('public.river_insert', '{"queue": "default"}');
+$$;
+SQL
+}
+
 # start_bench_instance NAME STAGE
 start_bench_instance() {
 	start_server "$1" "$2" <<'CONF'

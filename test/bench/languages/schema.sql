@@ -15,8 +15,7 @@ BEGIN
 			INSERT INTO ruststream_tasks.task (group_name, payload)
 			SELECT 'default', jsonb_build_object('task', 'task', 'kwargs', jsonb_build_object('number', i)) FROM generate_series(first, last) AS i;
 		WHEN 'river_job' THEN
-			INSERT INTO river_job (kind, max_attempts, args) SELECT 'task', 25, jsonb_build_object('number', i) FROM generate_series(first, last) AS i;
-			PERFORM pg_notify('public.river_insert', '{"queue": "default"}');
+			PERFORM publish_to_river(first, last);
 		WHEN 'procrastinate_jobs' THEN
 			INSERT INTO procrastinate_jobs (queue_name, task_name, args)
 			SELECT 'default', 'task', jsonb_build_object('number', i) FROM generate_series(first, last) AS i;
