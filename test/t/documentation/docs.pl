@@ -12,6 +12,7 @@ use warnings;
 
 use File::Basename qw(basename dirname);
 use FindBin;
+use JSON::PP qw(decode_json);
 use lib "$FindBin::RealBin/../lib";
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
@@ -185,6 +186,29 @@ foreach
 
 	is($status, 0, "a superuser can paste $what into an ordinary role's database") or diag($error);
 }
+
+# Let a task fail once and then succeed, and collect the statements that SPI executes.
+my ($simple_queue, $shown) =
+  (slurp_file(source_dir() . '/src/README.md') =~ /^### The statements\n(.*?)^#/ms)[0] =~ /^```sql\n(.*?)^```$/msg;
+my (undef, undef, $notices) = $queues->psql('pasted', $simple_queue . <<'SQL', on_error_die => 1);
+CREATE FUNCTION fail_once(task job) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM 1 / (task.attempt - 1); END';
+SELECT ruststream.subscribe('job', 'job', 'fail_once', workers => 0, retry_delay => '1 ms');
+INSERT INTO job VALUES (1);
+LOAD 'auto_explain';
+SET auto_explain.log_min_duration = 0;
+SET auto_explain.log_nested_statements = on;
+SET auto_explain.log_format = json;
+SET auto_explain.log_level = notice;
+DO $$ BEGIN WHILE EXISTS (SELECT FROM job WHERE done IS NULL) LOOP CALL ruststream.drain('job'); END LOOP; END $$;
+SQL
+my %is_executed = map { decode_json($_)->{'Query Text'} => 1 } $notices =~ /^(\{\n.*?^\})$/msg;
+my @statements = map { join ' ', split } split /;\n/, $shown =~ s/^--.*\n//mgr;
+
+is_deeply(
+	[ grep { $is_executed{$_} } @statements ],
+	[ @statements[ 0 .. 2 ] ],
+	'src/README.md shows the claim, the ack and the retry that a delivery executes'
+) or diag(join "\n", sort keys %is_executed);
 
 is_deeply(\@with_tabs, [], 'no SQL has a tab, which psql would take as a request to complete a word');
 
