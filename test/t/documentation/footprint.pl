@@ -52,16 +52,23 @@ sub matches
 # --------------------------------------------------------------------- the page
 
 my $page = content("$top/docs/operations/footprint.md");
-my ($registrations) = $page =~ /(.*)^## Private structures/ms;
+my ($on_queue, $on_views) = split /^## The second library$/m, $page;
 my @listed;
 
-while ($registrations =~ /^\| (`.*?) \| (.*?) \|/gm)
+# Each part of the page names the files of its own library.
+for ([ '', $on_queue ], [ 'derive/', $on_views ])
 {
-	my ($names, $files) = ($1, $2);
+	my ($directory, $part) = @$_;
+	my ($registrations) = $part =~ /(.*)^#+ Private structures/ms;
 
-	for my $file ($files =~ /`(\S+\.c)`/g)
+	while ($registrations =~ /^\| (`.*?) \| (.*?) \|/gm)
 	{
-		push @listed, map { "$file: $_" } $names =~ /`(\w+)`/g;
+		my ($names, $files) = ($1, $2);
+
+		for my $file ($files =~ /`(\S+\.c)`/g)
+		{
+			push @listed, map { "$directory$file: $_" } $names =~ /`(\w+)`/g;
+		}
 	}
 }
 
@@ -82,12 +89,17 @@ sub lacking
 
 is(lacking(\@installed, \@listed), '', 'the page lists each hook, callback and signal handler');
 is(lacking(\@listed, \@installed), '', 'and no other one');
-is_deeply(
-	[ sort $page =~ /^\| `(ruststream_\w+)`/gm ],
-	[ sort map { /CREATE\s+EVENT\s+TRIGGER\s+(\w+)/gi } values %sql ],
-	'it lists the event triggers');
-is(join(' ', grep { !-e "$top/src/backend/$_" && !-e "$top/src/$_" } $page =~ m{`([\w./]+(?:\.c|\.sql|/))`}g),
-	'', 'its files exist');
+for ([ 'backend', $on_queue, grep { !m{^derive/} } keys %sql ], [ 'derive', $on_views, grep { m{^derive/} } keys %sql ])
+{
+	my ($directory, $part, @scripts) = @$_;
+
+	is_deeply(
+		[ sort $part =~ /^\| `(ruststream_\w+)`/gm ],
+		[ sort map { /CREATE\s+EVENT\s+TRIGGER\s+(\w+)/gi } @sql{@scripts} ],
+		"$directory: its part lists the event triggers");
+	is(join(' ', grep { !-e "$top/src/$directory/$_" } $part =~ m{`([\w./]+(?:\.c|\.sql|/))`}g),
+		'', "$directory: the files of its part exist");
+}
 is_deeply(
 	[ matches(qr/\b(ProcessUtility_hook) =/, %c) ],
 	['utility.c: ProcessUtility_hook'],
