@@ -85,9 +85,13 @@ is(only_in([ map { /$internal_name/g } @users ], [ $kept =~ /$internal_name/g ])
 
 # ----------------------------------------------------------------- a new option
 
-# Follow the first two steps of CONTRIBUTING.md.
-my ($declaration, $new_column) =
-  slurp_file("$source/CONTRIBUTING.md") =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
+my ($steps) = slurp_file("$source/CONTRIBUTING.md") =~ /^## Adding an option\n(.*?)^## /ms;
+my ($first_page) = $steps =~ m{`(docs/\S+)`};
+is(join(' ', grep { !-f "$source/$_" } $steps =~ m{`((?:src|docs)/\S+)`}g), '', 'the files of the steps exist');
+like(slurp_file("$source/$first_page"), qr/^\| setting \| default \|/m, 'their page has the table of options');
+
+# Follow the first two steps.
+my ($declaration, $new_column) = $steps =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
 $node->safe_psql('postgres', 'CREATE DATABASE trial');
 $node->safe_psql('trial',
 	$install{plain} =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r =~
