@@ -22,6 +22,8 @@ import pg_ruststream
 from pg_ruststream.api import definitions, hooks, tasks
 
 PATIENCE = float(os.environ.get("PG_TEST_TIMEOUT_DEFAULT", 20))
+# PythonTest.pm chooses ruststream for the files that use no views.
+EXTENSION = os.environ.get("RUSTSTREAM_TEST_EXTENSION", "ruststream_derive")
 
 # The state that a client must not leave in the sessions of a pooler.
 SESSION_STATE = """
@@ -91,7 +93,7 @@ def edition(request):
         admin.execute(f"CREATE DATABASE {name} OWNER app")
     if request.param == "extension":
         with psycopg.connect(dbname=name) as admin:
-            admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
+            admin.execute(f"CREATE EXTENSION {EXTENSION} CASCADE")
     pg_ruststream.apply(f"dbname={name} user=app")
     return request.param
 

@@ -65,16 +65,29 @@ sub selection
 	return $main_tests =~ /^tap \Q$FindBin::Script\E$/m ? 'long and not other_edition' : 'not other_edition';
 }
 
-# Run files of test/python on a new server, and report each of their tests.
+# Run files of test/python, and report each of their tests.  Only the files that use views get ruststream_derive, so
+# the others show that tasks and the examples of their guides do not need it.
 sub run_pytest
 {
-	my @files = @_;
+	my $uses_views = qr/test_(?:alembic|embeddings|extension|functions|hostile|pending|worker)\.py\z/;
+
+	run_on_new_server(0, grep { !/$uses_views/ } @_);
+	run_on_new_server(1, grep { /$uses_views/ } @_);
+	return;
+}
+
+sub run_on_new_server
+{
+	my ($has_views, @files) = @_;
+	return unless @files;
+
 	my @integrations = (
 		'sqlalchemy[asyncio]>=2,<3', 'alembic>=1.13,<2', 'asyncpg', 'fastapi',
 		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4', 'watchfiles<2',
 		'requests-hardened>=1.3,<2', 'standardwebhooks>=1,<2');
 	my $python = python_with(long_run() ? (@integrations, django_requirements()) : ());
-	my $node = new_node('python', extension => 0);
+	my $node = $has_views ? new_node('python_views', views => 1) : new_node('python', extension => 0);
+	local $ENV{RUSTSTREAM_TEST_EXTENSION} = $has_views ? 'ruststream_derive' : 'ruststream';
 	local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
 
 	# Another file installs pytest-django, which has fixtures with the names of ours.
