@@ -42,14 +42,15 @@ PG_CPPFLAGS = -I$(top)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
 PG_CFLAGS = -std=gnu11 $(RUSTSTREAM_WARNINGS) $(RUSTSTREAM_CFLAGS)
 RUSTSTREAM_WARNINGS = -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers
 
-REGRESS = $(patsubst sql/%.sql,%,$(call files,sql/*.sql))
-ISOLATION = $(patsubst test/isolation/specs/%.spec,%,$(call files,test/isolation/specs/*.spec))
-# The files of a suite share a database.  So those that keep ruststream_derive run last, and the others without it.
-of_views = $(basename $(notdir $(shell grep -rls 'CREATE EXTENSION IF NOT EXISTS ruststream_derive' $(top)/$(1))))
-views_last = $(strip $(filter-out $(call of_views,$(1)),$(2)) $(filter $(call of_views,$(1)),$(2)))
-override REGRESS := $(call views_last,sql,$(REGRESS))
-override ISOLATION := $(call views_last,test/isolation/specs,$(ISOLATION))
-ISOLATION_OPTS = --inputdir=$(top)/test/isolation --load-extension=ruststream
+# Return the names of the tests whose files match a pattern.
+tests = $(basename $(notdir $(call files,$(1))))
+DERIVE_REGRESS := $(call tests,test/derive/sql/*.sql)
+DERIVE_ISOLATION := $(call tests,test/derive/isolation/specs/*.spec)
+REGRESS = $(call tests,sql/*.sql) $(DERIVE_REGRESS)
+ISOLATION = $(call tests,test/isolation/specs/*.spec) $(DERIVE_ISOLATION)
+# This file has its own goal installcheck, because the tests of the views need another server.
+NO_INSTALLCHECK = yes
+ISOLATION_OPTS = --load-extension=ruststream
 ENCODING = UTF8
 NO_LOCALE = yes
 
@@ -58,9 +59,8 @@ EXTENSION = ruststream
 OBJS = $(filter-out src/derive/%,$(ALL_OBJS)) src/derive/absent.o
 DATA := $(filter-out src/derive/%,$(DATA))
 DATA_built := $(filter-out $(DERIVE_SCRIPT),$(DATA_built))
-needing_views = $(basename $(notdir $(shell grep -rls 'CREATE EXTENSION .*ruststream_derive' $(top)/$(1))))
-override REGRESS := $(filter-out $(call needing_views,sql),$(REGRESS))
-override ISOLATION := $(filter-out $(call needing_views,test/isolation/specs),$(ISOLATION))
+override REGRESS := $(filter-out $(DERIVE_REGRESS),$(REGRESS))
+override ISOLATION := $(filter-out $(DERIVE_ISOLATION),$(ISOLATION))
 endif
 
 # The tests log in as roles that they create, which a server with peer
@@ -68,9 +68,9 @@ endif
 # settings in test/installcheck.conf and TEMP_CONFIG, unless PGHOST or PGPORT
 # chooses a running one.  That server must preload the library.
 ifeq ($(PGHOST)$(PGPORT),)
-temp_config = $(addprefix --temp-config=,$(srcdir)/test/installcheck.conf $(TEMP_CONFIG))
-REGRESS_OPTS = --temp-instance=./tmp_check $(temp_config)
-ISOLATION_OPTS += --temp-instance=./tmp_check_iso $(temp_config)
+temp_config = $(addprefix --temp-config=,$(addprefix $(top)/,test/installcheck.conf $(1)) $(TEMP_CONFIG))
+REGRESS_OPTS = --temp-instance=./tmp_check
+ISOLATION_OPTS += --temp-instance=./tmp_check_iso
 REGRESS_PREP = refuse-root
 endif
 
@@ -94,6 +94,18 @@ endif
 .PHONY: refuse-root
 refuse-root:
 	@[ "$$(id -u)" != 0 ] || { echo 'PostgreSQL does not run as root. Run the tests as another user, or use script/test.' >&2; exit 1; }
+
+# Return the command that runs the tests $(1) of the directory $(2), with the further settings in the file $(3).
+regress = $(if $(1),$(pg_regress_installcheck) $(REGRESS_OPTS) $(test_arguments))
+isolation = $(if $(1),$(pg_isolation_regress_installcheck) $(ISOLATION_OPTS) $(test_arguments))
+test_arguments = --inputdir=$(top)/$(2) $(call temp_config,$(3)) $(1)
+
+.PHONY: installcheck
+installcheck: $(REGRESS_PREP)
+	$(call regress,$(filter-out $(DERIVE_REGRESS),$(REGRESS)),.)
+	$(call isolation,$(filter-out $(DERIVE_ISOLATION),$(ISOLATION)),test/isolation)
+	$(call regress,$(filter $(DERIVE_REGRESS),$(REGRESS)),test/derive,test/derive/installcheck.conf)
+	$(call isolation,$(filter $(DERIVE_ISOLATION),$(ISOLATION)),test/derive/isolation,test/derive/installcheck.conf)
 
 # Run the TAP tests in PROVE_TESTS on the installed extension.  Their paths are relative to the source tree.
 # By default, run those of the main run in test/runs.txt, except those of the Python package, which need PyPI.

@@ -1,48 +1,10 @@
--- The extension as a whole: its objects, their privileges, and the effects of dropping a queue or
--- the extension.
+-- The extension as a whole: the effects of dropping a queue or the extension, and of creating it
+-- again.  test/derive/sql/objects.sql lists the objects of both extensions.
 SET client_min_messages = warning;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE ROLE ext_user;
 CREATE SCHEMA ext_test AUTHORIZATION ext_user;
 RESET client_min_messages;
-
---
--- Objects
---
-CREATE EXTENSION ruststream_derive;
--- All objects are in our two schemas, which contain nothing else.
-SELECT classid::regclass AS kind, count(*) > 0 AS some,
-    count(*) FILTER (WHERE identity !~ '^ruststream([._]|$)') AS elsewhere
-FROM pg_depend, pg_identify_object(classid, objid, 0)
-WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
-    AND refobjid IN (SELECT oid FROM pg_extension WHERE extname ~ '^ruststream')
-GROUP BY 1 ORDER BY classid::regclass::text;
-
--- Relations that every role may use.  test/t/documentation/interface.pl checks the functions.
-SELECT relname AS readable, relkind
-FROM pg_class
-WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind IN ('r', 'v', 'S')
-    AND has_table_privilege('ext_user', oid, 'SELECT, INSERT, UPDATE, DELETE')
-ORDER BY 1;
-SELECT has_schema_privilege('ext_user', 'ruststream', 'USAGE') AS usage,
-    has_schema_privilege('ext_user', 'ruststream', 'CREATE') AS "create";
-
--- SECURITY DEFINER functions set their search path.  Views that hide rows are security barriers.
--- Objects of the interface have comments.
-SELECT proname, proconfig FROM pg_proc WHERE pronamespace::regnamespace::text ~ '^ruststream' AND prosecdef ORDER BY proname;
-SELECT relname FROM pg_class
-WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind = 'v'
-    AND NOT coalesce(reloptions @> '{security_barrier=true}', false);
-SELECT proname FROM pg_proc
-WHERE pronamespace = 'ruststream'::regnamespace
-    AND obj_description(oid, 'pg_proc') IS NULL;
-SELECT relname FROM pg_class
-WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'v')
-    AND obj_description(oid, 'pg_class') IS NULL;
-
--- A dump contains the tables that carry our rows, and the sequence of their ids.
-SELECT unnest(extconfig)::regclass FROM pg_extension WHERE extname ~ '^ruststream' ORDER BY 1;
-DROP EXTENSION ruststream_derive;
 
 --
 -- The search path of the caller does not matter

@@ -1,6 +1,6 @@
 -- Objects that take the name of a checked object, or that a caller puts in front of it, are never used.
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
+CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE ROLE regress_ruststream_app LOGIN;
 CREATE SCHEMA rs_tools;
 GRANT ALL ON SCHEMA rs_tools TO PUBLIC;
@@ -73,19 +73,15 @@ CALL ruststream.drain('moving', 1);
 -- a command that has reached another table is rolled back
 CREATE TABLE rs_here.own (id int PRIMARY KEY);
 CREATE TABLE rs_impostor.own (id int PRIMARY KEY);
-CREATE FUNCTION changed(id int) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION swap_before() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM rs_tools.swap(); END';
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TRIGGER') EXECUTE FUNCTION swap_before();
 SELECT ruststream.attach_queue('rs_here.own', 'id', delete_finished => true);
-SELECT ruststream.on_change('rs_here.own', 'changed', workers => 0);
 DROP EVENT TRIGGER rs_swap;
 CREATE DOMAIN rs_here.body AS text;
 CREATE DOMAIN rs_impostor.body AS text;
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION swap_before();
 SELECT ruststream.create_queue('typed', payload_type => 'rs_here.body', retention => '0');
 DROP EVENT TRIGGER rs_swap;
--- on_change creates its triggers by OID, and fires no event trigger.
-SELECT tgrelid::regclass, tgname FROM pg_trigger WHERE tgrelid IN ('rs_here.own'::regclass, 'rs_impostor.own'::regclass) ORDER BY 2;
 DROP SCHEMA rs_here, rs_impostor CASCADE;
 
 -- a policy gets the owner's search path and settings

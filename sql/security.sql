@@ -321,48 +321,6 @@ UPDATE ruststream_internal.subscription SET quarantined = '{1}' WHERE name = 'co
 SELECT ruststream.alter_subscription('constrained', poll_interval => '2 s');
 SELECT ruststream.detach_queue('constrained');
 
---
--- ALTER DEFAULT PRIVILEGES does not matter
---
-CREATE EXTENSION ruststream_derive;
-CREATE VIEW granted AS
-SELECT o.object, coalesce(r.rolname, 'PUBLIC') AS grantee, g.privilege_type, g.is_grantable
-FROM (
-    SELECT 'schema', nspname::text, nspowner, nspacl FROM pg_namespace
-    UNION ALL
-    SELECT 'relation', oid::regclass::text, relowner, relacl FROM pg_class
-    UNION ALL
-    SELECT 'function', oid::regprocedure::text, proowner, coalesce(proacl, acldefault('f', proowner)) FROM pg_proc
-    UNION ALL
-    SELECT 'type', oid::regtype::text, typowner, coalesce(typacl, acldefault('T', typowner)) FROM pg_type
-) AS o (kind, object, owner, acl), aclexplode(o.acl) AS g LEFT JOIN pg_roles AS r ON r.oid = g.grantee
-WHERE object ~ '^ruststream(_internal)?(\.|$)' AND g.grantee <> o.owner;
-
-CREATE TABLE granted_before AS SELECT * FROM granted;
-SELECT object, grantee, privilege_type FROM granted_before
-WHERE privilege_type NOT IN ('EXECUTE', 'SELECT') AND object !~ '^ruststream\w*\.\w+\[\]$'
-  AND object NOT IN (SELECT oid::regclass::text FROM pg_class)
-   OR grantee <> 'PUBLIC' OR is_grantable
-ORDER BY 1, 2, 3;
-
-BEGIN;
-SET client_min_messages = error;
-DROP EXTENSION ruststream CASCADE;
-ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO sec_owner WITH GRANT OPTION;
-ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC;
-ALTER DEFAULT PRIVILEGES GRANT ALL ON SEQUENCES TO sec_owner;
-ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO sec_owner;
-ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO sec_owner;
-ALTER DEFAULT PRIVILEGES REVOKE ALL ON FUNCTIONS FROM PUBLIC;
-ALTER DEFAULT PRIVILEGES GRANT ALL ON TYPES TO sec_owner;
-ALTER DEFAULT PRIVILEGES REVOKE ALL ON TYPES FROM PUBLIC;
-CREATE EXTENSION ruststream_derive CASCADE;
-RESET client_min_messages;
-SELECT 'more' AS what, * FROM (TABLE granted EXCEPT TABLE granted_before) AS m
-UNION ALL
-SELECT 'less', * FROM (TABLE granted_before EXCEPT TABLE granted) AS l;
-ROLLBACK;
-
 SET client_min_messages = error;
 SELECT ruststream.detach_queue('parts');
 DROP SCHEMA sec_test CASCADE;
@@ -382,4 +340,3 @@ INSERT INTO rs_deputy.jobs (payload) VALUES ('1'), ('2');
 SET LOCAL ROLE regress_rs_deputy;
 SELECT ruststream.settle('deputy', id) FROM ruststream.claim('deputy', 2);
 ROLLBACK;
-DROP EXTENSION ruststream_derive;

@@ -8,7 +8,7 @@
  * had, or else an error.
  *
  * The output and input functions of most types give that, if the writer uses portable settings
- * (rs_use_portable_styles).  text_form.c lists the exceptions, and sql/recorded_values.sql tries
+ * (rs_use_portable_styles).  text_form.c lists the exceptions, and recorded_values.sql tries
  * each built-in type.
  *
  *-------------------------------------------------------------------------

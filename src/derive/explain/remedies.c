@@ -3,7 +3,7 @@
  * remedies.c
  *	  Say how another form of the view, or another key, would make a change cheaper.
  *
- * A remedy must be possible to follow, so there is none by default.  sql/derive_remedies.sql
+ * A remedy must be possible to follow, so there is none by default.  derive_remedies.sql
  * follows each kind.
  *
  *-------------------------------------------------------------------------

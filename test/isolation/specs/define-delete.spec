@@ -4,20 +4,14 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE jobs (id integer PRIMARY KEY, payload text);
-	CREATE TABLE a (id integer PRIMARY KEY);
-	CREATE TABLE b (id integer PRIMARY KEY);
 	CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
-	CREATE FUNCTION handle(integer) RETURNS void LANGUAGE sql AS '';
 	CREATE VIEW remaining AS
 		SELECT (SELECT string_agg(name, ' ' ORDER BY name) FROM ruststream_internal.subscription) AS subscriptions,
-			(SELECT count(*) FROM ruststream_internal.source) AS sources,
 			(SELECT count(*) FROM ruststream.schedule) AS runs;
 	SELECT ruststream.attach_queue('jobs', 'id', payload_column => 'payload', delete_finished => true);
 	-- With this trigger, detach_queue would take a lock on the table that keeps subscribe out.
 	DROP TRIGGER IF EXISTS ruststream_wake ON jobs;
-	SELECT ruststream.on_change('a', 'handle', workers => 0);
 	SELECT FROM ruststream.schedule('yearly', '@yearly', 'tick'), ruststream.pause('yearly');
 }
 
@@ -25,8 +19,8 @@ teardown
 {
 	SELECT FROM ruststream_internal.subscription, ruststream.unsubscribe(name);
 	DROP VIEW remaining;
-	DROP TABLE jobs, a, b;
-	DROP FUNCTION tick, handle;
+	DROP TABLE jobs;
+	DROP FUNCTION tick;
 }
 
 session definer
@@ -34,7 +28,6 @@ setup { SET client_min_messages = error; BEGIN; }
 step subscribe	{ SELECT FROM ruststream.subscribe('new', 'jobs', NULL); }
 step run_now	{ SELECT FROM ruststream.run_now('yearly'); }
 step schedule	{ SELECT FROM ruststream.schedule('new', '@yearly', 'tick'), ruststream.pause('new'); }
-step follow		{ SELECT FROM ruststream.on_change('b', 'handle'); }
 step defined	{ COMMIT; }
 
 session deleter
@@ -42,7 +35,6 @@ setup { SET client_min_messages = error; BEGIN; }
 step snapshot		{ SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT; }
 step detach			{ SELECT FROM ruststream.detach_queue('jobs'); }
 step unschedule		{ SELECT FROM ruststream.unschedule('yearly'); }
-step unsubscribe	{ SELECT FROM ruststream.unsubscribe('handle'); }
 # The plain edition does not find this schedule.
 step delete_new
 {
@@ -55,8 +47,6 @@ permutation subscribe detach defined deleted left
 permutation detach subscribe deleted defined left
 permutation run_now unschedule defined deleted left
 permutation unschedule run_now deleted defined left
-permutation follow unsubscribe defined deleted left
 
 # An older snapshot does not show all rows that must be deleted.
-permutation snapshot follow defined unsubscribe deleted left
 permutation snapshot schedule defined delete_new deleted left

@@ -8,7 +8,7 @@ CREATE SCHEMA rs_trace;
 SET search_path = rs_trace;
 \set ECHO none
 \getenv source PG_ABS_SRCDIR
-\i :source/test/derive/views.sql
+\i :source/views.sql
 \set ECHO all
 
 -- Derive a view whose comment is its key, and return the notes on its sources.  Then make each change, and return the
