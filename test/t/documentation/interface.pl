@@ -109,6 +109,12 @@ like(
 	qr/^00:00:00\n00:00:02\n.*retry_jitter => '00:00:00'.*retry_jitter => '00:00:02'\)/ms,
 	'a new option reaches the functions, the view and the definitions');
 like($refused, qr/retry_jitter is out of range\nHINT:  Use an interval from 0 s to 1 h/, 'its range is checked');
+my $arguments = q{SELECT proname, array_to_string(proargnames, ' ') FROM pg_proc
+	WHERE pronamespace = 'ruststream'::regnamespace AND proname IN ('subscribe', 'schedule', 'alter_subscription')
+	ORDER BY 1};
+is( $node->safe_psql('trial', $arguments),
+	$node->safe_psql($_, $arguments) =~ s/$/ retry_jitter/gmr,
+	"$_: it moves no argument") for sort keys %install;
 
 # ------------------------------------------------------------------- the grants
 
