@@ -136,4 +136,12 @@ explains('patient', qr/replication slot 'replica' .*pg_drop_replication_slot$/, 
 $node->safe_psql($_, 'REVOKE SELECT ON pg_replication_slots FROM PUBLIC') for @editions;
 explains('patient', $nothing, 'status works without the privilege to read the slots');
 
+app('extension', q{SELECT ruststream.subscribe('idle', ruststream.create_queue('idle'), NULL)});
+is( $node->safe_psql(
+		'extension', q{BEGIN; SET LOCAL track_functions = pl;
+		SELECT state, explanation IS NOT NULL FROM ruststream.status WHERE subscription = 'idle';
+		SELECT count(*) FROM pg_stat_xact_user_functions WHERE funcname = 'vacuum_blocker'; COMMIT}),
+	"external|t\n0",
+	'extension: status looks for no blocker unless a subscription is behind');
+
 done_testing();
