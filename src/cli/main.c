@@ -387,7 +387,7 @@ static const command commands[] = {
 	 "why sqlite:app.db email 42", no_options, .run = run_why, .connects = true},
 	{"explain", "[VIEW]", 0, 1, "estimate the cost of deriving a view, or each materialized view",
 	 "explain postgres://shop@/shop", no_options, .run = refuse_explain},
-	{"serve", "", 0, 0, "serve a web page and metrics about views and subscriptions",
+	{"serve", "", 0, 0, "serve a web page and metrics about queues and views",
 	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve,
 	 .connects = true},
 };

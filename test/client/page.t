@@ -429,6 +429,8 @@ if (has_extension())
 		'.candidate',
 		qr/^app.sites\s+not derived yet/,
 		'the overview lists the materialized views that are not derived');
+	is($browser->value(q{[...document.querySelectorAll('.group')].map(one => one.dataset.key).join()}),
+		'others,views', '.. after the queues');
 	unlike($browser->value(q{document.querySelector('[data-key=views]').outerHTML}),
 		$queue_words, '.. and has no word of queues for views');
 	is( $browser->value(

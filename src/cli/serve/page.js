@@ -494,13 +494,13 @@ function overviewPage() {
 		h('header', {}, h('h1', {}, headline(views, others)),
 			(all > 8 || filter !== '') && h('input', {type: 'search', value: filter, placeholder: 'Find by name', 'aria-label': 'Find by name'})),
 		notices,
-		viewRows.length > 0 && h('div', {class: 'group', 'data-key': 'views'},
-			h('h2', {}, 'Views', h('span', {class: 'facts'}, 'busiest first')), h('div', {class: 'rows'}, viewRows)),
 		otherRows.length > 0 && h('div', {class: 'group', 'data-key': 'others'},
 			h('h2', {}, 'Queues and schedules'), h('div', {class: 'rows'}, otherRows),
 			hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')})),
 		others.some(hasTasks) && searchPart(),
 		workersPart(),
+		viewRows.length > 0 && h('div', {class: 'group', 'data-key': 'views'},
+			h('h2', {}, 'Views', h('span', {class: 'facts'}, 'busiest first')), h('div', {class: 'rows'}, viewRows)),
 		overview.derived?.length > 0 && graphPart());
 }
 
