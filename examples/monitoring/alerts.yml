@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.subscription }} cannot deliver"
-          description: "The columns state and explanation of ruststream.status say why."
+          description: "The columns state, explanation and last_error of ruststream.status say why."
 
       - alert: SubscriptionIsBehind
         expr: ruststream_behind == 1
@@ -17,7 +17,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Due tasks of {{ $labels.subscription }} wait longer than max_wait"
-          description: "Ask ruststream.why what the oldest task waits for."
+          description: "The explanation in ruststream.status says what to do."
 
       - alert: SubscriptionIsDegraded
         expr: ruststream_degraded == 1

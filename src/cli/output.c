@@ -254,15 +254,6 @@ print_count(int64_t count)
 		printf("%9lld", (long long) count);
 }
 
-/* Return true if the explanation already has the whole last error. */
-static bool
-quotes_last_error(const ruststream_status *row)
-{
-	const char *quote = row->explanation == NULL ? NULL : strstr(row->explanation, "last error: ");
-
-	return quote != NULL && strstr(quote, row->last_error) != NULL;
-}
-
 static void
 print_row(const ruststream_status *row, bool is_first)
 {
@@ -284,13 +275,11 @@ print_row(const ruststream_status *row, bool is_first)
 	if (row->capped)
 		printf("  (counted up to 10,000)");
 	putchar('\n');
-	if (row->explanation != NULL)
+	/* A worker records some problems as failures too, such as the reason why it cannot prune. */
+	if (row->explanation != NULL &&
+		(row->last_error == NULL || strstr(row->last_error, row->explanation) == NULL))
 		printf("    %s\n", printable(row->explanation, shown, sizeof(shown)));
-	if (row->last_error == NULL)
-		return;
-	if (quotes_last_error(row))
-		printf("    last error at %s\n", failed_at);
-	else
+	if (row->last_error != NULL)
 		printf("    last error, %s: %s\n", failed_at,
 			   printable(row->last_error, shown, sizeof(shown)));
 }

@@ -109,6 +109,7 @@ shows(
 	'.row[href="#report"]',
 	qr{next run.*Europe/Berlin\)\s+0 3 1 1 \*.*last run (just now|\N+ ago)\s+failed}s,
 	'.. and has the times and the last run of a schedule');
+shows('.row[href="#report"]', qr/\A(?:(?!by zero).)*last error: division by zero\s*\z/s, '.. and its error, once');
 shows('[data-key^=Workers] li:has(.ill)', qr/5 failed in 5 min.*process $pid\b/s, 'a worker with failures is marked');
 shows(
 	'[data-key^=Workers] li:has([href="#default"]):not(:has(.ill))',

@@ -106,7 +106,6 @@ on_each_engine
 	$add->('poison', 4);
 	$start_run->($_) for qw(nightly hung);
 	my $worker = start({}, 'work', $url);
-	# Parallel requests can fail in any order, and the status shows the last error.
 	answer(429);
 	eventually { $sql->(q{SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 'hook'}) };
 	answer(503) for 1, 2;
@@ -119,9 +118,10 @@ on_each_engine
 
 	# Let a minute pass.
 	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
-	like($status->('hook'), qr/^failing: .*resume.*503/, 'all answers are 503 or 429');
-	like($status->('nightly'), qr/^failing: .*no sales/, 'a rare run has died');
-	unlike(must('status', $url, 'nightly'), qr/no sales.*no sales/s, 'the text has the error only once');
+	like($status->('hook'), qr/^failing: .*resume/, 'all answers are 503 or 429');
+	like($status->('nightly'), qr/^failing: /, 'a rare run has died');
+	is(scalar(() = must('status', $url, 'nightly', @$_) =~ /no sales/g), 1, "status @$_ has the error once")
+	  for [], ['--json'];
 	is($status->('poison'), 'running', 'one task that always fails is no outage');
 	$sql->(q{UPDATE ruststream_failure SET at = '2001-01-01 00:00:00' WHERE subscription = 'poison'});
 	like($status->('poison'), qr/^degraded: task 4 is unfinished.*cancel/, '.. but a warning after max_wait');

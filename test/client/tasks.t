@@ -221,6 +221,7 @@ sub cascades
 	like((stop($worker))[2], $reason, '.. and logs it');
 	is($left->(), '1 1', '.. and keeps both rows');
 	like(must('status', $url, '--json'), qr/"explanation":"$reason/, 'status explains it');
+	is(scalar(() = must('status', $url) =~ /$reason/g), 1, '.. only once');
 	ask('DELETE FROM ruststream_state');
 	$worker = start({}, 'work', $url);
 	eventually { ask('SELECT COUNT(*) FROM ruststream_state') == 1 };

@@ -265,6 +265,11 @@ def test_a_redriven_task_that_hangs_stalls_its_schedule(db, work):
         " FROM ruststream.status WHERE subscription = 'x'",
         pause=0.2,
     )
+    [advice] = db.column(
+        "SELECT substring(explanation FROM 'SELECT .* IS NULL')"
+        " FROM ruststream.status WHERE subscription = 'x'"
+    )
+    assert dead in db.column(advice)
     calls = len(times)
     pg_ruststream.cancel(db.connection, dead)
     db.until(lambda: len(times) > calls)

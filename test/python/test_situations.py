@@ -89,7 +89,7 @@ class Scene(Database):
 
     def until_state(self, name, *states):
         self.until(lambda: self.status(name) in states, pause=1)
-        return self.status(name, "explanation")
+        return self.status(name, "concat_ws('; ', explanation, last_error)")
 
 
 def stage_sql(edition, stack, receiver):

@@ -446,11 +446,11 @@ function subject(row) {
 /* Show a subscription in the overview.  The explanation of a problem is long, so it gets a line of its own. */
 function subscriptionRow(row) {
 	const hasProblem = ['ill', 'late'].includes(health(row));
-	// The explanation of failing keys does not quote their error.
-	const problem = hasKeys(row) && row.state === 'failing' && row.last_error ? `last error: ${row.last_error}` : row.explanation;
+	const error = ['failing', 'stalled', 'degraded'].includes(row.state) && row.last_error && `last error: ${row.last_error}`;
 	return h('a', {class: 'row ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time || hasProblem ? subject(row) : row.explanation ?? subject(row))),
-		chart(row), row.schedule ? scheduleMetrics(row) : metrics(row), hasProblem && h('p', {class: 'problem'}, problem), progressPart(row));
+		chart(row), row.schedule ? scheduleMetrics(row) : metrics(row),
+		hasProblem && [row.explanation, error].filter(Boolean).map(text => h('p', {class: 'problem'}, text)), progressPart(row));
 }
 
 /* Warn of a queue's groups that have due tasks but no subscription.  No row of the overview counts these tasks. */

@@ -142,6 +142,13 @@ extern char *rs_copy_bytes(rs_arena *arena, const char *bytes, size_t length); /
 extern char *rs_print(rs_arena *arena, const char *format, ...)
 	__attribute__((format(printf, 2, 3)));
 /*
+ * shell.c: quote a word for the shell if necessary, and write "ruststream VERB URL NAME [SECOND]"
+ * with such words.  Groups and ids are untrusted.  Both return "" if memory is exhausted.
+ */
+extern const char *rs_shell_quote(rs_arena *arena, const char *text);
+extern const char *rs_shell_command(rs_arena *arena, const char *verb, const char *url,
+									const char *name, const char *second);
+/*
  * Return an array with room for one more item: the same array, or a larger copy.  It has count
  * items of size bytes; *room is 0 at first.  Return NULL if memory is exhausted.
  */

@@ -208,8 +208,8 @@ find_bad_task(rs_binding *with, const ruststream_status *status, const char *dea
 
 /* Explain a state of rs_health_state. */
 static const char *
-explain_state(rs_arena *arena, const ruststream_status *status, const named_tasks *tasks,
-			  const char *problem)
+explain_state(rs_arena *arena, const char *queue, const ruststream_status *status,
+			  const named_tasks *tasks, const char *problem)
 {
 	if (strcmp(status->state, "behind") == 0)
 		return rs_print(
@@ -225,15 +225,14 @@ explain_state(rs_arena *arena, const ruststream_status *status, const named_task
 			" or --workers to allow that, or with --timeout to limit it)",
 			tasks->longest_running);
 	if (strcmp(status->state, "stalled") == 0)
-		problem = rs_print(arena,
-						   "no task has completed within max_wait, although %s is due"
-						   " (ruststream why has the cause)",
-						   task_label(arena, tasks->overdue));
+		return rs_print(arena,
+						"no task has completed within max_wait, although %s is due"
+						" (for the cause, run %s)",
+						task_label(arena, tasks->overdue),
+						rs_shell_command(arena, "why", "URL", queue, tasks->overdue));
 	if (strcmp(status->state, "failing") == 0)
-		problem = "tasks keep failing (fix the cause, then resume)";
-	if (status->last_error == NULL)
-		return problem;
-	return rs_print(arena, "%s; the subscription's last error: %s", problem, status->last_error);
+		return "tasks keep failing (fix the cause, then resume)";
+	return problem;
 }
 
 /* Apply the core's rule if workers run. */
@@ -260,7 +259,8 @@ check_health(rs_binding *with, ruststream_status *status, named_tasks *tasks)
 	if (state == NULL)
 		return true;
 	status->state = state;
-	status->explanation = explain_state(&with->plan->arena, status, tasks, problem);
+	status->explanation =
+		explain_state(&with->plan->arena, with->plan->queue.table, status, tasks, problem);
 	return true;
 }
 
@@ -416,7 +416,7 @@ static bool
 store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 {
 	static const char query[] =
-		"SELECT workers, last_error FROM ruststream_status"
+		"SELECT workers FROM ruststream_status"
 		" WHERE subscription = ? AND state <> 'paused' AND subscription NOT IN"
 		" (SELECT subscription FROM ruststream_state"
 		" WHERE state <> 'broken' AND checked_at BETWEEN ? AND ?)";
@@ -435,7 +435,6 @@ store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 	if (due.count == 0)
 		return true;
 	status.workers = due.row[0][0].integer;
-	status.last_error = due.row[0][1].text;
 	if (!rs_load_subscription(session, plan, name))
 		return false;
 	if (!inspect(session, plan, &status))

@@ -40,6 +40,7 @@ sub status
 	return sql("SELECT state, explanation FROM ruststream.status WHERE subscription = '$_[0]'", role => $_[1]);
 }
 sub shows { return like(status($_[0]), $_[1], "$edition: $_[2]") }
+sub follow_advice { return sql(status($_[0]) =~ /(SELECT .*?\)),/) }
 sub add { return sql("INSERT INTO $_[0] (payload) SELECT '{}' FROM generate_series(1, $_[1])") }
 
 sub make
@@ -74,21 +75,20 @@ sub test_failing
 	settle('mixed', q{dead_letter(E'hopeless\nTraceback')}, 1);
 	pass_minutes(2);
 	sql('SELECT ruststream.reset_stats()');
-	shows('mixed', qr/^failing\|.*last error: hopeless\).*resume/, 'three are, also after reset_stats');
+	shows('mixed', qr/^failing\|.*resume/, 'three are, also after reset_stats');
+	is(scalar(() = sql("SELECT * FROM ruststream.status WHERE subscription = 'mixed'") =~ /hopeless/g),
+		1, "$edition: status has the error once");
 	shows('mixed', qr/; 1 task is dead/, 'an outage does not hide the dead tasks');
-	unlike(status('mixed', 'monitor'), qr/hopeless/, "$edition: a monitor sees no error");
+	unlike(sql('TABLE ruststream.status', role => 'monitor'), qr/hopeless/, "$edition: a monitor sees no error");
 
 	add('mixed', 1);
 	sql("SELECT ruststream.ack_many('mixed', array_agg(id), array_agg(lease)) FROM ruststream.claim('mixed')");
-	shows(
-		'mixed',
-		qr/^degraded\|task 8 is dead.*hopeless.*redrive/,
-		'after the ack of a set, only the dead task remains');
+	shows('mixed', qr/^degraded\|task 8 is dead.*redrive/, 'after the ack of a set, only the dead task remains');
 	like(status('mixed', 'monitor'), qr/^degraded\|a task is dead:/, "$edition: a monitor does not see its id");
 	is(sql("CALL ruststream.wait_for('mixed')"), '', "$edition: wait_for ignores it");
 	add('mixed', 1);
 	settle('mixed', "failed('unrelated')", 1);
-	shows('mixed', qr/^degraded\|task 8 is dead:/, 'it does not get the error of another task');
+	shows('mixed', qr/^degraded\|task 8 is dead:/, 'the failure of another task does not hide it');
 	sql("SELECT ruststream.redrive('mixed')");
 	shows('mixed', qr/^external/, 'redrive ends that state');
 	return;
@@ -137,6 +137,11 @@ sub test_stalled
 	}
 	settle('slow', 'ack()', 1);
 	shows('slow', qr/^behind\|task 3 has waited/, 'a completion is progress');
+	like(follow_advice('slow'), qr/^Task 3 is due/, "$edition: status has the whole call of why");
+	like(
+		status('slow', 'monitor'),
+		qr/ SELECT \* FROM ruststream.why\('slow'\),/,
+		"$edition: a monitor's call has no id");
 	sql("SELECT ruststream.alter_subscription('slow', rate_limit => 1)");
 	shows('slow', qr/^behind\|rate_limit of 1 .*raise max_wait/, 'a rate limit is no excuse');
 	sql("SELECT ruststream.alter_subscription('slow', max_wait => '3 h')");
@@ -173,6 +178,13 @@ sub test_backfill
 	shows('backfill', qr/^behind/, 'the wait of a rate limit is no stall');
 	pass_minutes(7);
 	shows('backfill', qr/^stalled/, 'a further max_wait without a completion is one');
+
+	make('unclaimed', 'lease');
+	add('unclaimed', 1);
+	pass_minutes(6);
+	sql(q{SELECT ruststream.heartbeat('host', 1, now(), '{"unclaimed": {"slots": 1, "free_slots": 1, "tasks": []}}')});
+	shows('unclaimed', qr/^stalled.*: run SELECT/, 'if no task is running, status advises why');
+	like(follow_advice('unclaimed'), qr/^Task 1 is due/, "$edition: .. with the whole call");
 	return;
 }
 
@@ -284,9 +296,9 @@ sub test_dead_run
 	# A worker scores the run after its commit, and then counts it.  The clock must not jump before that.
 	serve_until('nightly', "SELECT failed > 0 FROM ruststream.stat_subscription WHERE subscription = 'nightly'");
 	pass_minutes(2);
-	shows('nightly', qr/^failing\|.*bad deployment/, 'one dead run is an outage');
+	shows('nightly', qr/^failing\|/, 'one dead run is an outage');
 	sql("SELECT ruststream.resume('nightly')");
-	shows('nightly', qr/^degraded\|.*bad deployment.*run_now/, 'after resume, it is a warning');
+	shows('nightly', qr/^degraded\|.*run_now/, 'after resume, it is a warning');
 	sql(q{CREATE OR REPLACE FUNCTION nightly() RETURNS void LANGUAGE sql AS ''; SELECT ruststream.run_now('nightly')});
 	serve_until('nightly', sprintf $result, 'succeeded');
 	shows('nightly', qr/^(running|external)/, 'a later success ends it');

@@ -300,27 +300,6 @@ sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 	json_decref(headers);
 }
 
-const char *
-sqlite_mysql_shell_quote(sqlite_mysql *me, const char *text)
-{
-	static const char safe[] =
-		"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.:/@";
-	char *quoted = rs_alloc(&me->arena, 4 * strlen(text) + 1);
-	char *end = quoted;
-
-	if (quoted == NULL)
-		return "";
-	if (text[0] != '\0' && text[strspn(text, safe)] == '\0')
-		return text;
-	for (; *text != '\0'; text++)
-	{
-		if (*text == '\'')
-			end = stpcpy(end, "'\\'");
-		*end++ = *text;
-	}
-	return rs_print(&me->arena, "'%s'", quoted);
-}
-
 static const char *
 url_without_password(sqlite_mysql *me)
 {
@@ -340,12 +319,5 @@ url_without_password(sqlite_mysql *me)
 const char *
 sqlite_mysql_command(sqlite_mysql *me, const char *verb, const char *name, const char *second)
 {
-	bool has_dash = name[0] == '-' || (second != NULL && second[0] == '-');
-	const char *line = rs_print(&me->arena, "ruststream %s %s %s%s", verb,
-								sqlite_mysql_shell_quote(me, url_without_password(me)),
-								has_dash ? "-- " : "", sqlite_mysql_shell_quote(me, name));
-
-	if (line == NULL || second == NULL)
-		return line;
-	return rs_print(&me->arena, "%s %s", line, sqlite_mysql_shell_quote(me, second));
+	return rs_shell_command(&me->arena, verb, url_without_password(me), name, second);
 }

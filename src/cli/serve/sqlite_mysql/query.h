@@ -74,9 +74,6 @@ extern json_t *sqlite_mysql_failures(sqlite_mysql *me, const char *name, const c
  */
 extern void sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure);
 
-/* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
-extern const char *sqlite_mysql_shell_quote(sqlite_mysql *me, const char *text);
-
 /* Return a shell command "ruststream VERB URL NAME [SECOND]", with safely quoted arguments. */
 extern const char *sqlite_mysql_command(sqlite_mysql *me, const char *verb, const char *name,
 										const char *second);

@@ -304,7 +304,7 @@ subscribe(inquiry *why, const char *group)
 	for (int i = 2; first_row(sqlite_mysql_query(why->me, "", is_used, name, NULL)) != NULL; i++)
 		name = PRINT("%s_%d", stem, i);
 	if (group != NULL && name != stem)
-		verb = PRINT("%s --group %s", verb, sqlite_mysql_shell_quote(why->me, group));
+		verb = PRINT("%s --group %s", verb, rs_shell_quote(&why->me->arena, group));
 	if (name == NULL || verb == NULL)
 		return NULL;
 	return sqlite_mysql_command(why->me, verb, name, why->queue);
