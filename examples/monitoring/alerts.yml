@@ -55,8 +55,16 @@ groups:
           summary: "{{ $labels.subscription }} has due tasks, but delivers none"
           description: "Check that its workers are running, and that it is not paused."
 
+      - alert: QueueHasNoSubscription
+        expr: sum without (state) (ruststream_unsubscribed_tasks) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has {{ $value }} tasks, but no subscription"
+          description: "Subscribe to the queue, or cancel its tasks."
+
       - alert: GroupHasNoSubscription
-        expr: ruststream_unsubscribed_group == 1
+        expr: ruststream_unsubscribed_group == 1 unless ignoring (group, state) ruststream_unsubscribed_tasks
         for: 5m
         labels: {severity: warning}
         annotations:

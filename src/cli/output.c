@@ -263,16 +263,17 @@ print_row(const ruststream_status *row, bool is_first)
 	char shown[MOST_SHOWN];
 
 	if (is_first)
-		printf("%-20s %-20s %-10s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
+		printf("%-20s %-20s %-15s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
 			   "waiting", "running", "dead", "delivered", "failed");
-	printf("%-20s %-20s %-10s ", printable(row->subscription, name, sizeof(name)),
+	printf("%-20s %-20s %-15s ",
+		   row->subscription == NULL ? "-" : printable(row->subscription, name, sizeof(name)),
 		   printable(row->queue, queue, sizeof(queue)), row->state);
 	print_count(row->ready);
 	print_count(row->waiting);
 	print_count(row->running);
 	print_count(row->dead);
 	printf("%10lld%9lld", (long long) row->delivered, (long long) row->failed);
-	if (row->capped)
+	if (row->capped && row->ready >= 0)
 		printf("  (counted up to 10,000)");
 	putchar('\n');
 	/* A worker records some problems as failures too, such as the reason why it cannot prune. */

@@ -452,9 +452,10 @@ RUSTSTREAM_API ruststream_code ruststream_redrive(ruststream *handle, const char
 /* One subscription.  The strings are valid only during the call.  Counts stop at 10,000 rows. */
 typedef struct ruststream_status
 {
-	const char *subscription;
+	const char *subscription; /* NULL in the state no_subscription */
 	const char *queue;
-	/* running, degraded, behind, stalled, failing, paused, no_workers, unserved or broken */
+	/* running, degraded, behind, stalled, failing, paused, no_workers, unserved, broken or
+	 * no_subscription */
 	const char *state;
 	const char *explanation; /* the cause of the state and its remedy, or NULL */
 	int64_t workers;
@@ -475,7 +476,8 @@ typedef void (*ruststream_status_callback)(void *arg, const ruststream_status *s
 
 /*
  * Report all subscriptions in the order of their names, or only the named one.  A subscription that
- * cannot work has the state "broken".  The callback must not use the handle.
+ * cannot work has the state "broken".  Without a name, then report each queue that has unfinished
+ * tasks and no subscription, in the state "no_subscription".  The callback must not use the handle.
  * RUSTSTREAM_NOT_FOUND: there is no subscription with this name.
  */
 RUSTSTREAM_API ruststream_code ruststream_each_status(ruststream *handle, const char *name,

@@ -189,9 +189,9 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 	char explain[16384];
 	MYSQL_BIND bound[RS_MAX_PARAMETERS];
 	MYSQL_STMT *prepared = mysql_stmt_init(db);
-	/* Counting dead letters reads them in any order up to a limit. */
+	/* Counting dead letters or a whole queue reads the rows in any order up to a limit. */
 	bool any_order = operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_COUNT_DEAD ||
-					 operation == RS_OP_PUBLISH;
+					 operation == RS_OP_DEPTH_OF_QUEUE || operation == RS_OP_PUBLISH;
 
 	statements++;
 	/* EXPLAIN cannot precede MariaDB's SET STATEMENT, which is in a leading comment. */

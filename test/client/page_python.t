@@ -117,6 +117,11 @@ shows(
 	'.. and the other one is not');
 app(q{SELECT ruststream.publish('ruststream_tasks.task', '{}', 'defualt')});
 shows('.notice', qr/^ruststream_tasks\.task .*without a subscription: defualt/, 'a misspelled group gets a warning');
+app(q{SELECT ruststream.publish(ruststream.create_queue('forgotten'), '1')});
+shows(
+	'[data-key$=forgotten]',
+	qr/forgotten has 1 task, but no subscription\. The oldest has been due for \d/,
+	'so does a queue without a subscription');
 inspect('overview');
 
 $browser->go("$place#default");

@@ -91,6 +91,9 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(4, qr/json/, qw(publish jobs text));
 	gives(4, qr/group.*\nhint: \w/, 'publish', '"o\'dd"', 1);
 	gives(3, qr/"none" does not exist/, qw(publish none 1));
+	gives(0, qr/^- +jobs +no_subscription +1 +0 +0 +0 .*\n.* ruststream.why\('jobs'\)$/m, 'status');
+	gives(0, qr/\AThe oldest due task is 1\. .*^cause: +no_subscription/ms, qw(why jobs));
+	gives(0, qr/\ANo task of .* is due.\ncause: +none_due\n\z/, 'why', '"o\'dd"');
 
 	gives(
 		0, qr/\A\z/,
@@ -150,8 +153,11 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 
 server()->sql('postgres', 'CREATE ROLE monitor LOGIN');
 sql(ClientTest::documented('editions/plain-sql.md', qr/A monitoring role needs these:\s+```sql(.*?)```/s));
-is((run('status', $url =~ s/app@/monitor@/r))[0],
-	0, 'the documented grants of the plain SQL edition suffice for status');
+sql(q{SELECT ruststream.publish(ruststream.create_queue('forgotten'), '1')});
+like(
+	must('status', $url =~ s/app@/monitor@/r),
+	qr/^s .*forgotten +no_subscription +1 /ms,
+	'the documented grants of the plain SQL edition suffice for status');
 
 # -------------------------------------------------------------------- explain
 

@@ -121,6 +121,12 @@ app(q{SELECT ruststream.publish('ruststream_tasks.task', '{}', 'defualt')});
 $metrics = (ask('GET', "${place}metrics"))[1];
 is_deeply([ $metrics =~ /^ruststream_unsubscribed_group\{queue="ruststream_tasks.task",(.*)/mg ],
 	['group="defualt"} 1'], '.. and the groups without a subscription');
+app(q{SELECT ruststream.publish(ruststream.create_queue('forgotten'), '1')});
+is_deeply(
+	[ (ask('GET', "${place}metrics"))[1] =~ /^ruststream_unsubscribed_tasks(.*)/mg ],
+	[ '{queue="app.forgotten",state="ready"} 1', '{queue="app.forgotten",state="waiting"} 0' ],
+	'.. and the queues without one');
+app('DROP TABLE forgotten');
 
 # Return the answer for the tasks of a Python function in a state.
 sub of_function

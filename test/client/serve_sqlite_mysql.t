@@ -81,7 +81,9 @@ sub check
 		"$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
 
+	run(@$_) for [ 'create-queue', $url, 'forgotten' ], [ 'publish', $url, 'forgotten', 1 ];
 	$browser->go($place);
+	shows('forgotten has 1 task, but no subscription', "$engine: the page warns of a queue without a subscription");
 	press('a[href="#mailer"]');
 	shows('<b>too long</b>', "$engine: the page shows markup as text");
 	press('[data-action=pause]');

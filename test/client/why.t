@@ -110,11 +110,46 @@ sub is_cured
 
 sub stop { kill 'TERM', $_[0]{pid}; return finish($_[0]); }
 
+# Follow the advice of status for a queue that nobody has subscribed to, and then for a stalled one.
+sub check_first_diagnosis
+{
+	my $oldest = sub { join ': ', @{ decode_json(command('why', 'forgotten', '--json')) }{qw(cause explanation)} };
+	my $follow =
+	  sub { my ($call) = command('status', @_) =~ /run (ruststream why [^)\n]*)/; $call =~ s/URL/'$url'/; `$call` };
+	my $now = $server ? 'UTC_TIMESTAMP()' : q{datetime('now')};
+
+	command('install');
+	command(qw(create-queue forgotten --form lease --groups));
+	is(command('status'), "no subscriptions\n", "$engine: status omits an empty queue");
+	command(qw(publish forgotten 1 --group a --delay 1h));
+	is($oldest->(), 'none_due: No task of forgotten is due.', "$engine: why says that no task is due");
+	command(qw(publish forgotten 1 --group), @$_)
+	  for [qw(b --run-at 2002-01-01T00:00:00)], [qw(bin --run-at 2000-01-01T00:00:00)],
+	  [qw(b --priority 9 --run-at 2001-01-01T00:00:00)];
+	like(command('status'), qr/^- +forgotten +no_subscription +3 +1 +0 +0 /m, "$engine: status shows the queue");
+	my ($row) = @{ decode_json(overview($url))->{unsubscribed} };
+	is("@$row{qw(queue ready waiting)} " . ($row->{oldest} > 86400), 'forgotten 3 1 1', "$engine: so does the console");
+	like($follow->(), qr/^The oldest due task is 3\. No subscription reads group bin/, "$engine: status advises why");
+
+	command(qw(subscribe b forgotten --exec true --dead-letter bin));
+	unlike(command('status'), qr/no_subscription/, "$engine: a subscription ends that state");
+	like($oldest->(), qr/^no_workers: The oldest due task is 4\./, "$engine: why skips dead letters");
+	sql("INSERT INTO ruststream_worker (id, subscription, started_at, seen_at, state)
+		VALUES ('host:1:1', 'b', '2000-01-01 00:00:00', $now, 'running')");
+	like($follow->('b'), qr/^Task \d is due/, "$engine: a stalled subscription has the whole call of why");
+	sql('DELETE FROM ruststream_worker');
+	sql(q{UPDATE forgotten SET locked_until = '2100-01-01 00:00:00' WHERE id = 4});
+	like($oldest->(), qr/The oldest due task is 2\./, "$engine: why prefers a task that waits");
+	command(qw(unsubscribe b));
+	sql('DROP TABLE forgotten');
+	is(command('status'), "no subscriptions\n", "$engine: status omits a dropped table");
+	return;
+}
+
 sub check_tasks
 {
 	my $leased = '--locked-until lease --retry-after due';
 
-	command('install');
 	make('mail', "$leased --retention 1h", '--max-attempts 1');
 	is(remedy('mail', 999, qr/^gone: .* retention of 3600 s/), undef, "$engine: .. which has no remedy");
 	execute(remedy('mail', add('mail'), qr/^no_workers: /));
@@ -213,6 +248,7 @@ sub check_workers
 
 new_database();
 ($engine, $url) = ('SQLite', url());
+check_first_diagnosis();
 check_tasks();
 check_workers();
 for my $mode (qw(wal delete))
@@ -230,6 +266,7 @@ SKIP:
 	skip MysqlServer::missing(), 1 if MysqlServer::missing() || `@{[ program() ]} --version` !~ /mysql/;
 	$server = MysqlServer->new;
 	($engine, $url) = ($server->{kind}, $server->url);
+	check_first_diagnosis();
 	check_tasks();
 	check_workers();
 

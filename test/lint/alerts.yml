@@ -143,6 +143,19 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: '{alertname="GroupHasNoSubscription", severity="warning"}', value: 1}]
 
+  - name: a queue without a subscription warns once, also if its tasks have groups or are not due yet
+    interval: 1m
+    input_series:
+      - {series: 'ruststream_unsubscribed_tasks{queue="job", state="ready"}', values: '500x30'}
+      - {series: 'ruststream_unsubscribed_tasks{queue="job", state="waiting"}', values: '1x30'}
+      - {series: 'ruststream_unsubscribed_group{queue="job", group="mail"}', values: '1x30'}
+      - {series: 'ruststream_unsubscribed_tasks{queue="later", state="ready"}', values: '0x30'}
+      - {series: 'ruststream_unsubscribed_tasks{queue="later", state="waiting"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="QueueHasNoSubscription", severity="warning"}', value: 2}]
+
   - name: a console that does not answer warns
     interval: 1m
     input_series:

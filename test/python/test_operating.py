@@ -23,6 +23,8 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
     for _ in range(4):
         send.enqueue(db.connection)
     db.until(lambda: len(db.dead()) == 4)
+    db.until("last_error IS NOT NULL FROM ruststream.status")
+    assert run("status").count("no route") == 1
     db.execute("SELECT ruststream.pause('default')")
 
     status = run("status")
@@ -35,6 +37,9 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
     assert run("redrive", "2-d9d63e") == "1\n"
     assert run("redrive", "--queue", "other") == "0\n"
     assert run("redrive") == "2\n"
+    assert re.match(r"The oldest due task is [234]\. .*paused", run("why"))
+    db.execute("SELECT ruststream.unsubscribe('default')")
+    assert "task has no subscription; unfinished tasks: 3\n" in run("status")
     with pytest.raises(SystemExit, match="why failed: .*done"):
         run("why", "1", "--table", "done")
     with pytest.raises(SystemExit, match="check --database, or apply"):

@@ -144,10 +144,18 @@ static const statement statements[] = {
 	 /* A task at the earliest possible time must not make the statement fail for all queues. */
 	 ISO_TIME("(CASE WHEN oldest OPERATOR(pg_catalog.<) '6000 years'"
 			  " THEN pg_catalog.now() OPERATOR(pg_catalog.-) oldest END)") " AS due_since"
+	 " FROM (SELECT subscription, queue, state, explanation, workers, workers_wanted, ready, waiting,"
+	 " running, dead, capped, oldest, delivered, failed, last_error, last_error_at"
 	 " FROM ruststream_internal.full_status"
 	 " WHERE $1::pg_catalog.text IS NULL"
 	 " OR subscription OPERATOR(pg_catalog.=) coalesce(" LISTED_NAME ", $1)"
-	 " ORDER BY subscription",
+	 /* The counts of stat_queue would read the other queues again. */
+	 " UNION ALL SELECT NULL, q.queue, 'no_subscription', pg_catalog.format("
+	 "'no subscription reads this queue: subscribe to it, or run SELECT * FROM ruststream.why(%L)',"
+	 " q.queue), 0, 0, t.ready, t.waiting, 0, t.dead, t.capped, t.oldest, 0, 0, NULL, NULL"
+	 " FROM ruststream.stat_queue AS q, ruststream_internal.unsubscribed_tasks(q.queue) AS t"
+	 " WHERE $1 IS NULL AND (t.capped OR GREATEST(t.ready, t.waiting) OPERATOR(pg_catalog.>) 0)) AS s"
+	 " ORDER BY subscription, queue::pg_catalog.text",
 	 NULL, show_subscriptions},
 };
 /* clang-format on */

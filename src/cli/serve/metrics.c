@@ -172,6 +172,13 @@ static const metric function_tasks = {
 	 {"dead", "dead"},
 	 {"failing", "failing"}}};
 
+static const metric unsubscribed_tasks = {
+	"ruststream_unsubscribed_tasks",
+	"gauge",
+	"Tasks in a queue that has no subscription. Counting stops at 10000.",
+	"state",
+	{{"ready", "ready"}, {"waiting", "waiting"}}};
+
 static void
 print_label(FILE *out, const char *name, const char *value)
 {
@@ -202,6 +209,8 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 	fputc('{', out);
 	if (strstr(one->name, "ruststream_view_") == one->name)
 		print_label(out, "target", text_of(row, "target"));
+	else if (one == &unsubscribed_tasks)
+		print_label(out, "queue", text_of(row, "queue"));
 	else
 	{
 		print_label(out, "subscription", text_of(row, "subscription"));
@@ -278,6 +287,7 @@ metrics_text(const json_t *overview)
 	for (size_t i = 0; i < sizeof(metrics) / sizeof(metrics[0]); i++)
 		print_metric(out, &metrics[i], json_object_get(overview, "subscriptions"));
 	print_metric(out, &function_tasks, json_object_get(overview, "functions"));
+	print_metric(out, &unsubscribed_tasks, json_object_get(overview, "unsubscribed"));
 	print_unsubscribed_groups(out, json_object_get(overview, "unsubscribed"));
 	for (size_t i = 0; i < sizeof(view_metrics) / sizeof(view_metrics[0]); i++)
 		print_metric(out, &view_metrics[i], json_object_get(overview, "views"));

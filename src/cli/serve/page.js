@@ -453,21 +453,29 @@ function subscriptionRow(row) {
 		hasProblem && [row.explanation, error].filter(Boolean).map(text => h('p', {class: 'problem'}, text)), progressPart(row));
 }
 
-/* Warn of a queue's groups that have due tasks but no subscription.  No row of the overview counts these tasks. */
-const unsubscribedNotice = ({queue, groups}) => h('p', {class: 'notice late', 'data-key': 'unsubscribed ' + queue},
-	`${plain(queue)} has due tasks in ${groups.length === 1 ? 'a group' : 'groups'} without a subscription: `, h('b', {}, groups.join(', ')),
-	'. Add a subscription, or cancel these tasks.');
+/* Warn of a queue that has no subscription, or of its groups that have none.  No row of the overview counts these tasks. */
+function unsubscribedNotice({queue, groups, ready, waiting, capped, oldest}) {
+	const notice = (...parts) => h('p', {class: 'notice late', 'data-key': 'unsubscribed ' + queue}, ...parts);
+	const advice = 'Add a subscription, or cancel these tasks.';
+	if (ready === undefined)
+		return notice(`${plain(queue)} has due tasks in ${groups.length === 1 ? 'a group' : 'groups'} without a subscription: `, h('b', {}, groups.join(', ')), `. ${advice}`);
+	if (ready === null)
+		return notice(h('b', {}, plain(queue)), ' has no subscription, and its tasks cannot be counted.');
+	return notice(h('b', {}, plain(queue)), ` has ${capped ? 'at least ' : ''}${some(ready + waiting, 'task', 'tasks')}, but no subscription. `,
+		oldest !== null && `The oldest has been due for ${duration(oldest)}. `, groups?.length > 0 && `Groups: ${groups.join(', ')}. `, advice);
+}
 
 /* Say in one line whether something needs attention. */
 function headline(views, others) {
 	const problems = [
 		[others.filter(row => !row.healthy), 'subscription needs', 'subscriptions need', 'attention'],
 		[views.filter(row => !row.healthy), 'view needs', 'views need', 'attention'],
-		[overview.unsubscribed ?? [], 'queue has', 'queues have', 'tasks without a subscription'],
+		[(overview.unsubscribed ?? []).filter(row => row.ready !== null), 'queue has', 'queues have', 'tasks without a subscription'],
 		[others.filter(row => row.state === 'behind'), 'subscription is', 'subscriptions are', 'behind'],
 		[views.filter(row => health(row) === 'late'), 'view is', 'views are', 'behind'],
 		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead tasks'],
 		[others.filter(row => row.state === 'degraded'), 'subscription is', 'subscriptions are', 'degraded'],
+		[overview.unsubscribed ?? [], 'queue has', 'queues have', 'no subscription'],
 		[others.filter(row => health(row) === 'idle'), 'subscription is', 'subscriptions are', 'not running'],
 		[views.filter(row => health(row) === 'idle'), 'view is', 'views are', 'not kept fresh']];
 	for (const [rows, one, many, problem] of problems)

@@ -13,9 +13,17 @@ SELECT jsonb_build_object(
 	'database', current_database(),
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),
 	'unsubscribed', (
-		SELECT coalesce(
-			jsonb_agg(jsonb_build_object('queue', q.queue, 'groups', q.unsubscribed_groups) ORDER BY q.queue), '[]')
-		FROM ruststream.stat_queue AS q WHERE q.unsubscribed_groups <> '{}'),
+		SELECT coalesce(jsonb_agg(
+			jsonb_build_object('queue', q.queue, 'groups', q.unsubscribed_groups) || coalesce(t.counts, '{}')
+			ORDER BY q.queue), '[]')
+		FROM ruststream.stat_queue AS q
+			-- The counts of stat_queue would read the other queues again.
+			LEFT JOIN LATERAL (
+				SELECT jsonb_build_object('ready', u.ready, 'waiting', u.waiting, 'capped', u.capped,
+					'oldest', extract(epoch FROM u.oldest))
+				FROM ruststream_internal.unsubscribed_tasks(q.queue) AS u
+				WHERE u.ready + u.waiting > 0 OR u.capped) AS t (counts) ON true
+		WHERE q.unsubscribed_groups <> '{}' OR t.counts IS NOT NULL),
 	'functions', (SELECT coalesce(jsonb_agg(f ORDER BY f.subscription, f.function), '[]')
 		FROM ruststream.stat_function AS f),
 	'external_workers', (

@@ -1,4 +1,5 @@
 -- Say why key $2 of the subscription $1 of on_change or derive waits, or else task $2 of the queue $1.
+-- If $2 is NULL, that is its oldest due task.
 -- The user's search_path finds the queue, so all other names are qualified.
 SELECT CASE WHEN s.address IS NOT NULL THEN pg_catalog.to_jsonb(ruststream.why(key => $2, subscription => s.address))
 	ELSE pg_catalog.to_jsonb(ruststream.why($1::pg_catalog.text::pg_catalog.regclass, $2)) END

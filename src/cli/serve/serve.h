@@ -39,7 +39,7 @@ typedef enum question
 	ASK_TASKS,        /* name, choice (JSON, see tasks.c) */
 	ASK_FAILURES,     /* name, id: the last 50 failures of a task, newest first */
 	ASK_VIEW,         /* the name of a view or target: its query and costs; only PostgreSQL */
-	ASK_WHY,          /* the name of a queue, id */
+	ASK_WHY,          /* the name of a queue, id or NULL for its oldest due task */
 	DO_PAUSE,         /* name */
 	DO_RESUME,        /* name */
 	DO_RUN,           /* name: run a schedule now */

@@ -49,7 +49,7 @@ run_why(const request *asked, ruststream *db)
 	(void) db;
 	if (from == NULL)
 		return EXIT_NO_DATABASE;
-	answer = from->ask(from, ASK_WHY, asked->words[0], asked->words[1]);
+	answer = from->ask(from, ASK_WHY, asked->words[0], optional_word(asked, 1));
 	if (json_is_true(json_object_get(answer, "not_found")))
 		failure = EXIT_NOT_FOUND;
 	else if (json_is_true(json_object_get(answer, "not_installed")))

@@ -512,6 +512,62 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 	return done;
 }
 
+/* Count the tasks of a queue in all groups.  The plan owns the texts. */
+static bool
+count_whole_queue(rs_session *session, rs_plan *plan, ruststream_status *status)
+{
+	rs_rows depth = {.arena = &plan->arena};
+	rs_binding with = rs_binding_of(session, plan);
+	const char *dead_id;
+
+	with.value[RS_PARAM_LIMIT] = rs_integer(COUNT_LIMIT);
+	if (!rs_bind_until(&with, 0) || !rs_run(&with, RS_OP_DEPTH_OF_QUEUE, &depth))
+		return false;
+	status->ready = depth.row[0][0].integer;
+	status->waiting = depth.row[0][1].integer;
+	status->oldest = rs_has_constant_time(plan) ? NULL : depth.row[0][2].text;
+	status->running = depth.row[0][3].integer;
+	status->capped = status->ready + status->waiting + status->running >= COUNT_LIMIT;
+	return plan->queue.outcome_column == NULL ||
+		   count_dead(&with, RS_OP_COUNT_DEAD, status, &dead_id);
+}
+
+/* Report a queue that has no subscription, unless it is empty or its table is gone. */
+static bool
+report_queue(rs_session *session, const char *name, ruststream_status_callback callback, void *arg)
+{
+	ruststream_status status = {.queue = name,
+								.state = "no_subscription",
+								.ready = -1,
+								.waiting = -1,
+								.running = -1,
+								.dead = -1};
+	rs_plan plan = {0};
+	bool is_reported;
+	bool done;
+
+	if (rs_load_queue(session, &plan, name) && rs_bind_queue(session, &plan) &&
+		count_whole_queue(session, &plan, &status))
+	{
+		is_reported = status.ready + status.waiting > 0;
+		status.explanation =
+			rs_print(&plan.arena, "no subscription reads this queue: subscribe to it, or run %s",
+					 rs_shell_command(&plan.arena, "why", "URL", name, NULL));
+	}
+	else
+	{
+		is_reported = session->error->code != RUSTSTREAM_NOT_FOUND;
+		status.explanation =
+			rs_print(&plan.arena, "no subscription reads this queue, and counting has failed: %s",
+					 session->error->message);
+	}
+	done = rs_check_memory(session, &plan.arena);
+	if (done && is_reported)
+		callback(arg, &status);
+	rs_arena_free(&plan.arena);
+	return done;
+}
+
 ruststream_code
 ruststream_each_status(ruststream *handle, const char *name, ruststream_status_callback callback,
 					   void *arg)
@@ -520,8 +576,12 @@ ruststream_each_status(ruststream *handle, const char *name, ruststream_status_c
 		"SELECT subscription, queue, state, workers, workers_wanted, delivered, failed, last_error,"
 		" last_error_at, explanation FROM ruststream_status"
 		" WHERE ? IS NULL OR subscription = ? ORDER BY 1";
+	static const char unsubscribed[] =
+		"SELECT name FROM ruststream_queue WHERE name <> 'ruststream_schedule'"
+		" AND name NOT IN (SELECT queue FROM ruststream_subscription) ORDER BY 1";
 	rs_arena arena = {0};
 	rs_rows rows = {.arena = &arena};
+	rs_rows queues = {.arena = &arena};
 	bool done = rs_enter(handle, RS_NEEDS_ALL) &&
 				rs_query(handle->session, &rows, query, RS_VALUES(rs_text(name), rs_text(name)));
 
@@ -534,5 +594,9 @@ ruststream_each_status(ruststream *handle, const char *name, ruststream_status_c
 		done = rs_check_found(handle->session, "subscription", name);
 	for (int i = 0; done && i < rows.count; i++)
 		done = report_status(handle->session, rows.row[i], callback, arg);
+	if (done && name == NULL)
+		done = rs_query(handle->session, &queues, unsubscribed, NULL, 0);
+	for (int i = 0; done && i < queues.count; i++)
+		done = report_queue(handle->session, queues.row[i][0].text, callback, arg);
 	return rs_leave(handle, &arena, done);
 }

@@ -11,6 +11,11 @@ from .api.definitions import APPLY, TABLE
 from .database.adapters import check_url, execute
 
 _COLUMNS = ["subscription", "state", "ready", "waiting", "running", "dead", "oldest"]
+# The counts of stat_queue would read the other queues again.
+_UNSUBSCRIBED = """SELECT q.queue::pg_catalog.text, t.ready, t.waiting
+    FROM ruststream.stat_queue AS q,
+        ruststream_internal.unsubscribed_tasks(q.queue) AS t
+    ORDER BY 1"""
 
 
 def _status(connection: Any, options: Namespace) -> None:
@@ -28,6 +33,9 @@ def _status(connection: Any, options: Namespace) -> None:
             _print(f"  {explanation}")
         if last_error:
             _print(f"  last error: {last_error}")
+    for queue, ready, waiting in execute(connection, _UNSUBSCRIBED):
+        if ready or waiting:
+            _print(f"{queue} has no subscription; unfinished tasks: {ready + waiting}")
 
 
 def _why(connection: Any, options: Namespace) -> None:
@@ -71,7 +79,7 @@ def add_commands(commands: Any, common: ArgumentParser) -> None:
 
     add("status", _status, "show the state of each queue and schedule")
     why = add("why", _why, "say why a task waits, or how it has finished")
-    why.add_argument("id", help="the task's id")
+    why.add_argument("id", nargs="?", help="by default, the oldest due task")
     redrive = add("redrive", _redrive, "run dead tasks again, and print their number")
     redrive.add_argument("id", nargs="?", default="*", help="only this task")
     redrive.add_argument("--queue", help="only the tasks of this queue")
@@ -84,7 +92,7 @@ def add_commands(commands: Any, common: ArgumentParser) -> None:
 
 def _run(options: Namespace) -> None:
     """Connect and run a command.  Raise SystemExit if that fails."""
-    if "id" in options and options.table == TABLE:
+    if getattr(options, "id", None) and options.table == TABLE:
         # The id of a Django result has a random part after the task's id.
         options.id = options.id.partition("-")[0]
     try:

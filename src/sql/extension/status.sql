@@ -96,6 +96,16 @@ RETURNS text[]
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_unsubscribed_groups';
 
+/*
+ * Count the tasks of a queue that has no subscription, like depth.  Return no row for another queue, or unless the
+ * caller is a member of the table's owner or of pg_monitor.  If the tasks cannot be counted, capped is true and the
+ * rest is NULL.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribed_tasks(queue regclass)
+RETURNS TABLE (ready bigint, waiting bigint, dead bigint, capped boolean, oldest interval)
+LANGUAGE c VOLATILE STRICT ROWS 1
+AS 'MODULE_PATHNAME', 'rs_sql_unsubscribed_tasks';
+
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean

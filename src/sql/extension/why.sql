@@ -9,6 +9,9 @@
  * roles that may read the whole table, and members of the owner of one of its subscriptions, may call
  * it.  Errors: 42704 not a queue, 42501, 22P02 id is not valid for the type of the id column.
  *
+ * Without an id, it explains the oldest due task.  Errors: 42501 the caller may not read the whole table, 0A000 the
+ * queue is distributed.
+ *
  * For a key of on_change, name "subscription" and "key" instead.  A key of several columns is written like an array.
  * Only members of the subscription's owner may ask.  Errors: 42704, 42809, 42501, 22023 both forms are mixed.
  */

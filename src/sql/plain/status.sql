@@ -242,7 +242,8 @@ BEGIN
 		'AND ' || group_name || ' OPERATOR(pg_catalog.=) h.name',
 		'AND q.' || quote_ident(queue.priority_column) || ' OPERATOR(pg_catalog.=) h.priority',
 		priority, due,
-		CASE WHEN s.group_name = '*' THEN group_name || ' OPERATOR(pg_catalog.>) h.name' ELSE 'false' END);
+		CASE WHEN coalesce(s.group_name, s.name, '*') = '*' AND group_name IS NOT NULL
+			THEN group_name || ' OPERATOR(pg_catalog.>) h.name' ELSE 'false' END);
 END $$;
 
 -- Return another session that keeps claims from a queue, and the table or partition that it has locked.
@@ -460,6 +461,75 @@ BEGIN
 EXCEPTION
 	WHEN OTHERS THEN
 		RETURN groups; -- status shows if the table is locked or altered
+END $$;
+
+/*
+ * Count the tasks of a queue that has no subscription, like depth.  Return no row for another queue.
+ * If the tasks cannot be counted, capped is true and the rest is NULL.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribed_tasks(queue regclass)
+RETURNS TABLE (ready bigint, waiting bigint, dead bigint, capped boolean, oldest interval)
+LANGUAGE plpgsql STRICT SECURITY DEFINER ROWS 1
+SET search_path = pg_catalog, pg_temp
+SET debug_print_plan = off
+SET lock_timeout = '10 ms'
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_indexscan = on
+SET jit = off
+AS $$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	q ruststream_internal.queue;
+	reader ruststream_internal.subscription; -- has no name and no group, so it reads all rows
+	is_small boolean;
+	since pg_catalog.timestamptz;
+	beyond pg_catalog.timestamptz;
+BEGIN
+	SELECT * INTO q FROM ruststream_internal.queue AS o
+	WHERE o.relation = $1 AND $1 <> 'ruststream.schedule'::regclass
+		AND NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = $1);
+	IF NOT FOUND THEN
+		RETURN;
+	END IF;
+	reader.id := 0;
+	reader.queue := $1;
+	BEGIN
+		PERFORM ruststream_internal.check_superuser(ruststream_internal.owner(), $1, handler => 0);
+		IF ruststream_internal.read_refusal($1) IS NOT NULL THEN
+			RAISE insufficient_privilege;
+		END IF;
+		PERFORM ruststream_internal.check_queue(q);
+		-- Only a small table is read without an index.
+		is_small := max(pg_relation_size(t)) <= 8 * 1024 * 1024 FROM unnest(ruststream_internal.tree($1)) AS t;
+		IF is_small OR (SELECT i.is_present FROM ruststream_internal.indexes(q) AS i WHERE i.number = 1) THEN
+			EXECUTE ruststream_internal.counting(reader, q) INTO ready, waiting, since USING now;
+			IF ready + waiting > 10000 THEN
+				EXECUTE ruststream_internal.finding_oldest(reader, q) INTO beyond USING now;
+			END IF;
+			IF is_small OR 'dead' NOT IN (SELECT m.purpose FROM ruststream_internal.missing_history_indexes(q) AS m)
+			THEN
+				EXECUTE ruststream_internal.counting_dead(reader, q) INTO dead;
+			END IF;
+		END IF;
+		RAISE SQLSTATE 'RS000'; -- release the locks
+	EXCEPTION
+		WHEN OTHERS OR assert_failure THEN
+			NULL; -- a locked or altered table must not hide the other queues
+	END;
+	-- The queries read one more row than the limit, which shows that there are more.
+	capped := ready IS NULL OR greatest(ready + waiting, dead) > 10000;
+	IF ready + waiting > 10000 THEN
+		ready := least(ready, 10000);
+		waiting := 10000 - ready;
+	END IF;
+	IF dead > 10000 THEN
+		dead := 10000;
+	END IF;
+	IF least(since, beyond) IS NOT NULL THEN
+		oldest := now - least(since, beyond, now);
+	END IF;
+	RETURN NEXT;
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.counters(

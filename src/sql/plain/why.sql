@@ -510,6 +510,36 @@ ORDER BY array_position('{synchronous_standby,running,copied,paused,broken,hidde
 LIMIT 1;
 $$;
 
+/*
+ * Return the id of the due task that has waited longest, or NULL if none is due.  A running task counts only if no
+ * other is due.  Dead letters do not count, unless a subscription reads their group by its name.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.oldest_due_task(queue ruststream_internal.queue, OUT id text)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::timestamptz');
+	dead_groups pg_catalog.text[];
+	is_running pg_catalog.text;
+BEGIN
+	dead_groups := ARRAY(
+		SELECT s.dead_letter_group FROM ruststream_internal.subscription AS s
+		WHERE s.queue = ($1).relation AND s.dead_letter_group IS NOT NULL
+		EXCEPT
+		SELECT coalesce(s.group_name, s.name) FROM ruststream_internal.subscription AS s WHERE s.queue = ($1).relation);
+	SELECT string_agg(DISTINCT ruststream_internal.row_is_running(s.id, $1), ' OR ') INTO is_running
+	FROM ruststream_internal.subscription AS s WHERE s.queue = ($1).relation;
+	EXECUTE format('SELECT concat(q.%I) FROM %s AS q WHERE %s AND (%s > $1) IS NOT TRUE%s%s
+			ORDER BY (%s) IS TRUE, greatest(%4$s, %8$s), q.%1$I LIMIT 1',
+			queue.id_column, ruststream_internal.only(queue.relation), ruststream_internal.is_named(queue.relation),
+			due, ' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL',
+			' AND (q.' || quote_ident(queue.group_column) || ' = ANY ($2)) IS NOT TRUE',
+			coalesce(is_running, 'false'), coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'))
+		INTO id USING clock_timestamp(), dead_groups;
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream.why(
 	queue regclass DEFAULT NULL,
 	id anycompatible DEFAULT NULL::text,
@@ -526,12 +556,13 @@ AS $$
 DECLARE
 	found_queue ruststream_internal.queue;
 	holder pg_catalog.record;
+	oldest_id pg_catalog.text;
 	answer pg_catalog.text[];
 	hint pg_catalog.text;
 BEGIN
 	IF num_nonnulls(subscription, key) > 0 THEN
 		PERFORM ruststream_internal.need_change_log('why for a key');
-	ELSIF num_nulls(queue, id) > 0 THEN
+	ELSIF queue IS NULL THEN
 		RETURN;
 	END IF;
 	found_queue := ruststream_internal.queue_found(queue);
@@ -554,7 +585,18 @@ BEGIN
 		answer := ruststream_internal.locked('table_locked', holder.pid, holder.label);
 	ELSE
 		PERFORM ruststream_internal.check_caller(queue);
-		answer := ruststream_internal.explain(found_queue, concat(id));
+		IF num_nulls(id) = 0 THEN
+			answer := ruststream_internal.explain(found_queue, concat(id));
+		ELSE
+			oldest_id := ruststream_internal.oldest_due_task(found_queue);
+			IF oldest_id IS NULL THEN
+				answer := ARRAY['none_due', format('No task of %s is due%s.', ruststream_internal.label(queue),
+					CASE WHEN row_security_active(queue) THEN ', or you may not see it' END), NULL];
+			ELSE
+				answer := ruststream_internal.explain(found_queue, oldest_id);
+				answer[2] := format('The oldest due task is %s. %s', oldest_id, answer[2]);
+			END IF;
+		END IF;
 	END IF;
 	cause := answer[1];
 	explanation := answer[2];

@@ -116,7 +116,7 @@ SELECT cause('x');
 SELECT cause('1', 'none');
 SELECT cause(NULL);
 SELECT ruststream.why('item', '1', 'items', '1');
-SELECT (ruststream.why('item', NULL)).cause;
+SELECT (ruststream.why(NULL, '1')).cause;
 SELECT ruststream.why('ruststream_internal.change', '1');
 SELECT ruststream.claim('items');
 SELECT ruststream.settle('items', '1', ruststream.ack());

@@ -16,6 +16,7 @@ SELECT subscription_id, statement, missing FROM ruststream_internal.definition;
 SELECT id, name, kind, queue, workers, paused, owner, is_own, is_claimed, is_reassigned, is_restored, address, target
 FROM ruststream_internal.visible_subscription;
 SELECT ready FROM ruststream_internal.depth(1) WHERE false;
+SELECT ready, waiting, dead, capped, oldest FROM ruststream_internal.unsubscribed_tasks('pg_class');
 SELECT name, type, functions FROM ruststream_internal.options();
 SELECT ruststream_internal.citus_kind('pg_class'::regclass),
 	ruststream_internal.header('{}'::json, 'name'),

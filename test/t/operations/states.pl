@@ -286,6 +286,79 @@ SQL
 	return;
 }
 
+sub test_no_subscription
+{
+	my $counts = sub {
+		sql("SELECT subscriptions, ready, waiting, dead, capped, oldest > '1 min'
+			FROM ruststream.stat_queue WHERE queue = '$_[0]'::regclass", role => $_[1]);
+	};
+
+	sql(<<'SQL');
+SELECT ruststream.create_queue('forgotten', groups => true);
+INSERT INTO forgotten (group_name) SELECT n % 3 FROM generate_series(1, 500) AS n;
+UPDATE forgotten SET retry_after = 'infinity' WHERE id <= 2;
+UPDATE forgotten SET processed_at = now(), outcome = CASE id WHEN 3 THEN 'dead' ELSE 'completed' END WHERE id IN (3, 4);
+SQL
+	pass_minutes(2);
+	is($counts->('forgotten', $_), '0|496|2|1|f|t', "$edition: $_ sees the tasks of a queue without a subscription")
+	  for qw(app monitor);
+	is(sql("SELECT count(*) FROM ruststream_internal.unsubscribed_tasks('forgotten')", role => 'stranger'),
+		0, 'extension: a stranger does not')
+	  if $edition eq 'extension';
+	sql('ALTER TABLE forgotten ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
+	is($counts->('forgotten', 'monitor'), '0||||t|', "$edition: a monitor cannot count past row-level security");
+	sql('ALTER TABLE forgotten DISABLE ROW LEVEL SECURITY');
+
+	sql("INSERT INTO forgotten (group_name) SELECT '' FROM generate_series(1, 10001)");
+	is($counts->('forgotten'), '0|10000|0|1|t|t', "$edition: counting stops, but finds the oldest task beyond");
+	like(
+		sql("SELECT cause, explanation FROM ruststream.why('forgotten')"),
+		qr/^no_subscription\|The oldest due task is 5\. No subscription reads group/,
+		"$edition: so does why");
+	sql("SELECT ruststream.subscribe('none', 'forgotten', NULL)");
+	is($counts->('forgotten'), '1|0|0|0|f|', "$edition: with a subscription, only its tasks count");
+
+	sql(<<'SQL');
+CREATE TABLE bare (id integer PRIMARY KEY, kind text, priority integer NOT NULL DEFAULT 0);
+INSERT INTO bare VALUES (1, NULL), (2, 'a');
+SELECT ruststream.attach_queue('bare', 'id', group_column => 'kind', priority_column => 'priority', delete_finished => true);
+SQL
+	is($counts->('bare'), '0|2|0||f|', "$edition: a small table needs no index, and a task no group");
+	like(
+		sql("SELECT explanation FROM ruststream.why('bare')"),
+		qr/^The oldest due task is 1\./,
+		"$edition: nor for why");
+	return;
+}
+
+sub test_oldest_task
+{
+	my ($form) = @_;
+	my $name = "oldest_$form";
+	my $why = "SELECT cause, explanation FROM ruststream.why('$name')";
+	my $session = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
+
+	sql(<<"SQL");
+SELECT ruststream.subscribe('$name', ruststream.create_queue('$name', '$form', groups => true), NULL, dead_letter => 'bin');
+INSERT INTO $name (group_name, retry_after) VALUES ('bin', now()), ('$name', 'infinity');
+SQL
+	is(sql($why), "none_due|No task of public.$name is due.", "$edition, $form: dead and delayed tasks are not due");
+	sql("INSERT INTO $name (group_name) VALUES ('$name')");
+	$session->query_safe("BEGIN; SELECT FROM ruststream.claim('$name');" . ($form eq 'lease' ? 'COMMIT' : ''));
+	like(sql($why), qr/^(running|leased)\|The oldest due task is 3\./, "$edition, $form: why explains the only task");
+	sql("INSERT INTO $name (group_name, priority) VALUES ('$name', $_)") for 9, 0;
+	like(sql($why), qr/\|The oldest due task is 4\./, "$edition, $form: .. but prefers the oldest one that waits");
+	$session->quit;
+
+	sql("GRANT ALL ON $name TO stranger; ALTER TABLE $name ENABLE ROW LEVEL SECURITY");
+	sql("SELECT ruststream.subscribe('$name 2', '$name', NULL)", role => 'stranger') if $edition eq 'extension';
+	like(
+		join('', $node->psql($edition, $why, extra_params => [ '-U', 'stranger' ])),
+		$edition eq 'plain' ? qr/none_due.*you may not see it/ : qr/permission denied to search.*Pass the id/s,
+		"$edition, $form: why names no hidden task");
+	return;
+}
+
 sub test_dead_run
 {
 	my $result = q{SELECT result = '%s' FROM ruststream.schedules WHERE name = 'nightly'};
@@ -326,7 +399,8 @@ sub test_hung_schedule
 	return;
 }
 
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE monitor LOGIN IN ROLE pg_monitor');
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; CREATE ROLE monitor LOGIN IN ROLE pg_monitor; CREATE ROLE stranger LOGIN');
 for (qw(extension plain))
 {
 	$edition = $_;
@@ -336,6 +410,9 @@ for (qw(extension plain))
 GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO monitor;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO monitor;
 GRANT SELECT ON ruststream.status, ruststream.stat_queue, ruststream_internal.visible_heartbeat TO monitor;
+GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO stranger;
+GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO stranger;
+GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription TO stranger;
 SQL
 	sql(<<'SQL');
 CREATE TABLE released (is_released boolean);
@@ -353,6 +430,8 @@ SQL
 	test_backfill();
 	test_resume();
 	test_groups();
+	test_no_subscription();
+	test_oldest_task($_) for qw(row_lock lease);
 	test_dead_run();
 	test_hung_schedule();
 }

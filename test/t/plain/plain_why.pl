@@ -245,8 +245,7 @@ is(starts('given', 1), 1, 'the owner can deliver from a queue that a member has 
 
 local $ENV{PGUSER} = 'app';    # for wait_for
 make('slow');
-is(sql("SELECT cause IS NULL FROM ruststream.why('slow', NULL)"),
-	't', 'why returns NULL for a NULL id, like the extension');
+is(sql("SELECT cause FROM ruststream.why('slow', NULL)"), 'ready', 'a NULL id is no id, like in the extension');
 my $gate = session('SELECT pg_advisory_lock(1)');
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\n" . remedy('slow', 1, qr/^ready: /) . ";\n");
 wait_for($node, "SELECT cause = 'running' FROM ruststream.why('slow', '1')", 'slow: the remedy starts the task');

@@ -30,6 +30,17 @@ typedef enum RsVisibility
 
 extern RsVisibility rs_subscription_visibility(int32 id);
 
+/* ------------------------------------------------------------------ depth.c */
+
+/*
+ * Return the id of the due task that has waited longest, or NULL if none is due.  Skip the rows of
+ * dead_groups, and prefer a task that has no lease and is not among running_ids.  Both lists have
+ * String nodes.  This reads all unfinished tasks of a queue, which must not be distributed.  If
+ * another session has locked a partition or an index, *locked is that relation.
+ */
+extern char *rs_oldest_due_task(const RsQueue *queue, List *dead_groups, List *running_ids,
+								Oid *locked);
+
 /* --------------------------------------------------------------- activity.c */
 
 /*

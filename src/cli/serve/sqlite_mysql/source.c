@@ -34,8 +34,8 @@ static void
 add_status(void *arg, const ruststream_status *row)
 {
 	json_array_append_new(
-		arg,
-		json_pack("{s:s, s:s, s:s, s:o?, s:I, s:I, s:o, s:o, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
+		json_object_get(arg, row->subscription != NULL ? "subscriptions" : "unsubscribed"),
+		json_pack("{s:s?, s:s, s:s, s:o?, s:I, s:I, s:o, s:o, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
 				  "subscription", row->subscription, "queue", row->queue, "state", row->state,
 				  "explanation", json_string(row->explanation), "workers",
 				  (json_int_t) row->workers, "workers_wanted", (json_int_t) row->workers_wanted,
@@ -63,7 +63,10 @@ count_recent_failures(sqlite_mysql *me)
 static json_t *
 answer_overview(sqlite_mysql *me)
 {
-	json_t *rows = json_array();
+	json_t *overview =
+		json_pack("{s:s, s:s, s:[], s:[]}", "database", me->db->url.database, "server",
+				  me->db->driver->dialect == RS_DIALECT_SQLITE ? "SQLite" : "MySQL or MariaDB",
+				  "subscriptions", "unsubscribed");
 	const json_t *counters =
 		sqlite_mysql_query(me, COUNTERS,
 						   "SELECT subscription, acked, retried, `delayed`, discarded, "
@@ -78,9 +81,13 @@ answer_overview(sqlite_mysql *me)
 	json_t *row;
 	size_t i;
 
-	if (ruststream_each_status(me->db, NULL, add_status, rows) != RUSTSTREAM_OK)
+	if (ruststream_each_status(me->db, NULL, add_status, overview) != RUSTSTREAM_OK)
 		(void) sqlite_mysql_fail(me);
-	json_array_foreach(rows, i, row)
+	json_array_foreach(json_object_get(overview, "unsubscribed"), i, row)
+	{
+		json_object_set_new(row, "oldest", seconds_since(me, text_of(row, "since")));
+	}
+	json_array_foreach(json_object_get(overview, "subscriptions"), i, row)
 	{
 		const char *name = text_of(row, "subscription");
 
@@ -89,9 +96,7 @@ answer_overview(sqlite_mysql *me)
 		json_object_update_missing(row, find_member(settings, "subscription", name));
 		json_object_update_missing(row, find_member(failures, "subscription", name));
 	}
-	return json_pack("{s:s, s:s, s:o}", "database", me->db->url.database, "server",
-					 me->db->driver->dialect == RS_DIALECT_SQLITE ? "SQLite" : "MySQL or MariaDB",
-					 "subscriptions", rows);
+	return overview;
 }
 
 /* --------------------------------------------------------------- a subscription */

@@ -759,6 +759,37 @@ find_cause(inquiry *why)
 		explain(why);
 }
 
+/*
+ * Return the id of the due task that has waited longest, or NULL if none is due.  A running task
+ * counts only if no other is due.  Dead letters do not count, unless a subscription reads them.
+ */
+static const char *
+oldest_due_task(inquiry *why)
+{
+	/* Our tables may have another collation than the queue, so compare the bytes of their texts. */
+	/* clang-format off */
+	static const char template[] =
+		"SELECT CAST({id} AS CHAR) FROM {table}{index} WHERE TRUE"
+		"[processed_at: AND {processed_at} IS NULL][retry_after: AND {due} <= {due:now}]"
+		"[group: AND COALESCE(HEX({group}), '-') NOT IN (SELECT HEX(s.dead_letter)"
+		" FROM ruststream_subscription AS s WHERE s.queue = :id AND s.dead_letter IS NOT NULL"
+		" AND s.dead_letter NOT IN (SELECT COALESCE(r.group_name, r.name)"
+		" FROM ruststream_subscription AS r WHERE r.queue = s.queue))]"
+		" ORDER BY [locked_until:COALESCE({lease} > {lease:now}, 0), ]"
+		"[retry_after:{due}, ]{id} LIMIT 100";
+	/* clang-format on */
+	const json_t *due = sqlite_mysql_find(why->me, why->plan, "id", template, why->queue);
+
+	for (size_t i = 0; i < json_array_size(due); i++)
+	{
+		const char *id = text_of(json_array_get(due, i), "id");
+
+		if (find_member(why->workers, "id", id) == NULL)
+			return id;
+	}
+	return text_of(first_row(due), "id");
+}
+
 static json_t *
 answer_json(const char *sentence, const char *cause, const char *remedy)
 {
@@ -774,6 +805,7 @@ json_t *
 sqlite_mysql_why(sqlite_mysql *me, const char *queue, const char *id)
 {
 	inquiry why = {.me = me, .queue = queue, .plan = sqlite_mysql_queue(me, queue)};
+	const char *oldest = NULL;
 
 	if (why.plan == NULL)
 		return sqlite_mysql_fail(me);
@@ -789,7 +821,11 @@ sqlite_mysql_why(sqlite_mysql *me, const char *queue, const char *id)
 						   "FROM ruststream_subscription WHERE queue = ? ORDER BY name",
 						   queue, NULL);
 	why.workers = sqlite_mysql_workers(me, queue);
-	read_task(&why, id);
+	if (id == NULL && (oldest = oldest_due_task(&why)) == NULL)
+		return answer_json(rs_print(&me->arena, "No task of %s is due.", queue), "none_due", NULL);
+	read_task(&why, id != NULL ? id : oldest);
 	find_cause(&why);
+	if (id == NULL)
+		why.sentence = rs_print(&me->arena, "The oldest due task is %s. %s", oldest, why.sentence);
 	return answer_json(why.sentence, causes[why.cause].word, why.remedy);
 }
