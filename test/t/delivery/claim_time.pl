@@ -55,6 +55,8 @@ my $keys = ', partition_key => true';
 my $order = "SELECT string_agg(priority::text, ' ' ORDER BY number), bool_and(was_due) FROM seen";
 my %kinds = (
 	'a simple queue' => [ '', '' ],
+	'leases' => [ ", 'lease'", '' ],
+	'advisory locks' => [ ", 'advisory_lock', lock_key => '{id}'", '' ],
 	'FIFO groups' => [ ', groups => true, fifo => true', '', 'group_name' ],
 	'partition keys' => [ $keys, '', 'partition_key' ],
 	'fair' => [ $keys, 'fair => true,', 'partition_key' ],
@@ -84,6 +86,16 @@ for my $edition ('extension', 'plain')
 		}
 		is(sql('SELECT count(*) FROM seen WHERE NOT was_due'), 0, "$edition, $kind: each task is due for its handler");
 	}
+
+	# A drain returns when a claim finds nothing, so each claim must find the task that the previous handler has added.
+	define('', 'workers => 0, deliveries_per_commit => 10');
+	sql(<<'SQL');
+CREATE OR REPLACE FUNCTION add_task(followers integer, delay interval) RETURNS void LANGUAGE sql AS $$
+	INSERT INTO job (payload) VALUES (to_jsonb(followers)) $$;
+DO $$ BEGIN PERFORM add_task(19, '0'); CALL ruststream.drain('jobs'); END $$;
+SQL
+	is(sql('SELECT count(*), bool_and(was_due) FROM seen'),
+		'20|t', "$edition: a drain runs the tasks that its caller and its handlers have added");
 
 	# The migration gets its lock after the first task, and adds a second one while the next claim waits.
 	define('', 'workers => 0');
