@@ -392,6 +392,58 @@ sub test_schedules
 	return;
 }
 
+# The remedies of "Deploying a change".
+sub test_migrations
+{
+	my $store = <<'SQL';
+CREATE OR REPLACE FUNCTION store(jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+	rounded rate.value%TYPE := 1.2345;
+BEGIN
+	INSERT INTO rate VALUES (rounded);
+END $$
+SQL
+	my $stored = sub {
+		rows('INSERT INTO storing DEFAULT VALUES');
+		rows("CALL ruststream.drain('storing')");
+		return rows('DELETE FROM rate RETURNING value');
+	};
+
+	rows("CREATE TABLE rate (value numeric(9, 2)); $store");
+	rows("SELECT ruststream.subscribe('storing', ruststream.create_queue('storing'), 'store')");
+	$stored->();
+	$open->do('ALTER TABLE rate ALTER value TYPE numeric(11, 4)');
+	is($stored->(), '1.2300', 'a session keeps the old %TYPE of a widened column');
+	$open->do($store);
+	is($stored->(), '1.2345', '.. until the function is replaced');
+
+	if ($database eq 'plain')
+	{
+		my $widen = 'ALTER TABLE storing ALTER priority TYPE bigint';
+		my $definition = rows(q{SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'attach_queue.*\.storing'});
+		my $drop = join '', map { "DROP TRIGGER ruststream_$_ ON storing; " } qw(inserted moved);
+
+		like(messages($widen), qr/^0A000/, 'the triggers hold the type of a column');
+		rows("BEGIN; $drop $widen; $definition COMMIT");
+		is(rows(q{SELECT count(*) FROM pg_trigger WHERE tgrelid = 'storing'::regclass}),
+			2, '.. attach_queue adds them again after the change');
+		is($stored->(), '1.2345', '.. and the queue works');
+	}
+
+	rows(
+		q{CREATE FUNCTION store_slowly() RETURNS void LANGUAGE sql
+			AS 'SELECT store(NULL); SELECT pg_advisory_xact_lock(1)';
+		SELECT ruststream.schedule('slow', '@yearly', 'store_slowly'), ruststream.run_now('slow')});
+	$application->do('SELECT pg_advisory_lock(1)');
+	start_blocked($open, "CALL ruststream.drain('slow', 1)");
+	start_blocked($deployment, 'BEGIN; ALTER TABLE rate ADD note text');
+	$application->do('SELECT pg_advisory_unlock(1)');
+	$_->pg_result for $deployment, $open;
+	rows("SELECT ruststream.unschedule('slow'); COMMIT");
+	is(rows('SELECT value FROM rate'), '1.2345', 'a migration that alters a table before unschedule keeps the run');
+	return;
+}
+
 sub test_uninstall
 {
 	my $page = $database eq 'plain' ? 'editions/plain-sql.md' : 'installing.md';
@@ -438,6 +490,7 @@ SQL
 	test_lost_unique_index();
 	test_processed_default();
 	test_schedules();
+	test_migrations();
 	test_uninstall();
 }
 
