@@ -83,7 +83,7 @@ shows('orders/2', qr/Task 2.*\b$blocker\b/s, '.. also for a task that waits behi
 shows('imports', qr/imports\s+stalled/, 'a task hangs');
 shows(
 	'',
-	qr/5 subscriptions need attention.*the bank refused\N*then resume.*thumbnails.*exports\s+behind.*credits\s+degraded.*mails/s,
+	qr/5 subscriptions need attention.*then resume\N*\s+last error: the bank refused.*thumbnails.*exports\s+behind.*credits\s+degraded.*mails/s,
 	'the overview begins with the outages');
 is(color($_), 'red', "$_ is red") for qw(payments report orders imports thumbnails);
 is(color('exports'), 'amber', 'a subscription that is behind is a warning');
