@@ -6,7 +6,7 @@
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.
 #
 # with_derive=no builds, installs and tests only the queue.  Run "make clean" before you change it.
-EXTENSION = ruststream ruststream_derive
+EXTENSION = ruststream src/derive/ruststream_derive
 MODULE_big = ruststream
 PGFILEDESC = "ruststream - makes any table a transactional task queue, and keeps derived data fresh"
 

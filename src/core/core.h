@@ -23,7 +23,6 @@
 #include "schedule.h"  /* times and schedules */
 #include "settle.h"    /* the end of a delivery, and the backoff */
 #include "statement.h" /* the SQL of each operation */
-#include "strategy.h"  /* the runs of views */
 #include "table.h"     /* the description of a queue */
 #include "words.h"     /* forms, outcomes and other enums */
 

@@ -162,7 +162,8 @@ rs_run(RsClaim *claim)
 	count_run(engine, &result);
 	/* The load includes the commit, which is a large part of a small run. */
 	if (result.paced_entries > 0)
-		rs_stats_add_load((rs_load){rs_cpu_time() - cpu_before, result.paced_entries});
+		rs_derive_stats_add_load(rs_derive_stats_of(engine->subscription_id),
+								 (rs_load){rs_cpu_time() - cpu_before, result.paced_entries});
 	claim->done = Min(result.keys + result.failures, INT_MAX);
 	if (needs_tuning)
 		tune(engine);

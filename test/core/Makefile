@@ -1,4 +1,4 @@
-# Golden tests of src/core; they need a C compiler and no database.
+# Golden tests of src/core and src/derive/core; they need a C compiler and no database.
 #
 #   make check      build, compare with expected/, report in TAP
 #   make accept     copy the current output to expected/; check the diff before you commit
@@ -7,12 +7,13 @@
 CFLAGS ?= -O1 -g
 CORE_CFLAGS = -Wall -Wextra -Werror -std=c11 -pedantic
 
-COMPILE = $(CC) $(CFLAGS) $(CORE_CFLAGS) -I$(core)
+COMPILE = $(CC) $(CFLAGS) $(CORE_CFLAGS) -I$(core) -I$(derive_core)
 
 core = ../../src/core
+derive_core = ../../src/derive/core
 build = build
 
-sources := $(notdir $(wildcard $(core)/*.c))
+sources := $(notdir $(wildcard $(core)/*.c $(derive_core)/*.c))
 objects := $(sources:%.c=$(build)/%.o)
 sections = settle prune statement problem key isolation backoff strategy pacing pool buffer time schedule scan \
 	health statement_sqlite statement_mysql
@@ -24,7 +25,9 @@ allowed = mem(cpy|set|cmp|chr)|bcmp|str(len|cmp|ncmp|chr|spn|cspn|str)|rs_[a-z_]
 
 all: $(build)/core_test
 
-$(build)/%.o: $(core)/%.c $(wildcard $(core)/*.h) | $(build)
+vpath %.c $(core) $(derive_core)
+
+$(build)/%.o: %.c $(wildcard $(core)/*.h $(derive_core)/*.h) | $(build)
 	$(COMPILE) -c -o $@ $<
 
 $(build)/core_test: core_test.c $(objects) $(core)/core.h

@@ -10,6 +10,7 @@
  *-------------------------------------------------------------------------
  */
 #include "core.h"
+#include "strategy.h"
 
 #include <stdio.h>
 #include <string.h>

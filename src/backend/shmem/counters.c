@@ -226,6 +226,12 @@ rs_derive_stats_of(int32 subscription)
 	return counters != NULL ? &counters->derive : NULL;
 }
 
+RsDeriveStats *
+rs_derive_stats_of_server(void)
+{
+	return rs_shared != NULL ? &rs_shared->derive : NULL;
+}
+
 void
 rs_stats_score(int32 subscription, rs_health_event event, bool is_schedule)
 {
@@ -267,30 +273,6 @@ rs_stats_clear_score(int32 subscription, bool is_resume)
 	if (counters != NULL)
 		rs_score_clear(counters, is_resume);
 	LWLockRelease(rs_shared->lock);
-}
-
-void
-rs_stats_add_load(rs_load run)
-{
-	if (!has_counters())
-		return;
-	SpinLockAcquire(&rs_shared->load_mutex);
-	rs_load_add(&rs_shared->load, &my_counters->load, run);
-	SpinLockRelease(&rs_shared->load_mutex);
-}
-
-bool
-rs_stats_is_crowded(int limit)
-{
-	TimestampTz now = rs_steady_now();
-	bool is_crowded;
-
-	if (rs_shared == NULL)
-		return false;
-	SpinLockAcquire(&rs_shared->load_mutex);
-	is_crowded = rs_load_is_crowded(&rs_shared->load, now, limit);
-	SpinLockRelease(&rs_shared->load_mutex);
-	return is_crowded;
 }
 
 void

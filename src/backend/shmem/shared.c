@@ -184,7 +184,7 @@ shmem_startup(void)
 		ConditionVariableInit(&rs_shared->settled);
 		ConditionVariableInit(&rs_shared->helper_wanted);
 		pg_atomic_init_u32(&rs_shared->lacks_helper, 0);
-		SpinLockInit(&rs_shared->load_mutex);
+		SpinLockInit(&rs_shared->derive.mutex);
 		rs_shared->worker_slots = rs_max_workers;
 		rs_shared->slots = slot_count();
 		rs_shared->lease = (RsLease *) ((char *) rs_shared + lease_offset());

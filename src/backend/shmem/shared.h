@@ -338,7 +338,6 @@ typedef struct RsCounters
 	RsSharedRound round;  /* has its own lock */
 	RsPruning pruning;    /* has its own lock */
 	RsDeriveStats derive; /* has its own lock */
-	rs_view_load load;    /* guarded by RsShared.load_mutex */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */
@@ -397,9 +396,7 @@ typedef struct RsShared
 	pg_atomic_uint32 lacks_helper;
 	ConditionVariable helper_wanted;
 
-	/* The recent load of the derived tables of all databases (core/pacing.c). */
-	slock_t load_mutex;
-	rs_server_load load;
+	RsDeriveStats derive; /* of all databases; has its own lock */
 
 	/* Set at start, constant afterwards. */
 	int worker_slots;

@@ -18,21 +18,18 @@
 
 /* --------------------------------------------------------------- counters.c */
 
-/* The part of a subscription's counters that only derive/ understands.  It begins as zeros. */
+/* Counters that only derive/ understands.  They begin as zeros. */
 typedef struct RsDeriveStats
 {
 	slock_t mutex;
-	int64 data[32];
+	int64 data[35];
 } RsDeriveStats;
 
-/* Find or add that part.  Return NULL if the subscription gets no counters. */
+/* Find or add those of a subscription.  Return NULL if the subscription gets no counters. */
 extern RsDeriveStats *rs_derive_stats_of(int32 subscription);
 
-/* Call rs_load_add for the subscription that this process serves, if it has counters. */
-extern void rs_stats_add_load(rs_load run);
-
-/* Call rs_load_is_crowded for this server.  Without shared memory, return false. */
-extern bool rs_stats_is_crowded(int limit);
+/* Return those of the whole server, or NULL without shared memory. */
+extern RsDeriveStats *rs_derive_stats_of_server(void);
 
 #define RS_COUNTERS(X)                                                                             \
 	X(RS_COUNT_DELIVERIES, "deliveries")                                                           \

@@ -12,6 +12,7 @@
 #define RUSTSTREAM_TESTING_H
 
 #include "backend/backend.h"
+#include "derive/core/strategy.h"
 
 #ifdef RUSTSTREAM_FAILPOINTS
 extern void rs_derive_testing_init(void);

@@ -120,7 +120,7 @@ rs_cooldown_after_live(RsRun *run)
 	if (run->has_consumed)
 		progress->consumed_at = run->began_at;
 	cost.duration = Max(GetCurrentTimestamp() - progress->consumed_at, 0);
-	cost.is_crowded = rs_stats_is_crowded(rs_load_limit);
+	cost.is_crowded = rs_derive_stats_is_crowded(rs_load_limit);
 	/* A view with a target_lag keeps its own pace, so it must not make the others wait. */
 	if (run->compiled->target_lag == RS_NO_TARGET_LAG)
 		run->result.paced_entries = run->entries;

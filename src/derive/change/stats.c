@@ -15,12 +15,33 @@
 
 #define PERIOD (USECS_PER_MINUTE / RS_BUSY_PERIODS)
 
+/* The data in a subscription's RsDeriveStats.  The data of the server is an rs_server_load. */
+typedef struct ViewStats
+{
+	RsDeriveMetrics metrics;
+	rs_view_load load; /* guarded by the mutex of the server's RsDeriveStats */
+} ViewStats;
+
+static ViewStats *
+view_stats_of(RsDeriveStats *stats)
+{
+	StaticAssertDecl(sizeof(ViewStats) <= sizeof(stats->data), "RsDeriveStats is too small");
+
+	return (ViewStats *) stats->data;
+}
+
 static RsDeriveMetrics *
 metrics_of(RsDeriveStats *stats)
 {
-	StaticAssertDecl(sizeof(RsDeriveMetrics) <= sizeof(stats->data), "RsDeriveStats is too small");
+	return &view_stats_of(stats)->metrics;
+}
 
-	return (RsDeriveMetrics *) stats->data;
+static rs_server_load *
+load_of(RsDeriveStats *server)
+{
+	StaticAssertDecl(sizeof(rs_server_load) <= sizeof(server->data), "RsDeriveStats is too small");
+
+	return (rs_server_load *) server->data;
 }
 
 /* Return the beginning of the oldest period that still counts. */
@@ -119,4 +140,31 @@ rs_derive_stats_read(RsDeriveStats *stats, RsDeriveMetrics *metrics)
 			busy += metrics->busy[i].time;
 	}
 	return Min((double) busy / (now - window_start(now)), 1);
+}
+
+void
+rs_derive_stats_add_load(RsDeriveStats *stats, rs_load run)
+{
+	RsDeriveStats *server = rs_derive_stats_of_server();
+
+	if (stats == NULL)
+		return;
+	SpinLockAcquire(&server->mutex);
+	rs_load_add(load_of(server), &view_stats_of(stats)->load, run);
+	SpinLockRelease(&server->mutex);
+}
+
+bool
+rs_derive_stats_is_crowded(int limit)
+{
+	RsDeriveStats *server = rs_derive_stats_of_server();
+	TimestampTz now = rs_steady_now();
+	bool is_crowded;
+
+	if (server == NULL)
+		return false;
+	SpinLockAcquire(&server->mutex);
+	is_crowded = rs_load_is_crowded(load_of(server), now, limit);
+	SpinLockRelease(&server->mutex);
+	return is_crowded;
 }

@@ -12,6 +12,7 @@
 #define RUSTSTREAM_DERIVE_STATS_H
 
 #include "backend/shmem/shmem.h"
+#include "derive/core/strategy.h"
 
 /* Why all rows of a view are computed.  If a run has several reasons, it reports the greatest. */
 typedef enum RsRefreshReason
@@ -71,5 +72,11 @@ extern void rs_derive_stats_clear(RsDeriveStats *stats);
  * that runs have taken, from 0 to 1.
  */
 extern double rs_derive_stats_read(RsDeriveStats *stats, RsDeriveMetrics *metrics);
+
+/* Call rs_load_add for a view and this server.  "stats" may be NULL. */
+extern void rs_derive_stats_add_load(RsDeriveStats *stats, rs_load run);
+
+/* Call rs_load_is_crowded for this server.  Without shared memory, return false. */
+extern bool rs_derive_stats_is_crowded(int limit);
 
 #endif /* RUSTSTREAM_DERIVE_STATS_H */

@@ -12,6 +12,7 @@
 #include "derive/catalog/catalog.h"
 #include "derive/catalog/entrance.h"
 #include "derive/change/log.h"
+#include "derive/core/strategy.h"
 #include "backend/text_form.h"
 #include "derive/query/query.h"
 

@@ -226,7 +226,7 @@ END $$;
  *				for half of it.  '0': there are no cooldowns
  *	..			as for on_change
  *
- * An expensive run is followed by a cooldown (src/core/pacing.c).  ruststream.sources has the cost of each source, and
+ * An expensive run is followed by a cooldown (core/pacing.c).  ruststream.sources has the cost of each source, and
  * of periodic refreshes.
  *
  * Runs use the search_path, TimeZone and similar settings of this call, but a superuser's runs search only pg_catalog.

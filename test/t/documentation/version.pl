@@ -31,7 +31,7 @@ for my $extension (qw(ruststream ruststream_derive))
 	ok(-f "$top/$meta->{provides}{$extension}{file}", "META.json names a file of $extension that exists");
 }
 like(
-	content('ruststream_derive.control'),
+	content('src/derive/ruststream_derive.control'),
 	qr/^default_version = '\Q$version\E'$/m,
 	'both extensions have the same version');
 is((content('CHANGELOG.md') =~ /^## ([0-9.]+)/m)[0], $version, 'CHANGELOG.md begins with this version');

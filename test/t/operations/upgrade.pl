@@ -94,7 +94,7 @@ my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
 # Copy only the extension, because other suites build in the rest of src meanwhile.
 system_or_bail('env', '-C', source_dir(),
-	qw(cp -a --parents Makefile ruststream.control ruststream_derive.control src/backend src/core src/derive src/sql),
+	qw(cp -a --parents Makefile ruststream.control src/backend src/core src/derive src/sql),
 	$source);
 system_or_bail(@make, 'install', 'plain');
 my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
@@ -158,7 +158,7 @@ sub install_next_version
 	  map { "ALTER TABLE ruststream_internal.$_ ADD COLUMN invented integer;\n" } qw(queue subscription);
 	my $view_column = "ALTER TABLE ruststream_internal.source ADD COLUMN invented integer;\n";
 
-	edit("$source/$_.control", qr/default_version = \K'.*'/, "'99'") for qw(ruststream ruststream_derive);
+	edit("$source/$_.control", qr/default_version = \K'.*'/, "'99'") for qw(ruststream src/derive/ruststream_derive);
 	edit("$source/src/backend/catalog/catalog.h", qr/RS_QUEUE_NATTS = /, 'RS_QUEUE_NATTS = 1 + ');
 	edit("$source/src/backend/catalog/load.c", qr/= row->version;\K/, '(void) rs_option_integer(row, "invented");');
 	edit("$source/src/sql/plain/upgrade.sql", qr/^(?=END IF;)/m, $columns);

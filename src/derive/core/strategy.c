@@ -8,7 +8,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "core.h"
+#include "strategy.h"
 
 /*
  * New changes wait while a run computes the whole view.  If that takes longer than this many

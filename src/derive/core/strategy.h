@@ -5,8 +5,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_CORE_STRATEGY_H
-#define RUSTSTREAM_CORE_STRATEGY_H
+#ifndef RUSTSTREAM_DERIVE_STRATEGY_H
+#define RUSTSTREAM_DERIVE_STRATEGY_H
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -125,4 +125,4 @@ extern void rs_load_add(rs_server_load *server, rs_view_load *view, rs_load run)
 /* Begin a new period if it is due.  Return true if the views are crowded at this limit. */
 extern bool rs_load_is_crowded(rs_server_load *server, int64_t now, int limit);
 
-#endif /* RUSTSTREAM_CORE_STRATEGY_H */
+#endif /* RUSTSTREAM_DERIVE_STRATEGY_H */

@@ -12,7 +12,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "core.h"
+#include "strategy.h"
 
 /*
  * In microseconds.  A row's allowance is small, because many changes of one large group would
