@@ -11,7 +11,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev m
 COPY . /source
 RUN make -C /source && make -C /source install DESTDIR=/stage && \
 	mkdir -p /image/lib /image/share && \
-	cp "/stage$(pg_config --pkglibdir)/ruststream.so" /image/lib && \
+	cp "/stage$(pg_config --pkglibdir)"/ruststream*.so /image/lib && \
 	cp -r "/stage$(pg_config --sharedir)/extension" /image/share
 
 # CloudNativePG mounts this image into the server's container.

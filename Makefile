@@ -5,17 +5,17 @@
 # RUSTSTREAM_CFLAGS contains additional compiler flags, for example -Werror, or
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.
 #
-# with_derive=no builds, installs and tests only the queue.  Run "make clean" before you change it.
+# PGXS builds the queue's library.  The rules for the second library, ruststream_derive, follow further down.
 EXTENSION = ruststream src/derive/ruststream_derive
 MODULE_big = ruststream
-PGFILEDESC = "ruststream - makes any table a transactional task queue, and keeps derived data fresh"
+PGFILEDESC = "ruststream - makes any table a transactional task queue"
 
 # The source tree.  PGXS has it in srcdir, but too late for the lists below.
 top := $(patsubst %/,%,$(dir $(firstword $(MAKEFILE_LIST))))
 # Return the files of the source tree that match some patterns, relative to its top.
 files = $(sort $(patsubst $(top)/%,%,$(wildcard $(addprefix $(top)/,$(1)))))
 
-# Both extensions have the same version, because they share the library.
+# Both extensions have the same version, because derive uses the queue's library.
 EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" $(top)/ruststream.control)
 
 # An SQL script is the concatenation of the files in src/sql/NAME.list.  Each can use the objects of earlier ones.
@@ -26,7 +26,7 @@ EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 DERIVE_SCRIPT = ruststream_derive--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
 DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT)
-EXTRA_CLEAN = $(PLAIN_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_SCRIPT) test/precompiled/postgres.h.gch
+EXTRA_CLEAN = $(PLAIN_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_LIBRARY) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
 DATA = $(call files,src/sql/extension/ruststream--*.sql src/derive/sql/ruststream_derive--*.sql)
 
@@ -35,8 +35,14 @@ BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/derive src/d
 CORE_SOURCES := $(call files,src/core/*.c)
 BACKEND_SOURCES := $(call files,$(BACKEND_DIRECTORIES:=/*.c))
 CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c src/cli/*/*/*.c)
-ALL_OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
-OBJS = $(filter-out src/derive/absent.o,$(ALL_OBJS))
+OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(filter src/backend/%,$(BACKEND_SOURCES)))
+DERIVE_OBJS = $(patsubst %.c,%.o,$(filter src/derive/%,$(BACKEND_SOURCES)))
+ALL_OBJS = $(OBJS) $(DERIVE_OBJS)
+DERIVE_LIBRARY = ruststream_derive$(DLSUFFIX)
+
+# The two libraries work together only if they agree on the version and on these headers.
+SHARED_HEADERS := $(call files,src/core/*.h src/backend/*.h src/backend/*/*.h src/backend/*/*/*.h)
+CHECKSUM := $(firstword $(shell cat $(addprefix $(top)/,$(SHARED_HEADERS)) | cksum))
 
 PG_CPPFLAGS = -I$(top)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
 PG_CFLAGS = -std=gnu11 $(RUSTSTREAM_WARNINGS) $(RUSTSTREAM_CFLAGS)
@@ -54,19 +60,10 @@ ISOLATION_OPTS = --load-extension=ruststream
 ENCODING = UTF8
 NO_LOCALE = yes
 
-ifeq ($(with_derive),no)
-EXTENSION = ruststream
-OBJS = $(filter-out src/derive/%,$(ALL_OBJS)) src/derive/absent.o
-DATA := $(filter-out src/derive/%,$(DATA))
-DATA_built := $(filter-out $(DERIVE_SCRIPT),$(DATA_built))
-override REGRESS := $(filter-out $(DERIVE_REGRESS),$(REGRESS))
-override ISOLATION := $(filter-out $(DERIVE_ISOLATION),$(ISOLATION))
-endif
-
 # The tests log in as roles that they create, which a server with peer
 # authentication refuses.  So installcheck starts a server of its own, with the
 # settings in test/installcheck.conf and TEMP_CONFIG, unless PGHOST or PGPORT
-# chooses a running one.  That server must preload the library.
+# chooses a running one.  That server must preload both libraries.
 ifeq ($(PGHOST)$(PGPORT),)
 temp_config = $(addprefix --temp-config=,$(addprefix $(top)/,test/installcheck.conf $(1)) $(TEMP_CONFIG))
 REGRESS_OPTS = --temp-instance=./tmp_check
@@ -89,6 +86,30 @@ CLIENT_GOALS = client install-client uninstall-client clean-client deb dist plai
 ifneq ($(filter-out $(CLIENT_GOALS),$(or $(MAKECMDGOALS),all)),)
 PGXS := $(shell $(PG_CONFIG) --pgxs)
 include $(PGXS)
+
+# The second library names the queue's, so the order in shared_preload_libraries does not matter.  The soname makes it use
+# the copy that the server has loaded, even if a newer file is installed.  On macOS, a module cannot name another one.
+ifeq ($(PORTNAME),darwin)
+link_to_queue = -undefined dynamic_lookup
+else
+SHLIB_LINK += -Wl,-soname,$(shlib)
+link_to_queue = $(shlib) -Wl,-rpath,'$$ORIGIN'
+endif
+
+# It has its own copy of backoff.o, so that core need not export anything.
+$(DERIVE_LIBRARY): $(DERIVE_OBJS) src/core/backoff.o $(shlib)
+	$(LINK.shared) -o $@ $(filter %.o,$^) $(link_to_queue) $(LDFLAGS) $(LDFLAGS_SL)
+
+all: $(DERIVE_LIBRARY)
+install: install-derive
+uninstall: uninstall-derive
+.PHONY: install-derive uninstall-derive
+
+install-derive: $(DERIVE_LIBRARY) installdirs-lib
+	$(INSTALL_SHLIB) $< '$(DESTDIR)$(pkglibdir)/'
+
+uninstall-derive:
+	rm -f '$(DESTDIR)$(pkglibdir)/$(DERIVE_LIBRARY)'
 endif
 
 .PHONY: refuse-root
@@ -159,10 +180,16 @@ dist:
 		MAKEFLAGS= $(PYTHON) -m build --no-isolation --outdir $(DIST) "$$copy/$(name)/src/python"
 
 # The compiler lists the headers of each object.  PGXS's autodepend would confuse files with the same base name.
-$(OBJS): %.o: %.c ruststream.control
+$(ALL_OBJS): %.o: %.c ruststream.control
 	@mkdir -p $(@D)
-	$(CC) $(CFLAGS) $(CPPFLAGS) -MMD -MP -c -o $@ $<
--include $(wildcard $(OBJS:.o=.d))
+	$(CC) $(CFLAGS) $(CPPFLAGS) $(object_flags) -MMD -MP -c -o $@ $<
+-include $(wildcard $(ALL_OBJS:.o=.d))
+
+# Only these two objects contain the checksum, so that a changed header does not compile all others.
+CHECKSUM_OBJS = src/backend/derive_methods.o src/derive/catalog/library.o
+build_flag = -DRUSTSTREAM_BUILD='"$(EXTVERSION)+$(CHECKSUM)"'
+object_flags = $(if $(filter $@,$(DERIVE_OBJS)),-DRUSTSTREAM_DERIVE) $(if $(filter $@,$(CHECKSUM_OBJS)),$(build_flag))
+$(CHECKSUM_OBJS): $(SHARED_HEADERS)
 
 # ------------------------------------------------------------ for developers
 
@@ -197,7 +224,7 @@ cppcheck:
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
 		--inline-suppr --suppressions-list=test/lint/cppcheck.suppressions \
 		--error-exitcode=1 --quiet --library=posix -Isrc \
-		--include=test/lint/cppcheck.h -DRUSTSTREAM_FAILPOINTS \
+		--include=test/lint/cppcheck.h -DRUSTSTREAM_FAILPOINTS $(build_flag) \
 		$(CORE_SOURCES) $(BACKEND_SOURCES)
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
 		--inline-suppr --suppressions-list=test/lint/cppcheck.suppressions \
@@ -213,9 +240,9 @@ clang-check:
 	$(MAKE) -s -C src/client BUILD=build-clang CC=$(CLANG) CFLAGS=-O0 CLIENT_CFLAGS=-Werror all
 	$(clang) -fsyntax-only $(CORE_SOURCES)
 	$(clang) -Itest/precompiled -include postgres.h -x c-header -o src/client/build-clang/postgres.pch /dev/null
-	$(clang) -fsyntax-only -include-pch src/client/build-clang/postgres.pch $(BACKEND_SOURCES)
+	$(clang) -fsyntax-only -include-pch src/client/build-clang/postgres.pch $(build_flag) $(BACKEND_SOURCES)
 	rm -rf src/client/build-clang
 
 # Check the dependencies between the directories of src (see src/README.md).
-walls: $(OBJS) client
+walls: $(ALL_OBJS) client
 	test/lint/walls

@@ -8,15 +8,17 @@
 #ifndef RUSTSTREAM_DEADLOCK_H
 #define RUSTSTREAM_DEADLOCK_H
 
+#include "backend/export.h"
+
 /* Call this once in each worker. */
 extern void rs_deadlock_init(void);
 
 /* Lower deadlock_timeout, and restore it, so that a reload between two time slices takes effect. */
 extern void rs_deadlock_lower_timeout(void);
-extern void rs_deadlock_restore_timeout(void);
+extern RS_EXPORT void rs_deadlock_restore_timeout(void);
 
 /* Return deadlock_timeout as it is configured, in any process. */
-extern int rs_usual_deadlock_timeout(void);
+extern RS_EXPORT int rs_usual_deadlock_timeout(void);
 
 /* Return true if this is a worker's time slice, and the timer of a check is running. */
 extern bool rs_deadlock_check_is_planned(void);

@@ -7,8 +7,8 @@
  * lends it workers and counters.  It leaves all else to these methods, and test/lint/walls refuses
  * any other use of the views' code or SQL.
  *
- * The library always has the methods, but a database may lack the extension ruststream_derive.  It
- * can be created or dropped at any time, and each method checks that itself.
+ * The library ruststream_derive registers the methods.  A database may still lack that extension.
+ * It can be created or dropped at any time, and each method checks that itself.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,6 +16,9 @@
 #define RUSTSTREAM_DERIVE_METHODS_H
 
 #include "backend/backend.h"
+
+/* The name of the extension, and of its library. */
+#define RS_DERIVE_EXTENSION "ruststream_derive"
 
 struct RsClaim;
 struct RsDelivered;
@@ -26,8 +29,8 @@ struct RsDeriveStats;
 typedef struct RsDeriveMethods
 {
 	/*
-	 * These methods are for a subscription that has runs.  Without the extension, or with another
-	 * version of it, "load" raises 55000.
+	 * These methods are for a subscription that has runs.  Without the extension or its preloaded
+	 * library, or with another version of them, "load" raises 55000.
 	 */
 
 	/* Check the subscription's row, and fill in its relations. */
@@ -85,7 +88,22 @@ typedef struct RsDeriveMethods
 	void (*reset_stats)(struct RsDeriveStats *stats);
 } RsDeriveMethods;
 
-/* The views set this when the library is loaded. */
-extern const RsDeriveMethods *rs_derive;
+/*
+ * The version, and a checksum of the queue's headers.  The views compare it with their own before
+ * they use anything else, so each later version must keep this symbol.
+ */
+extern PGDLLEXPORT const char rs_queue_build[];
+
+/* Return true if this database has the extension, whether or not its library works. */
+extern bool rs_has_derive_extension(void);
+
+/* The views call this when their library is loaded. */
+extern RS_EXPORT void rs_register_derive(const RsDeriveMethods *methods);
+
+/* Return the methods.  Load their library if the database needs it.  This needs a transaction. */
+extern RS_EXPORT const RsDeriveMethods *rs_derive(void);
+
+/* Return the methods without loading their library.  This needs no database. */
+extern const RsDeriveMethods *rs_loaded_derive(void);
 
 #endif /* RUSTSTREAM_DERIVE_METHODS_H */

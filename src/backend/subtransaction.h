@@ -8,6 +8,8 @@
 #ifndef RUSTSTREAM_SUBTRANSACTION_H
 #define RUSTSTREAM_SUBTRANSACTION_H
 
+#include "backend/export.h"
+
 /*
  * Call work in a subtransaction, and in the caller's memory context.  Keep its writes and locks if
  * it returns true.  Roll back if it returns false or raises an error.
@@ -15,6 +17,6 @@
  * Return that error in the caller's context, or NULL.  A query cancel is caught, too, so the caller
  * must raise it again.
  */
-extern ErrorData *rs_in_subtransaction(bool (*work)(void *arg), void *arg);
+extern RS_EXPORT ErrorData *rs_in_subtransaction(bool (*work)(void *arg), void *arg);
 
 #endif /* RUSTSTREAM_SUBTRANSACTION_H */

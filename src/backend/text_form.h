@@ -16,6 +16,8 @@
 #ifndef RUSTSTREAM_TEXT_FORM_H
 #define RUSTSTREAM_TEXT_FORM_H
 
+#include "backend/export.h"
+
 #include "fmgr.h"
 
 /* The zone of the text of each timestamptz.  This one needs no file of time zones. */
@@ -31,18 +33,18 @@ typedef struct RsTextForm
 } RsTextForm;
 
 /* Prepare a conversion, in the current context. */
-extern void rs_text_form_for_output(RsTextForm *form, Oid type);
-extern void rs_text_form_for_input(RsTextForm *form, Oid type);
+extern RS_EXPORT void rs_text_form_for_output(RsTextForm *form, Oid type);
+extern RS_EXPORT void rs_text_form_for_input(RsTextForm *form, Oid type);
 
-extern char *rs_value_to_text(RsTextForm *form, Datum value);
+extern RS_EXPORT char *rs_value_to_text(RsTextForm *form, Datum value);
 
 /* Errors: those of the type's input function, and 22P02 if the text has lost information. */
-extern Datum rs_value_from_text(RsTextForm *form, const char *text);
+extern RS_EXPORT Datum rs_value_from_text(RsTextForm *form, const char *text);
 
 /* Make texts mean the same in each session, until the returned nest level of settings ends. */
-extern int rs_use_portable_styles(void);
+extern RS_EXPORT int rs_use_portable_styles(void);
 
 /* Use a setting until the current nest level of settings ends. */
-extern void rs_use_setting(const char *name, const char *value);
+extern RS_EXPORT void rs_use_setting(const char *name, const char *value);
 
 #endif /* RUSTSTREAM_TEXT_FORM_H */

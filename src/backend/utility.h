@@ -8,6 +8,8 @@
 #ifndef RUSTSTREAM_UTILITY_H
 #define RUSTSTREAM_UTILITY_H
 
+#include "backend/export.h"
+
 #include "tcop/utility.h"
 
 /* A call of ProcessUtility on its way through the wrappers. */
@@ -20,9 +22,9 @@ typedef struct RsUtilityCall RsUtilityCall;
 typedef void (*RsUtilityWrapper)(Node *command, ProcessUtilityContext context, RsUtilityCall *call);
 
 /* Add a wrapper around all earlier ones, unless this process has it already. */
-extern void rs_utility_wrap(RsUtilityWrapper wrapper);
+extern RS_EXPORT void rs_utility_wrap(RsUtilityWrapper wrapper);
 
 /* Run the remaining wrappers, and the command. */
-extern void rs_utility_continue(RsUtilityCall *call);
+extern RS_EXPORT void rs_utility_continue(RsUtilityCall *call);
 
 #endif /* RUSTSTREAM_UTILITY_H */

@@ -3,7 +3,8 @@
  * derive.h
  *	  The directory derive/: derive and on_change, which are the extension ruststream_derive.
  *
- * It uses the queue's code, which knows it only through backend/derive_methods.h.
+ * It is a library of its own.  It uses the queue's library, which knows it only through
+ *backend/derive_methods.h.
  *
  *-------------------------------------------------------------------------
  */
@@ -11,9 +12,6 @@
 #define RUSTSTREAM_DERIVE_H
 
 #include "backend/delivery/delivery.h"
-
-/* methods.c or absent.c.  Register the methods and install the hooks.  Called by _PG_init. */
-extern void rs_derive_init(void);
 
 /* deliver.c.  The methods "prepare", "run" and "recover". */
 extern void rs_prepare_runs(RsEngine *engine);

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * methods.c
- *	  Connect the views to the queue.  backend/derive_methods.h describes each method.
+ *	  _PG_init: connect the views to the queue.  backend/derive_methods.h describes each method.
  *
  *-------------------------------------------------------------------------
  */
@@ -17,6 +17,14 @@
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
+
+#if PG_VERSION_NUM >= 180000
+PG_MODULE_MAGIC_EXT(.name = RS_DERIVE_EXTENSION, .version = RUSTSTREAM_VERSION);
+#else
+PG_MODULE_MAGIC;
+#endif
+
+extern PGDLLEXPORT void _PG_init(void);
 
 static void
 end_backoffs(int32 subscription)
@@ -101,9 +109,11 @@ static const RsDeriveMethods methods = {
 };
 
 void
-rs_derive_init(void)
+_PG_init(void)
 {
-	rs_derive = &methods;
+	if (!rs_library_init())
+		return;
+	rs_register_derive(&methods);
 	rs_derive_testing_init();
 	rs_entrance_init();
 	rs_ddl_guard_init();
@@ -111,6 +121,6 @@ rs_derive_init(void)
 	rs_partial_init();
 	rs_buffer_init();
 	rs_reconcile_init();
-	if (process_shared_preload_libraries_in_progress && !IsBinaryUpgrade)
+	if (rs_derive_preloaded())
 		rs_removal_init();
 }

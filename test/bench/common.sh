@@ -46,7 +46,7 @@ SQL
 # start_bench_instance NAME STAGE
 start_bench_instance() {
 	start_server "$1" "$2" <<'CONF'
-shared_preload_libraries = 'ruststream'
+shared_preload_libraries = 'ruststream, ruststream_derive'
 shared_buffers = 1GB
 max_wal_size = 8GB
 checkpoint_timeout = 1h

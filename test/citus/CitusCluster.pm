@@ -18,11 +18,13 @@ our @EXPORT = qw(new_cluster new_server add_node sql ask error_of crash install_
 my $last_coordinator;
 
 # Start a server that has Citus and belongs to no cluster yet.  Options: with preload => 0, the
-# server does not preload ruststream.  conf contains lines for postgresql.conf.
+# server does not preload ruststream, and with views => 1, it also preloads ruststream_derive.
+# conf contains lines for postgresql.conf.
 sub new_server
 {
 	my ($name, %option) = @_;
 	my $libraries = ($option{preload} // 1) ? 'citus,ruststream' : 'citus';
+	$libraries .= ',ruststream_derive' if $option{views};
 	my $server = new_node($name, preload => 0, start => 0, init => { allows_streaming => 'logical' });
 	my $host = $server->host;
 

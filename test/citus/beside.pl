@@ -8,7 +8,7 @@ use RuststreamTest;
 use Test::More;
 
 my ($coordinator, @nodes) =
-  new_cluster(conf => "citus.recover_2pc_interval = -1\nruststream.crash_restart_delay = 10ms\n");
+  new_cluster(views => 1, conf => "citus.recover_2pc_interval = -1\nruststream.crash_restart_delay = 10ms\n");
 $coordinator->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive');
 my @forms = qw(row_lock lease advisory_lock);
 

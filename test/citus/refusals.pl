@@ -7,7 +7,7 @@ use PostgreSQL::Test::Utils;
 use RuststreamTest;
 use Test::More;
 
-my ($coordinator, @nodes) = new_cluster();
+my ($coordinator, @nodes) = new_cluster(views => 1);
 $coordinator->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive');
 my $edition;
 

@@ -12,7 +12,9 @@ use Time::HiRes qw(sleep time);
 
 our @EXPORT = qw(has_extension add_views server app serve stop becomes);
 
-my $server = PostgresServer->new(preload => has_extension()) or plan skip_all => 'there is no PostgreSQL server';
+my $server =
+	 PostgresServer->new(conf => has_extension() ? "shared_preload_libraries = 'ruststream, ruststream_derive'" : '')
+  or plan skip_all => 'there is no PostgreSQL server';
 my %running;    # the pids of running programs
 
 # Stop the programs even if a test dies.

@@ -608,7 +608,7 @@ if (has_extension())
 	($child, $place) = serve({}, 'app');
 	$define->(q{WHERE now() > '2020-01-01'});
 	is_deeply([ $periodic_refresh->() ], [], 'the metrics have no periodic refresh before the first one');
-	app(q{SET ruststream.clock = '2030-01-01 UTC'}, q{SELECT ruststream.run_pending('copy')});
+	app(q{SET ruststream_derive.clock = '2030-01-01 UTC'}, q{SELECT ruststream.run_pending('copy')});
 	is_deeply([ map { $_ + 0 } $periodic_refresh->() ], [1893456000], '.. then the time of the last one');
 	$define->('');
 	is_deeply([ $periodic_refresh->() ], [], '.. and none after the view has given up the clock');

@@ -49,13 +49,13 @@ sub ask { return RuststreamNode::lines_of($app, @_); }
 # an older clock than the last periodic refresh, because its transaction began before that periodic refresh.
 sub clock_with_periodic_refresh
 {
-	return ("SET ruststream.clock = $_[0]",
+	return ("SET ruststream_derive.clock = $_[0]",
 		"CALL pretend_last_periodic_refresh(timestamptz $_[0] - interval '1 year')");
 }
 
 sub clock_without_periodic_refresh
 {
-	return ("SET ruststream.clock = $_[0]", "CALL pretend_last_periodic_refresh($_[0])");
+	return ("SET ruststream_derive.clock = $_[0]", "CALL pretend_last_periodic_refresh($_[0])");
 }
 
 # Return a query for the rows in which a target differs from its view.

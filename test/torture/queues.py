@@ -198,7 +198,7 @@ class Extension(Queues):
 	kinds = {WORKER: 600, ALL_WORKERS: 200, 'the heartbeat': 50, 'the supervisor': 50, 'the launcher': 50, POSTMASTER: 45, FAIL_OVER: 5}
 	worker = 'ruststream worker'
 	server_settings = """
-shared_preload_libraries = 'ruststream'
+shared_preload_libraries = 'ruststream, ruststream_derive'
 ruststream.max_workers = 5
 ruststream.crash_restart_delay = 0
 """

@@ -616,7 +616,7 @@ rs_resolve_name(NullableDatum name)
 	long long id;
 
 	if (!rs_is_address(given))
-		return rs_derive->resolve_name(name);
+		return rs_derive()->resolve_name(name);
 	id = strtoll(given + 1, NULL, 10);
 	if (id <= PG_INT32_MAX)
 		row = rs_subscription_row_by_id((int32) id);
@@ -628,7 +628,7 @@ rs_resolve_name(NullableDatum name)
 char *
 rs_subscription_literal(const char *name)
 {
-	return quote_literal_cstr(rs_derive->unambiguous_name(name));
+	return quote_literal_cstr(rs_derive()->unambiguous_name(name));
 }
 
 /* Write a row by an INSERT or UPDATE, in which $1, $2, .. are the values of the columns. */

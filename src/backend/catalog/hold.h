@@ -8,6 +8,8 @@
 #ifndef RUSTSTREAM_HOLD_H
 #define RUSTSTREAM_HOLD_H
 
+#include "backend/export.h"
+
 #include "fmgr.h"
 
 /* Install a hook.  Called by _PG_init. */
@@ -28,7 +30,7 @@ extern void rs_hold_columns(Oid relid);
 extern void rs_require_held(Oid relid);
 
 /* Call a function in a new scope. */
-extern Datum rs_call_with_holds(PGFunction function, FunctionCallInfo fcinfo);
+extern RS_EXPORT Datum rs_call_with_holds(PGFunction function, FunctionCallInfo fcinfo);
 
 /* Begin the definition of an SQL function that may load a queue.  Each call is a scope. */
 #define RS_QUEUE_FUNCTION(name)                                                                    \

@@ -40,6 +40,6 @@ extern void rs_modify(const RsOwnStatement *statement, int nargs, Oid *types, Da
  * Raise 40001 if is_same is false, which means that this name has found another object than the one
  * that we checked.  After DDL, pass whether the command has had its effect on the right table.
  */
-extern void rs_require_same(bool is_same, const char *name);
+extern RS_EXPORT void rs_require_same(bool is_same, const char *name);
 
 #endif /* RUSTSTREAM_OWN_STATEMENT_H */

@@ -55,7 +55,7 @@ extern void rs_engine_free(RsEngine *engine);
 
 /* Give the engine a loaded subscription, or free the subscription so that it is loaded again. */
 extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription);
-extern void rs_engine_forget_subscription(RsEngine *engine);
+extern RS_EXPORT void rs_engine_forget_subscription(RsEngine *engine);
 
 /*
  * Begin the claim's transaction, after reloading the subscription if it has changed.  If nothing
@@ -100,7 +100,8 @@ extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error)
 /* ------------------------------------------------------------- interrupt.c */
 
 /* Run "call" so that the timeout and ruststream.cancel can cancel it.  Raise 57014 if they do. */
-extern void rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void *arg);
+extern RS_EXPORT void rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg),
+									 void *arg);
 
 /*
  * Return true, only once, if the error of rs_run_handler comes from the cancel of a task or of a
@@ -109,7 +110,7 @@ extern void rs_run_handler(const RsSubscription *subscription, void (*call)(void
 extern bool rs_take_interrupt(void);
 
 /* Return true if pg_cancel_backend or statement_timeout has caused the error. */
-extern bool rs_is_session_cancel(const ErrorData *error);
+extern RS_EXPORT bool rs_is_session_cancel(const ErrorData *error);
 
 /* ----------------------------------------------------------------- prune.c */
 

@@ -321,7 +321,7 @@ supervise_derive(bool is_woken)
 
 	/* Creating a trigger can call the functions of a user's partition key. */
 	debug_query_string = "supervising the views";
-	msec = rs_derive->supervise(is_woken);
+	msec = rs_loaded_derive()->supervise(is_woken);
 	rs_end_query();
 	derive_due_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
 	return msec == 0;

@@ -51,7 +51,7 @@ set_to_zero(RsCounters *counters)
 		pg_atomic_write_u64(&counters->rate[i], 0);
 	rs_histogram_clear(&counters->waiting);
 	rs_histogram_clear(&counters->running);
-	rs_derive->reset_stats(&counters->derive);
+	rs_loaded_derive()->reset_stats(&counters->derive);
 	counters->reset_at = GetCurrentTimestamp();
 }
 

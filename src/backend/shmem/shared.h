@@ -441,7 +441,7 @@ typedef struct RsShared
 } RsShared;
 
 /* NULL if the library was not preloaded. */
-extern RsShared *rs_shared;
+extern RS_EXPORT RsShared *rs_shared;
 
 /* The slot of this process, or NULL. */
 extern RsSlot *rs_my_slot;

@@ -26,10 +26,10 @@ typedef struct RsDeriveStats
 } RsDeriveStats;
 
 /* Find or add those of a subscription.  Return NULL if the subscription gets no counters. */
-extern RsDeriveStats *rs_derive_stats_of(int32 subscription);
+extern RS_EXPORT RsDeriveStats *rs_derive_stats_of(int32 subscription);
 
 /* Return those of the whole server, or NULL without shared memory. */
-extern RsDeriveStats *rs_derive_stats_of_server(void);
+extern RS_EXPORT RsDeriveStats *rs_derive_stats_of_server(void);
 
 #define RS_COUNTERS(X)                                                                             \
 	X(RS_COUNT_DELIVERIES, "deliveries")                                                           \
@@ -72,7 +72,7 @@ typedef enum RsWorkerState
  */
 extern void rs_stats_attach(const RsSubscription *subscription);
 extern void rs_stats_detach(void);
-extern void rs_stats_count(RsCounter counter);
+extern RS_EXPORT void rs_stats_count(RsCounter counter);
 
 /* Use this subscription's counters from now on, in a session without a slot.  Raises no error. */
 extern void rs_stats_count_for(int32 subscription);
@@ -91,13 +91,13 @@ extern void rs_stats_clear_score(int32 subscription, bool is_resume);
 extern bool rs_stats_has_score(int32 subscription);
 
 /* Show this process's state and its running delivery in its slot. */
-extern void rs_stats_state(RsWorkerState state);
-extern void rs_stats_delivery_begin(const RsDelivery *first, int count);
-extern void rs_stats_delivery_end(void);
+extern RS_EXPORT void rs_stats_state(RsWorkerState state);
+extern RS_EXPORT void rs_stats_delivery_begin(const RsDelivery *first, int count);
+extern RS_EXPORT void rs_stats_delivery_end(void);
 
 /* Record how long a row has waited, and how long a handler has run. */
 extern void rs_stats_waited(const RsDelivery *delivery, TimestampTz now);
-extern void rs_stats_ran(TimestampTz since);
+extern RS_EXPORT void rs_stats_ran(TimestampTz since);
 
 /* Return the hash that identifies a row in shared memory. */
 extern uint64 rs_id_hash(const char *id);
@@ -148,10 +148,10 @@ extern bool rs_crashes_has_loss(int32 subscription, const char *id, int64 attemp
  * Return how many consecutive deliveries of the current row have crashed their process.  Return 0
  * for a batch, because any row of the batch could be the cause.
  */
-extern int rs_crashes_of_row(void);
+extern RS_EXPORT int rs_crashes_of_row(void);
 
 /* Reset a row's crash count.  Call this when the process has survived a delivery. */
-extern void rs_crashes_reset(int32 subscription, const char *id);
+extern RS_EXPORT void rs_crashes_reset(int32 subscription, const char *id);
 
 /*
  * Register the current process as a helper of process "pid", until rs_crashes_unregister_helper. If
@@ -164,7 +164,7 @@ extern void rs_crashes_unregister_helper(void);
  * rs_batch_has_crashed returns true while rows must be delivered one at a time because a process
  * crashed during a batch.  rs_crashes_reset_all resets all crash counts of a subscription.
  */
-extern bool rs_batch_has_crashed(int32 subscription);
+extern RS_EXPORT bool rs_batch_has_crashed(int32 subscription);
 extern void rs_crashes_reset_all(int32 subscription);
 
 /* ------------------------------------------------------------------- wake.c */
@@ -176,7 +176,7 @@ extern void rs_wake_at_commit(Oid queue);
 extern void rs_wake_table_at_commit(Oid relid);
 
 /* After this transaction has committed, wake an idle worker for this subscription only. */
-extern void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
+extern RS_EXPORT void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
 
 /* Wake the processes whose tables prepared transactions wrote.  Call before COMMIT PREPARED. */
 extern void rs_wake_prepared_at_commit(void);
@@ -185,7 +185,7 @@ extern void rs_wake_prepared_at_commit(void);
 extern bool rs_wake_is_marked(Oid queue);
 
 /* After this transaction has committed, let the supervisor read the subscriptions again. */
-extern void rs_wake_supervisor_at_commit(void);
+extern RS_EXPORT void rs_wake_supervisor_at_commit(void);
 
 /* After this transaction has committed, let the supervisor delete old failures. */
 extern void rs_wake_pruner_at_commit(void);
@@ -202,10 +202,10 @@ extern void rs_sub_broken(int32 subscription_id, const char *reason, const char 
  * If workers have failed to serve a subscription, let them try again after the shortest cooldown.
  * Otherwise undo rs_sub_cool_down.
  */
-extern void rs_sub_shorten_cooldown(int32 subscription_id);
+extern RS_EXPORT void rs_sub_shorten_cooldown(int32 subscription_id);
 
 /* Keep workers from the taken subscription until this time, but at most COOLDOWN_CHECK_USEC. */
-extern void rs_sub_cool_down(TimestampTz until);
+extern RS_EXPORT void rs_sub_cool_down(TimestampTz until);
 
 /*
  * Store bytes for the subscription's next worker (delivery/handover.c), in place of any earlier
@@ -218,7 +218,7 @@ extern void *rs_sub_take_handover(int32 subscription_id);
  * Wake or request another worker if other subscriptions of the same database role will need one.
  * Call this when this worker becomes busy with one subscription.
  */
-extern void rs_wake_neighbour(void);
+extern RS_EXPORT void rs_wake_neighbour(void);
 
 /*
  * Ask another worker to look for more rows, and call rs_wake_neighbour.  Call this when a claim has
@@ -240,9 +240,9 @@ extern bool rs_wake_pending(void);
  * rs_wait_for_settlement_begin before looking for the expected change.  rs_wait_for_settlement
  * returns when a settlement may have been committed, or at the given time.
  */
-extern void rs_wait_for_settlement_begin(void);
-extern void rs_wait_for_settlement(TimestampTz until);
-extern void rs_wait_for_settlement_end(void);
+extern RS_EXPORT void rs_wait_for_settlement_begin(void);
+extern RS_EXPORT void rs_wait_for_settlement(TimestampTz until);
+extern RS_EXPORT void rs_wait_for_settlement_end(void);
 
 /* Wake the sessions that wait for settlements, after rows were settled and committed. */
 extern void rs_wake_waiting(void);

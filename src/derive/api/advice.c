@@ -31,8 +31,8 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_advice);
-PG_FUNCTION_INFO_V1(rs_sql_explain);
+RS_DERIVE_FUNCTION_INFO(rs_sql_advice);
+RS_DERIVE_FUNCTION_INFO(rs_sql_explain);
 
 /* The columns of explain. */
 enum

@@ -27,11 +27,11 @@
 #include "utils/lsyscache.h"
 #include "utils/varlena.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_derive);
-PG_FUNCTION_INFO_V1(rs_sql_verify);
-PG_FUNCTION_INFO_V1(rs_sql_redefine);
-PG_FUNCTION_INFO_V1(rs_sql_check_view);
-PG_FUNCTION_INFO_V1(rs_sql_derived_fingerprint);
+RS_DERIVE_FUNCTION_INFO(rs_sql_derive);
+RS_DERIVE_FUNCTION_INFO(rs_sql_verify);
+RS_DERIVE_FUNCTION_INFO(rs_sql_redefine);
+RS_DERIVE_FUNCTION_INFO(rs_sql_check_view);
+RS_DERIVE_FUNCTION_INFO(rs_sql_derived_fingerprint);
 
 /* The arguments of derive. */
 enum
@@ -422,6 +422,7 @@ RS_QUEUE_FUNCTION(rs_sql_derive)
 	Oid owner;
 
 	rs_require_derive();
+	rs_require_preloaded();
 	rs_refuse_reentry();
 	PreventCommandIfReadOnly("ruststream.derive");
 	if (view == NULL || (!PG_ARGISNULL(VIEW) && get_rel_relkind(view->oid) == RELKIND_MATVIEW))

@@ -45,7 +45,8 @@ rs_refuse_reassigned(int32 id)
 
 	if (row == NULL || !DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_IS_REASSIGNED)))
 		return;
-	name = rs_derive->unambiguous_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
+	name =
+		rs_derive()->unambiguous_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 			errmsg("subscription \"%s\" is paused", name),
 			errdetail("REASSIGN OWNED gave it to a new owner."),

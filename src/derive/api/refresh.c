@@ -16,7 +16,7 @@
 #include "miscadmin.h"
 #include "utils/builtins.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_refresh);
+RS_DERIVE_FUNCTION_INFO(rs_sql_refresh);
 
 static TupleDesc
 key_of(const RsSubscription *subscription)

@@ -23,7 +23,7 @@
 #include "utils/inval.h"
 #include "utils/memutils.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_run_pending);
+RS_DERIVE_FUNCTION_INFO(rs_sql_run_pending);
 
 static void
 check_session(void)

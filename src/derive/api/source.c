@@ -19,13 +19,13 @@
 #include "miscadmin.h"
 #include "utils/builtins.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_add_source);
-PG_FUNCTION_INFO_V1(rs_sql_remove_source);
-PG_FUNCTION_INFO_V1(rs_sql_subscribe_to_changes);
-PG_FUNCTION_INFO_V1(rs_sql_function_of);
-PG_FUNCTION_INFO_V1(rs_sql_alter_table);
-PG_FUNCTION_INFO_V1(rs_sql_wake_runs);
-PG_FUNCTION_INFO_V1(rs_sql_stop_runs);
+RS_DERIVE_FUNCTION_INFO(rs_sql_add_source);
+RS_DERIVE_FUNCTION_INFO(rs_sql_remove_source);
+RS_DERIVE_FUNCTION_INFO(rs_sql_subscribe_to_changes);
+RS_DERIVE_FUNCTION_INFO(rs_sql_function_of);
+RS_DERIVE_FUNCTION_INFO(rs_sql_alter_table);
+RS_DERIVE_FUNCTION_INFO(rs_sql_wake_runs);
+RS_DERIVE_FUNCTION_INFO(rs_sql_stop_runs);
 
 /* The arguments of add_source. */
 enum

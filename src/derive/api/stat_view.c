@@ -21,8 +21,8 @@
 #include "utils/timestamp.h"
 #include "utils/tuplestore.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_view_metrics);
-PG_FUNCTION_INFO_V1(rs_sql_state_for_reader);
+RS_DERIVE_FUNCTION_INFO(rs_sql_view_metrics);
+RS_DERIVE_FUNCTION_INFO(rs_sql_state_for_reader);
 
 #define METRICS_COLUMNS 8
 

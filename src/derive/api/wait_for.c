@@ -35,8 +35,8 @@
 static void
 refuse_without_workers(const char *name)
 {
-	const char *reason = "The library is not in shared_preload_libraries.";
-	const char *remedy = "Add it and restart the server";
+	const char *reason = "ruststream and ruststream_derive are not in shared_preload_libraries.";
+	const char *remedy = "Add them and restart the server";
 
 	if (rs_preloaded())
 	{
@@ -91,13 +91,8 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 	int links; /* how often the horizon is still to be renewed: see first_awaited() */
 
 	deadline = rs_steady_now() + rs_interval_microseconds(timeout, "timeout", 0, RS_MAX_INTERVAL);
-	if (!rs_has_derive())
-	{
-		if (subscription.isnull)
-			return;
-		/* For a wrong name, its own error says more than that of the missing extension. */
-		(void) rs_follower(TextDatumGetCString(subscription.value));
-	}
+	if (!rs_has_derive() && subscription.isnull)
+		return;
 	rs_require_derive();
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);

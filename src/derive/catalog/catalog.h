@@ -9,8 +9,8 @@
 #define RUSTSTREAM_DERIVE_CATALOG_H
 
 #include "backend/catalog/catalog.h"
-
-#define RS_DERIVE_EXTENSION "ruststream_derive"
+#include "backend/derive_methods.h"
+#include "derive/catalog/library.h"
 
 /* The first columns of ruststream_internal.source. */
 enum

@@ -59,6 +59,7 @@ rs_bind_sources(const RsRow *row, RsSubscription *subscription)
 	ListCell *cell;
 
 	rs_require_derive();
+	rs_require_preloaded();
 	check_run_settings(row);
 	subscription->relations = list_make1_oid(get_relname_relid("change", rs_objects()->schema));
 	foreach (cell, rs_source_rows(subscription->id))

@@ -22,7 +22,7 @@ static ExecutorStart_hook_type previous_hook;
 int rs_key_limit = INT_MAX;
 int rs_load_limit = RS_LOAD_LIMIT;
 
-/* Let now() and its relatives return the time in ruststream.clock, unless that is empty. */
+/* Let now() and its relatives return the time in ruststream_derive.clock, unless that is empty. */
 void
 rs_set_test_clock(void)
 {
@@ -51,12 +51,13 @@ rs_derive_testing_init(void)
 {
 	previous_hook = ExecutorStart_hook;
 	ExecutorStart_hook = start_executor;
-	DefineCustomStringVariable("ruststream.clock", "Sets the time of now() (test builds only).",
-							   NULL, &test_clock, "", PGC_USERSET, 0, NULL, NULL, NULL);
-	DefineCustomIntVariable("ruststream.key_limit",
+	DefineCustomStringVariable("ruststream_derive.clock",
+							   "Sets the time of now() (test builds only).", NULL, &test_clock, "",
+							   PGC_USERSET, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("ruststream_derive.key_limit",
 							"Limits the keys that a run writes at once (test builds only).", NULL,
 							&rs_key_limit, INT_MAX, 1, INT_MAX, PGC_USERSET, 0, NULL, NULL, NULL);
-	DefineCustomIntVariable("ruststream.load_limit",
+	DefineCustomIntVariable("ruststream_derive.load_limit",
 							"Sets the percentage of a core that crowds views (test builds only).",
 							NULL, &rs_load_limit, RS_LOAD_LIMIT, 0, INT_MAX, PGC_SIGHUP, 0, NULL,
 							NULL, NULL);

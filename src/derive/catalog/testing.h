@@ -3,8 +3,9 @@
  * testing.h
  *	  The settings for the tests of the views.
  *
- * RS_LIMITED lowers a number of keys to ruststream.key_limit, so that small tables take the paths
- * of large ones.  ruststream.load_limit replaces RS_LOAD_LIMIT, so that a few writes crowd views.
+ * RS_LIMITED lowers a number of keys to ruststream_derive.key_limit, so that small tables take the
+ *paths of large ones.  ruststream_derive.load_limit replaces RS_LOAD_LIMIT, so that a few writes
+ *crowd views.
  *
  *-------------------------------------------------------------------------
  */

@@ -23,7 +23,7 @@
 #include "utils/memutils.h"
 #include "utils/rel.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_record_change);
+RS_DERIVE_FUNCTION_INFO(rs_sql_record_change);
 
 /* ---------------------------------------------------------------- recorders */
 

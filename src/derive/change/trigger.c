@@ -27,8 +27,8 @@
 #include "utils/lsyscache.h"
 #include "utils/partcache.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_create_trigger);
-PG_FUNCTION_INFO_V1(rs_sql_drop_trigger);
+RS_DERIVE_FUNCTION_INFO(rs_sql_create_trigger);
+RS_DERIVE_FUNCTION_INFO(rs_sql_drop_trigger);
 
 /* Lock a table, and become its owner until rs_leave_owner. */
 static void

@@ -155,7 +155,7 @@ rs_prefers_deltas(const RsDerived *derived)
 
 	Assert(!derived->definition.has_deltas);
 	/* Only a preloaded library hides partial aggregates from all sessions (delta/access.c). */
-	if (!rs_preloaded() || !has_large_table(derived->view->tables))
+	if (!rs_derive_preloaded() || !has_large_table(derived->view->tables))
 		return false;
 	/* An estimate must not refuse a view. */
 	return rs_succeeds(estimate_deltas, &estimate) && estimate.prefers_deltas;

@@ -58,6 +58,43 @@ BEGIN
 	EXECUTE format('ALTER EXTENSION ruststream_derive ADD MATERIALIZED VIEW %s', partial);
 END $$;
 
+-- Return true if each session has our library.  Errors: the library is missing, or comes from another build.
+CREATE OR REPLACE FUNCTION ruststream_internal.is_preloaded()
+RETURNS boolean
+LANGUAGE c STABLE
+AS 'MODULE_PATHNAME', 'rs_sql_is_preloaded';
+
+/*
+ * Let the next runs fill all partial aggregates again, if a session may have changed them.
+ *
+ * Only the hooks of delta/access.c keep a REFRESH from emptying a partial aggregate, or from letting another statement
+ * write it.  Nothing else can change a materialized view.  So if a session may lack these hooks, each REFRESH asks for
+ * a fill.  The request commits together with the damage, so it does not depend on a worker or on the library.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.distrust_partials()
+RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	is_guarded boolean := false;
+BEGIN
+	BEGIN
+		is_guarded := ruststream_internal.is_preloaded();
+	EXCEPTION
+		WHEN OTHERS THEN
+			PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM, 'could not load the library of the views');
+	END;
+	IF NOT is_guarded THEN
+		INSERT INTO ruststream_internal.change (subscription_id, kind)
+		SELECT d.subscription_id, 'refresh' FROM ruststream_internal.derived AS d WHERE d.has_deltas;
+	END IF;
+END $$;
+
+CREATE EVENT TRIGGER ruststream_distrust_partials ON ddl_command_end WHEN TAG IN ('REFRESH MATERIALIZED VIEW')
+	EXECUTE FUNCTION ruststream_internal.distrust_partials();
+ALTER EVENT TRIGGER ruststream_distrust_partials ENABLE ALWAYS;
+
 -- Give a partial aggregate statistics, unless a vacuum is working on it.
 CREATE OR REPLACE FUNCTION ruststream_internal.analyze_partial(partial regclass)
 RETURNS void

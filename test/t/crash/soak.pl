@@ -9,7 +9,8 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $node = new_node('soak', extension => 0, conf => "max_worker_processes = 8\nlog_statement = none");
+my $node =
+  new_node('soak', preload => 'views', extension => 0, conf => "max_worker_processes = 8\nlog_statement = none");
 my $report;
 
 local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);

@@ -20,7 +20,7 @@ my $seed = $ENV{MODEL_SEED} || 1 + int rand 1e9;
 my $patience = $PostgreSQL::Test::Utils::timeout_default;
 note "MODEL_SEED=$seed";
 
-my $node = new_node('change_model', extension => 0, conf => <<'CONF');
+my $node = new_node('change_model', preload => 'views', extension => 0, conf => <<'CONF');
 max_connections = 40
 max_prepared_transactions = 20
 deadlock_timeout = 20ms
@@ -507,7 +507,7 @@ sub configure
 # Vary the paths of the next round.  With a low limit, changes are large, and a refresh has many ranges.
 sub vary_runs
 {
-	configure(pick('RESET ruststream.key_limit', map { "SET ruststream.key_limit = $_" } 4, 15));
+	configure(pick('RESET ruststream_derive.key_limit', map { "SET ruststream_derive.key_limit = $_" } 4, 15));
 	return;
 }
 
@@ -538,7 +538,7 @@ note join ', ', map { "$count{$_} $_" } sort keys %count;
 
 if (!$wrong)
 {
-	configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = record_no_old_row';
+	configure($_) for 'RESET ruststream_derive.key_limit', 'SET ruststream.defect = record_no_old_row';
 	ok(writes_cause(qr/^by_set has/m), 'without the old versions of rows, a document becomes wrong');
 	ok(writes_cause(qr/^(by_view|rollup) has/m), 'and so does a derived row');
 }

@@ -13,6 +13,7 @@ use Test::More;
 build_locale();
 my $node = new_node(
 	'derive',
+	preload => 'views',
 	extension => 0,
 	conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = error");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";

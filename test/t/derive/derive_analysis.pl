@@ -10,7 +10,7 @@ use Test::More;
 
 my $node = RuststreamNode->new('derive_analysis');
 $node->init;
-$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'");
+$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream, ruststream_derive'");
 $node->start;
 need_failpoints($node);
 
@@ -116,11 +116,11 @@ sub outdated_rows
 
 	return answer(
 		"SET ruststream.defect = '$defect'",
-		"SET ruststream.clock = '2030-01-01'",
+		"SET ruststream_derive.clock = '2030-01-01'",
 		"CREATE MATERIALIZED VIEW $name AS SELECT * FROM (SELECT id, now() FROM sheet1) AS s WHERE now < '2030-01-02'",
 		"SELECT FROM ruststream.derive('$name', workers => 0)",
 		"SELECT FROM ruststream.run_pending('$name')",
-		"SET ruststream.clock = '2030-01-03'",
+		"SET ruststream_derive.clock = '2030-01-03'",
 		"SELECT FROM ruststream.run_pending('$name')",
 		"SELECT count(*) FROM $name");
 }

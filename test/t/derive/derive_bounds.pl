@@ -27,7 +27,7 @@ sub handle
 UPDATE ruststream_internal.progress SET page_time = 0, batch_keys = 5, fallback_at = DEFAULT;
 SELECT ruststream.reset_stats(), setval('ranked', 1);
 $change;
-SET ruststream.key_limit = $keys;
+SET ruststream_derive.key_limit = $keys;
 CALL ruststream.drain('$target');
 SQL
 }

@@ -9,7 +9,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 # With this limit, any two views that have changes in the same second are crowded.
-my $node = new_node('derive_crowd', views => 1, conf => "client_min_messages = error\nruststream.load_limit = 0");
+my $node =
+  new_node('derive_crowd', views => 1, conf => "client_min_messages = error\nruststream_derive.load_limit = 0");
 need_failpoints($node);
 
 # write_and_look changes the source, and returns true if the target's last run has begun the cooldown of a crowd.

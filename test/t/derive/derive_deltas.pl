@@ -228,7 +228,7 @@ sub compare
 # The first writer may leave its transaction open, and so commits after the comparison, or later.
 sub round
 {
-	configure('ruststream.key_limit = ' . pick(1, 2, 4, 100_000, 100_000));
+	configure('ruststream_derive.key_limit = ' . pick(1, 2, 4, 100_000, 100_000));
 	attempt($writers[1], new_rows($_)) for tables_of(grep { $_->{is_empty} } @targets);
 	interleave();
 	attempt($writers[0], "SELECT ruststream.refresh('target_@{[ pick(@targets)->{name} ]}')") if chance(0.3);
@@ -257,7 +257,7 @@ sub check
 	drop_targets();
 	new_warnings();
 	$has_workers = $with_workers ? 1 : 0;
-	run($has_workers ? 'RESET ruststream.clock' : 'SET ruststream.clock = ' . random_clock());
+	run($has_workers ? 'RESET ruststream_derive.clock' : 'SET ruststream_derive.clock = ' . random_clock());
 	my $is_right = eval {
 		$add->();
 		@tables = tables_of(@targets);
@@ -349,7 +349,7 @@ sub reads_of_insert
 }
 
 drop_targets();
-run('RESET ruststream.key_limit',
+run('RESET ruststream_derive.key_limit',
 	'CREATE TABLE vote AS SELECT i % 2 AS choice, i AS weight FROM generate_series(1, 4000) AS i; CREATE INDEX ON vote (choice)',
 	'CREATE VIEW view_votes AS SELECT choice, count(*), sum(weight), avg(weight), max(weight) FROM vote GROUP BY choice'
 );
@@ -360,7 +360,7 @@ cmp_ok(reads_of_insert('false'), '>', 2000, 'without deltas, it reads all of the
 
 # The clock jumps around the hour that summer time skips, and the table has local times in that hour.  At 04:00, the bound is NULL.
 drop_targets();
-run("SET TimeZone = 'Europe/Berlin'", "SET ruststream.clock = '2030-03-31 00:00Z'", <<'SQL');
+run("SET TimeZone = 'Europe/Berlin'", "SET ruststream_derive.clock = '2030-03-31 00:00Z'", <<'SQL');
 CREATE TABLE visit AS SELECT generate_series(timestamp '2030-03-29', '2030-04-02', '1 min') AS at;
 CREATE INDEX ON visit (at);
 ANALYZE visit;

@@ -11,7 +11,8 @@ use Test::More;
 my $node = RuststreamNode->new('derive_explain');
 $node->init(allows_streaming => 1);
 # At this cost per row, small tables get deltas.
-$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'\nautovacuum = off\ncpu_tuple_cost = 1");
+$node->append_conf('postgresql.conf',
+	"shared_preload_libraries = 'ruststream, ruststream_derive'\nautovacuum = off\ncpu_tuple_cost = 1");
 $node->start;
 
 sub admin { return $node->safe_psql('postgres', join ';', 'SET client_min_messages = error', @_); }

@@ -195,7 +195,7 @@ is( ask(q{SELECT count(*) FILTER (WHERE position('item'::bytea IN data) > 0) > 0
 	'a publication of all tables sends the source, but no materialized view');
 
 # Rows swap the values of a unique index across ranges, batches, and the pieces of a consistent run.
-ask($_) for 'ALTER SYSTEM SET ruststream.key_limit = 3', 'SELECT pg_reload_conf()', <<'SQL';
+ask($_) for 'ALTER SYSTEM SET ruststream_derive.key_limit = 3', 'SELECT pg_reload_conf()', <<'SQL';
 CREATE TABLE seat (id int PRIMARY KEY, place int);
 INSERT INTO seat SELECT i, i FROM generate_series(1, 200) AS i;
 CREATE MATERIALIZED VIEW seated AS TABLE seat;

@@ -18,7 +18,7 @@ ask_uses(\$session);
 # Let now() return this time in all sessions.  The postmaster signals the newest process first, and this session last.
 sub set_clock
 {
-	ask($_) for "ALTER SYSTEM SET ruststream.clock = '$_[0]'", 'SELECT pg_reload_conf()';
+	ask($_) for "ALTER SYSTEM SET ruststream_derive.clock = '$_[0]'", 'SELECT pg_reload_conf()';
 	ask('SELECT pg_sleep(0.01)') until ask("SELECT now() = '$_[0]'") eq 't';
 	return;
 }
@@ -95,15 +95,17 @@ ask(q{CALL ruststream.drain('month')});
 my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'visit'};
 my $written = q{SELECT n_tup_ins + n_tup_upd + n_tup_del FROM pg_stat_xact_user_tables WHERE relname = 'month'};
 my $fresh = $node->open_session('postgres');
-my (undef, $reads, $writes) = map { RuststreamNode::rows_of($fresh, $_) }
-  q{BEGIN; SET LOCAL ruststream.clock = '2030-02-01 00:10'; SELECT ruststream.run_pending('month')}, $read, $written;
+my (undef, $reads, $writes) =
+  map { RuststreamNode::rows_of($fresh, $_) }
+  q{BEGIN; SET LOCAL ruststream_derive.clock = '2030-02-01 00:10'; SELECT ruststream.run_pending('month')}, $read,
+  $written;
 cmp_ok($writes, '>', 0, 'a periodic refresh writes the keys whose rows have crossed the bound');
 cmp_ok($reads, '<', $rows / 100, "and reads less than 1 % of $rows rows");
 
 # Each of these runs stores its clock, and nothing can remove the old versions of the progress.
 RuststreamNode::rows_of($fresh, <<'SQL');
 CREATE PROCEDURE run(times int) LANGUAGE plpgsql AS $$ BEGIN FOR i IN 1..times LOOP
-	PERFORM set_config('ruststream.clock', (now() + '1 ms')::text, true);
+	PERFORM set_config('ruststream_derive.clock', (now() + '1 ms')::text, true);
 	INSERT INTO visit VALUES (1, now());
 	PERFORM ruststream.run_pending('month');
 END LOOP; END $$;
@@ -114,7 +116,7 @@ my (undef, $before, undef, $after) =
 cmp_ok($after - $before, '<', 9, 'a run does not read these versions');
 RuststreamNode::rows_of($fresh, 'ROLLBACK');
 ask(q{SELECT ruststream.unsubscribe('month')});
-ask($_) for 'ALTER SYSTEM RESET ruststream.clock', 'SELECT pg_reload_conf()';
+ask($_) for 'ALTER SYSTEM RESET ruststream_derive.clock', 'SELECT pg_reload_conf()';
 
 # Each computation of these views has other keys, so a list of keys would find no row again.
 ask(q{CREATE TABLE player (name text); INSERT INTO player VALUES ('Ann')});

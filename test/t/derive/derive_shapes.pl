@@ -18,7 +18,7 @@ note "SHAPES_SEED=$seed";
 my $node = start_server('derive_shapes');
 need_failpoints($node);
 run("SET TimeZone = 'UTC'",
-	"SET ruststream.clock = '2026-03-20 12:10'",
+	"SET ruststream_derive.clock = '2026-03-20 12:10'",
 	slurp_file(source_dir() . '/test/derive/shapes.sql'), <<'SQL');
 INSERT INTO depot VALUES (1, 'Ayr'), (2, 'Bath'), (3, 'Cork');
 INSERT INTO bike VALUES (1, 1, 'good', '{bell}', '2020-01-01', true, '2026-03-01'), (2, 1, NULL, '{rack,lamp}', '2026-03-17 12:30', false, NULL),
@@ -125,7 +125,7 @@ sub periodic_refresh
 	my ($clock, $kind) = @_;
 	my %work;
 
-	run("SET ruststream.clock = '$clock'");
+	run("SET ruststream_derive.clock = '$clock'");
 	for my $view (@with_clock)
 	{
 		my $versions = "SELECT xmin, ctid FROM ${view}_$kind";
@@ -179,7 +179,7 @@ sub end_of_march
 	run(clock_without_periodic_refresh("'2026-03-28 23:00'"),
 		"UPDATE ride SET began_at = began_at - interval '1 s' WHERE ride_id = 3");
 	catch_up(@targets);
-	run("SET ruststream.clock = '2026-03-31 12:00'");
+	run("SET ruststream_derive.clock = '2026-03-31 12:00'");
 	catch_up(@targets);
 	return join "\n", ask(wrong_rows(@targets));
 }
@@ -306,8 +306,8 @@ sub move_server_clock
 
 	$clock = clock() while grep { $_ eq $clock } @recent_clocks;
 	@recent_clocks = ($clock, $recent_clocks[0] // ());
-	run("SET ruststream.clock = $clock");
-	$node->safe_psql('postgres', "ALTER SYSTEM SET ruststream.clock = $clock; SELECT pg_reload_conf()");
+	run("SET ruststream_derive.clock = $clock");
+	$node->safe_psql('postgres', "ALTER SYSTEM SET ruststream_derive.clock = $clock; SELECT pg_reload_conf()");
 	return;
 }
 

@@ -189,7 +189,7 @@ for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 10 : 2))
 {
 	last if $wrong;
 	# With a low limit, these changes are large, and a refresh has many ranges.
-	configure('ruststream.key_limit = ' . ($round % 2 ? 40 : pick(10, 150, 100000)));
+	configure('ruststream_derive.key_limit = ' . ($round % 2 ? 40 : pick(10, 150, 100000)));
 	write_concurrently(map { $_->() } @events);
 	$wrong = mistakes();
 	next if $wrong || $round % 5 != 2;
@@ -204,7 +204,7 @@ is($wrong, '', 'with consistent, the sum is always zero, and all targets equal t
 
 # The defect shows only in a run of few keys.  On a slow machine, cooldowns would make the runs large.
 ask(q{SELECT ruststream.derive('consistent_balances', 'balances', '{id}', consistent => true, target_lag => '0')});
-configure('ruststream.key_limit = DEFAULT');
+configure('ruststream_derive.key_limit = DEFAULT');
 configure('ruststream.defect = write_in_new_snapshot');
 ok( (any { write_concurrently(); ask('TABLE mistake') =~ /^consistent_\w+ had the sum/m } 1 .. 100),
 	'if a run writes in a later snapshot than the one in which it has read the log, a reader sees another sum');

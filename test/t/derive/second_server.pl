@@ -11,7 +11,7 @@ use Test::More;
 
 my %options = (extension => 0, init => { allows_streaming => 'logical' }, conf => 'wal_retrieve_retry_interval = 100');
 my $primary = new_node('primary', %options, preload => 0);
-my $second = new_node('second', %options);
+my $second = new_node('second', %options, preload => 'views');
 
 local $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 

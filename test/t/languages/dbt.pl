@@ -15,7 +15,7 @@ use Test::More;
 my ($section) = slurp_file(source_dir() . '/docs/derive/derive.md') =~ /^### dbt\n(.*?)^##/ms;
 my ($packages, $by_day, $staging) = $section =~ /^```\w+\n(.*?)^```$/msg;
 my $package = source_dir() . '/src/derive/dbt';
-my $node = new_node('dbt');
+my $node = new_node('dbt', preload => 'views');
 my $project = PostgreSQL::Test::Utils::tempdir();
 my $python = python_with('dbt-core>=1.11,<1.12', 'dbt-postgres>=1.11,<1.12');
 

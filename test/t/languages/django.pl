@@ -12,7 +12,7 @@ use RuststreamTest;
 use Test::More;
 
 my $python = python_with(django_requirements(), 'tblib', 'psycopg-pool>=3.2,<4');
-my $node = new_node('django', extension => 0, conf => 'max_prepared_transactions = 1');
+my $node = new_node('django', preload => 'views', extension => 0, conf => 'max_prepared_transactions = 1');
 my $directory = source_dir() . '/examples/django';
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN CREATEDB');

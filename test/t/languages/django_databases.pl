@@ -15,6 +15,7 @@ use Test::More;
 my $python = python_with(django_requirements(), 'tblib', 'pytest-django>=4.8,<5');
 my $node = new_node(
 	'databases',
+	preload => 'views',
 	extension => 0,
 	conf => 'max_prepared_transactions = 1',
 	init => { extra => ['--encoding=UTF8'] });

@@ -11,7 +11,11 @@ use RuststreamTest;
 use Test::More;
 
 my $python = python_with(django_requirements(), 'django-tenants>=3.9,<5');
-my $node = new_node('routing', extension => 0, init => { allows_streaming => 1, extra => ['--encoding=UTF8'] });
+my $node = new_node(
+	'routing',
+	preload => 'views',
+	extension => 0,
+	init => { allows_streaming => 1, extra => ['--encoding=UTF8'] });
 my $project = PostgreSQL::Test::Utils::tempdir();
 
 mkdir "$project/shop" or die $!;

@@ -14,7 +14,7 @@ use Test::More;
 my $guide = slurp_file(source_dir() . '/docs/derive/derive.md');
 my ($migration, $load_definitions, $run_pending) = $guide =~ /^```ruby\n(.*?)^```$/msg;
 my ($save_definitions) = $guide =~ m{^(psql .*>db/ruststream\.sql)$}m;
-my $node = new_node('rails', extension => 0);
+my $node = new_node('rails', preload => 'views', extension => 0);
 my $project = PostgreSQL::Test::Utils::tempdir();
 
 local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);

@@ -87,20 +87,22 @@ sub build_handlers
 	return $library;
 }
 
-# Start a server.  Options: with preload => 0, the library is not in shared_preload_libraries.  With
-# extension => 0, the extension is not created in the database postgres.  With views => 1, that
-# database also gets ruststream_derive.  conf contains lines for postgresql.conf.  With start => 0,
-# the server is not started.  init contains arguments for PostgreSQL::Test::Cluster::init.
+# Start a server that preloads only the queue's library.  Options: with preload => 0, it preloads none, and with
+# preload => 'views' both.  With extension => 0, the extension is not created in the database postgres.  With
+# views => 1, the server preloads both libraries, and that database has both extensions.  conf contains lines for
+# postgresql.conf.  With start => 0, the server is not started.  init contains arguments for
+# PostgreSQL::Test::Cluster::init.
 sub new_node
 {
 	my ($name, %option) = @_;
 	my $node = RuststreamNode->new($name);
+	my $preload = $option{preload} // 1;
+	my $libraries = $option{views} || $preload eq 'views' ? 'ruststream, ruststream_derive' : 'ruststream';
 
 	# test/bin/initdb then copies a cluster that has the extension already.
 	local $ENV{INITDB_EXTENSION} = ($option{extension} // 1) && ($option{start} // 1);
 	$node->init(%{ $option{init} // {} });
-	$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'\n")
-	  if $option{preload} // 1;
+	$node->append_conf('postgresql.conf', "shared_preload_libraries = '$libraries'\n") if $preload;
 	$node->append_conf('postgresql.conf', <<'CONF');
 max_worker_processes = 32
 log_min_messages = info

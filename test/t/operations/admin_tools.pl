@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('admin_tools', extension => 0, conf => <<'CONF');
+my $node = new_node('admin_tools', preload => 'views', extension => 0, conf => <<'CONF');
 wal_level = logical
 allow_in_place_tablespaces = on
 client_min_messages = error

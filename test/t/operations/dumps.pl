@@ -10,7 +10,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('dumps', extension => 0, conf => "log_statement = none\nruststream.workers = off");
+my $node =
+  new_node('dumps', preload => 'views', extension => 0, conf => "log_statement = none\nruststream.workers = off");
 my ($save, $restore) = (slurp_file(source_dir() . '/docs/operations/operations.md') =~ /^## Dumps\n(.*?)^## /ms)[0] =~
   /^```sh\n(.*?)^```/msg;
 my $directory = PostgreSQL::Test::Utils::tempdir();

@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('extensions', conf => "client_min_messages = warning\nlog_statement = none");
+my $node = new_node('extensions', preload => 'views', conf => "client_min_messages = warning\nlog_statement = none");
 my $dump = PostgreSQL::Test::Utils::tempdir() . '/dump';
 my $database = 'postgres';
 

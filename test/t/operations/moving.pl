@@ -18,8 +18,8 @@ my ($stop_role) =
 # With other options for initdb, the new server gets its own system identifier.
 my $conf = "wal_level = logical\nmax_wal_senders = 10\nwal_retrieve_retry_interval = 50\nclient_min_messages = warning";
 my %node = (
-	old => new_node('old', extension => 0, conf => $conf),
-	new => new_node('new', extension => 0, conf => $conf, init => { extra => ['--no-clean'] }));
+	old => new_node('old', preload => 'views', extension => 0, conf => $conf),
+	new => new_node('new', preload => 'views', extension => 0, conf => $conf, init => { extra => ['--no-clean'] }));
 my ($old, $new) = @node{qw(old new)};
 my $directory = PostgreSQL::Test::Utils::tempdir();
 

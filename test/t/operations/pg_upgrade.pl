@@ -15,7 +15,7 @@ my @forms = qw(row_lock lease advisory_lock);    # also the names of their queue
 my @init = (extra => ['--wal-segsize=1']);       # test/bin/initdb uses this size, and both servers must agree
 
 # The old server runs no workers, so that tasks and changes remain.
-my $old = new_node('old', extension => 0, init => {@init}, conf => 'ruststream.workers = off');
+my $old = new_node('old', preload => 'views', extension => 0, init => {@init}, conf => 'ruststream.workers = off');
 my $node = $old;
 
 sub as_app { return $node->safe_psql($_[0], $_[1], extra_params => [qw(-U app)]); }
@@ -128,7 +128,8 @@ my $prefix = $ENV{RUSTSTREAM_NEW_PREFIX} // dirname($old_bin);
 $ENV{TEMP_CONFIG} = $ENV{RUSTSTREAM_NEW_CONFIG} if $ENV{RUSTSTREAM_NEW_CONFIG};
 $node = RuststreamNode->new('new', install_path => $prefix);
 $node->init(@init);
-$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'\nmax_worker_processes = 32");
+$node->append_conf('postgresql.conf',
+	"shared_preload_libraries = 'ruststream, ruststream_derive'\nmax_worker_processes = 32");
 
 # pg_upgrade writes scripts into its working directory.
 my $is_upgraded = run_log(

@@ -10,7 +10,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('restored_roles', extension => 0, conf => "log_statement = none\nruststream.workers = off");
+my $node = new_node(
+	'restored_roles',
+	preload => 'views',
+	extension => 0,
+	conf => "log_statement = none\nruststream.workers = off");
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 

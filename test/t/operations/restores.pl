@@ -12,6 +12,7 @@ use Test::More;
 
 my $node = new_node(
 	'restores',
+	preload => 'views',
 	extension => 0,
 	conf =>
 	  "log_statement = none\nruststream.workers = off\nwal_level = logical\nmax_wal_senders = 10\nmax_worker_processes = 16\n"

@@ -10,7 +10,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('tools', views => 1, conf => <<'CONF');
-shared_preload_libraries = 'ruststream, pg_stat_statements, auto_explain'
+shared_preload_libraries = 'ruststream, ruststream_derive, pg_stat_statements, auto_explain'
 pg_stat_statements.track = all
 client_min_messages = error
 deadlock_timeout = '1 h'
@@ -64,7 +64,7 @@ my $before = ask($entries);
 
 # The other order of the libraries is also the other order of their hooks.
 $node->append_conf('postgresql.conf', <<'CONF');
-shared_preload_libraries = 'auto_explain, pg_stat_statements, ruststream'
+shared_preload_libraries = 'auto_explain, pg_stat_statements, ruststream_derive, ruststream'
 auto_explain.log_min_duration = 0
 CONF
 $node->restart;

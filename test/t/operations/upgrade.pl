@@ -94,13 +94,12 @@ my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
 # Copy only the extension, because other suites build in the rest of src meanwhile.
 system_or_bail('env', '-C', source_dir(),
-	qw(cp -a --parents Makefile ruststream.control src/backend src/core src/derive src/sql),
-	$source);
+	qw(cp -a --parents Makefile ruststream.control src/backend src/core src/derive src/sql), $source);
 system_or_bail(@make, 'install', 'plain');
 my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
 my $script = slurp_file("$source/ruststream.sql");
 
-my $node = new_node('upgrade', extension => 0);
+my $node = new_node('upgrade', preload => 'views', extension => 0);
 my $stage_setting = $node->safe_psql('postgres',
 	"SELECT min(name) FROM pg_settings WHERE name IN ('extension_control_path', 'extension_destdir')");
 $node->safe_psql('postgres', "CREATE DATABASE $_") for qw(fresh plain next);

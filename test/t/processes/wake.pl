@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('wake', conf => <<'CONF');
+my $node = new_node('wake', preload => 'views', conf => <<'CONF');
 max_prepared_transactions = 2
 log_min_messages = log
 ruststream.idle_timeout = 1h

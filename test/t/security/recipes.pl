@@ -10,7 +10,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('recipes', extension => 0, conf => "ruststream.workers = off\nclient_min_messages = error");
+my $node = new_node(
+	'recipes',
+	preload => 'views',
+	extension => 0,
+	conf => "ruststream.workers = off\nclient_min_messages = error");
 sql_connects_to($node);
 sql(<<'SQL');
 CREATE ROLE reports LOGIN;

@@ -344,7 +344,7 @@ rs_claimed_enter(void)
 	 * change/reconcile.c creates triggers during a commit, which calls the functions in a table's
 	 * PARTITION BY clause.  A claim by one of them would come too late for refuse_unsettled.
 	 */
-	rs_derive->refuse_reentry();
+	rs_loaded_derive()->refuse_reentry();
 	if (entered_by != InvalidSubTransactionId)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled during another claim or settlement"),

@@ -86,6 +86,6 @@ extern void rs_drain_restore_settings(void);
 extern void rs_set_serving(bool is_serving);
 
 /* Return true if the subscription asks for no workers, or if a session stands in for them. */
-extern bool rs_may_be_served(const char *name);
+extern RS_EXPORT bool rs_may_be_served(const char *name);
 
 #endif /* RUSTSTREAM_DRAIN_H */

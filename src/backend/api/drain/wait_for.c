@@ -115,7 +115,8 @@ name_with_tasks(NullableDatum argument)
 	if (argument.isnull)
 		return NULL;
 	name = TextDatumGetCString(rs_resolve_name(argument).value);
-	row = rs_subscription_row(name);
+	/* The views may know more about an unknown name, if a restore has left its triggers. */
+	row = rs_has_derive_extension() ? rs_subscription_row(name) : rs_subscription_row_of(name);
 	return row != NULL && !rs_subscription_has_runs(row) ? name : NULL;
 }
 
@@ -142,6 +143,6 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	if (name != NULL)
 		wait_for_tasks(name, *PG_GETARG_INTERVAL_P(1));
 	else
-		rs_derive->wait_for(fcinfo->args[0], PG_GETARG_INTERVAL_P(1));
+		rs_derive()->wait_for(fcinfo->args[0], PG_GETARG_INTERVAL_P(1));
 	PG_RETURN_VOID();
 }

@@ -28,7 +28,7 @@ typedef enum RsVisibility
 	RS_SEES_ALL
 } RsVisibility;
 
-extern RsVisibility rs_subscription_visibility(int32 id);
+extern RS_EXPORT RsVisibility rs_subscription_visibility(int32 id);
 
 /* ------------------------------------------------------------------ depth.c */
 

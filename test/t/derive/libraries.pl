@@ -1,0 +1,199 @@
+# The library ruststream_derive: a server that does not preload it, one that lacks it, and one with another build of it.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('libraries', conf => "client_min_messages = warning\nlog_statement = none");
+my $directory = PostgreSQL::Test::Utils::tempdir();
+my $database = 'postgres';
+
+sub admin { return $node->safe_psql($database, $_[0]); }
+sub app { return $node->safe_psql($database, $_[0], extra_params => [qw(-U app)]); }
+sub messages { return ($node->psql($database, "\\set VERBOSITY verbose\n$_[0]"))[2]; }
+
+# Return the path of a library if a session has it after these statements.
+sub loaded
+{
+	my ($name, $statements) = @_;
+
+	return (admin("$statements; SELECT pg_read_file('/proc/self/maps', 0, 1000000)") =~ m{(/\S+/$name\.so)$}m)[0];
+}
+
+sub restart_with
+{
+	$node->append_conf('postgresql.conf', "shared_preload_libraries = '$_[0]'");
+	$node->restart;
+	return;
+}
+
+# Use the queue's calls, also those that ask the views, and let a worker deliver a task.
+sub queue_works
+{
+	is(app(<<'SQL'), 'running', "$_[0]: the queue works");
+SELECT ruststream.create_queue('jobs') \g /dev/null
+SELECT ruststream.subscribe('jobs', 'jobs', 'handle') \g /dev/null
+SELECT ruststream.pause('jobs'), ruststream.publish('jobs', '1'), ruststream.resume('jobs') \g /dev/null
+CALL ruststream.wait_for('jobs');
+SELECT state FROM ruststream.status WHERE subscription = 'jobs';
+SELECT ruststream.definitions(), ruststream.unsubscribe('jobs') LIMIT 1 \g /dev/null
+DROP TABLE jobs;
+SQL
+	return;
+}
+
+sub views_are_broken
+{
+	my ($name, $hint) = @_;
+
+	like(
+		app(q{SELECT state, explanation FROM ruststream.status}),
+		qr/\Abroken\|.*$hint.*\nbroken\|.*$hint.*\z/,
+		"$name: status shows the remedy");
+	like(messages($_), qr/ERROR:  (?:55000|58P01)/, "$name: $_ fails")
+	  for 'CALL ruststream.wait_for()', q{CALL ruststream.wait_for('see')}, q{SELECT ruststream.run_pending('see')},
+	  q{CALL ruststream.drain('see')};
+	return;
+}
+
+sub views_are_right
+{
+	is(app(<<'SQL'), 't|t', "$_[0]: derive and on_change have missed nothing");
+INSERT INTO sale DEFAULT VALUES;
+CALL ruststream.wait_for();
+SELECT count(*) = (SELECT sum(sales) FROM total), every(id IN (TABLE seen)) FROM sale;
+SQL
+	return;
+}
+
+# Do what a script does that refreshes all materialized views.  Without the library, that empties partial aggregates.
+sub empty_partials
+{
+	is(admin(<<'SQL'), 0, "$_[0]: a REFRESH empties the partial aggregate");
+SELECT format('%I.%I', schemaname, matviewname) AS partial FROM pg_matviews WHERE matviewname ~ '^partial' \gset
+REFRESH MATERIALIZED VIEW :partial;
+SELECT count(*) FROM :partial;
+SQL
+	return;
+}
+
+admin('CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
+app(<<'SQL');
+CREATE TABLE sale (id serial PRIMARY KEY, store int NOT NULL DEFAULT 1);
+CREATE TABLE seen (id int);
+CREATE MATERIALIZED VIEW total AS SELECT store, count(*) AS sales FROM sale GROUP BY store;
+CREATE FUNCTION see(id int) RETURNS void LANGUAGE sql AS 'INSERT INTO public.seen VALUES (id)';
+CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
+SQL
+my @definitions = (q{SELECT ruststream.derive('total', deltas => true)}, q{SELECT ruststream.on_change('sale', 'see')});
+
+# ------------------------------------------------------------- the queue alone
+
+queue_works('alone');
+ok(loaded('ruststream', 'SELECT'), "a session has the queue's library");
+ok(!loaded('ruststream_derive', q{SELECT ruststream.create_queue('other'); CALL ruststream.wait_for()}),
+	'the queue does not load the second one');
+
+admin('CREATE EXTENSION ruststream_derive');
+my $line = q{shared_preload_libraries = 'ruststream, ruststream_derive'};
+like(messages("SET ROLE app; $_"), qr/ERROR:  55000: .*HINT: .*$line/s, "$_ names the line for postgresql.conf")
+  for @definitions;
+
+# The order of the libraries does not matter.
+restart_with('ruststream_derive, ruststream');
+app($_) for @definitions;
+views_are_right('preloaded');
+admin('REFRESH MATERIALIZED VIEW total');
+views_are_right('refreshed');
+my $library = loaded('ruststream_derive', 'SELECT');
+
+# ------------------------------------------------- only the queue is preloaded
+
+restart_with('ruststream');
+app('INSERT INTO sale SELECT FROM generate_series(1, 3)');
+queue_works('not preloaded');
+views_are_broken('not preloaded', $line);
+empty_partials('not preloaded');
+is(messages('ALTER TABLE sale ADD note text'), '', 'a migration of the source works');
+like(
+	messages(
+		q{INSERT INTO sale DEFAULT VALUES; SET ROLE pg_read_all_data;
+		SELECT format('TABLE %I.%I', schemaname, matviewname) FROM pg_matviews WHERE matviewname ~ '^partial' \gexec}),
+	qr/ERROR:  42501: permission denied for materialized view/,
+	'a session that loads the library later gets its guards');
+
+admin('CREATE DATABASE copy');
+system_or_bail('pg_dump', '-Fc', '-f', "$directory/dump", $node->connstr('postgres'));
+command_checks_all(
+	[ 'pg_restore', '-d', $node->connstr('copy'), "$directory/dump" ],
+	0, [],
+	[qr/\A(?!.*not restored)/s],
+	'a dump and its restore work');
+$node->safe_psql('copy', 'INSERT INTO sale DEFAULT VALUES');
+
+restart_with('ruststream, ruststream_derive');
+views_are_right('preloaded again');
+$database = 'copy';
+app('SELECT ruststream.resume()');
+views_are_right('restored');
+$database = 'postgres';
+
+# --------------------------------------------- another build, or none at all
+
+# Let the server and the extension's functions find only a copy of the library.
+my $search_path = admin('SHOW dynamic_library_path');
+my $copy = "$directory/ruststream_derive.so";
+$node->append_conf('postgresql.conf', "dynamic_library_path = '$directory:$search_path'");
+admin("UPDATE pg_proc SET probin = '$copy' WHERE probin ~ 'ruststream_derive'");
+
+sub install_copy
+{
+	$node->stop;
+	unlink $copy;
+	append_to_file($copy, $_[0]);
+	$node->append_conf('postgresql.conf', "shared_preload_libraries = '$_[1]'");
+	$node->start;
+	return;
+}
+
+# This build has another checksum, and needs a function that the queue's library lacks.
+my $original = slurp_file($library);
+my $other = $original =~ s/\0[\d.]+\+\K\d(?=\d*\0)/x/gr =~ s/rs_catalog_execute\0/rs_catalog_unknown\0/gr;
+
+for (
+	[ 'another build', $other, 'ruststream, ruststream_derive' ],
+	[ 'another build, not preloaded', $other, 'ruststream' ],
+	[ 'no usable file', 'text', 'ruststream' ])
+{
+	my ($name, @installation) = @$_;
+
+	install_copy(@installation);
+	queue_works($name);
+	views_are_broken($name, 'Install both libraries from the same build');
+	like(messages('INSERT INTO sale DEFAULT VALUES'), qr/ERROR/, "$name: a write to a source fails");
+}
+
+install_copy($other, 'ruststream, ruststream_derive');
+like(messages($_), qr/ERROR:  55000: .*HINT:  Install both libraries/s, "$_ says what to install")
+  for @definitions, 'TRUNCATE sale';
+empty_partials('another build');
+
+install_copy($original, 'ruststream, ruststream_derive');
+views_are_right('the same build again');
+
+# ---------------------------------------------------- removing the subscriptions
+
+restart_with('ruststream');
+app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see')});
+is(admin(q{SELECT count(*) FROM pg_matviews WHERE matviewname ~ '^partial'}), 0, 'unsubscribe needs no preloading');
+wait_for($node, q{SELECT count(*) = 0 FROM pg_trigger WHERE tgrelid = 'sale'::regclass}, 'it drops the triggers');
+
+install_copy('text', 'ruststream');
+queue_works('only the extension is left');
+is(messages('INSERT INTO sale DEFAULT VALUES; DROP EXTENSION ruststream_derive'), '', 'it can be dropped');
+
+done_testing();
