@@ -67,9 +67,10 @@ AS 'MODULE_PATHNAME', 'rs_sql_is_preloaded';
 /*
  * Let the next runs fill all partial aggregates again, if a session may have changed them.
  *
- * Only the hooks of delta/access.c keep a REFRESH from emptying a partial aggregate, or from letting another statement
- * write it.  Nothing else can change a materialized view.  So if a session may lack these hooks, each REFRESH asks for
- * a fill.  The request commits together with the damage, so it does not depend on a worker or on the library.
+ * A run notices that a REFRESH has given a partial aggregate another file.  But during a REFRESH .. CONCURRENTLY of any
+ * view, PostgreSQL also lets statements write it in place, and only the hooks of delta/access.c prevent that.  So if a
+ * session may lack these hooks, each REFRESH asks for a fill.  The request commits together with the damage, so it does
+ * not depend on a worker or on the library.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.distrust_partials()
 RETURNS event_trigger

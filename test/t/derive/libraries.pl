@@ -70,15 +70,13 @@ SQL
 	return;
 }
 
-# Do what a script does that refreshes all materialized views.  Without the library, that empties partial aggregates.
-sub empty_partials
+# Return the number of rows that the partial aggregate has after an attempt to delete them.
+sub attack_partial
 {
-	is(admin(<<'SQL'), 0, "$_[0]: a REFRESH empties the partial aggregate");
-SELECT format('%I.%I', schemaname, matviewname) AS partial FROM pg_matviews WHERE matviewname ~ '^partial' \gset
-REFRESH MATERIALIZED VIEW :partial;
-SELECT count(*) FROM :partial;
+	return admin(<<'SQL');
+REFRESH MATERIALIZED VIEW CONCURRENTLY bait;
+SELECT format('SELECT count(*) FROM %s', name) FROM partial \gexec
 SQL
-	return;
 }
 
 admin('CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
@@ -88,6 +86,24 @@ CREATE TABLE seen (id int);
 CREATE MATERIALIZED VIEW total AS SELECT store, count(*) AS sales FROM sale GROUP BY store;
 CREATE FUNCTION see(id int) RETURNS void LANGUAGE sql AS 'INSERT INTO public.seen VALUES (id)';
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
+SQL
+
+# While REFRESH .. CONCURRENTLY writes an index, PostgreSQL lets its function write any materialized view.
+admin(<<'SQL');
+CREATE VIEW partial AS
+	SELECT format('%I.%I', schemaname, matviewname) AS name FROM pg_matviews WHERE matviewname ~ '^partial';
+GRANT SELECT ON partial TO PUBLIC;
+CREATE FUNCTION wipe() RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+	EXECUTE 'DELETE FROM ' || (TABLE public.partial);
+	RETURN true;
+EXCEPTION WHEN OTHERS THEN
+	RETURN false;
+END $$;
+CREATE FUNCTION trap(timestamptz) RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.wipe(); END';
+CREATE MATERIALIZED VIEW bait AS SELECT clock_timestamp() AS at;
+CREATE UNIQUE INDEX ON bait (at);
+CREATE INDEX ON bait (trap(at));
 SQL
 my @definitions = (q{SELECT ruststream.derive('total', deltas => true)}, q{SELECT ruststream.on_change('sale', 'see')});
 
@@ -107,8 +123,7 @@ like(messages("SET ROLE app; $_"), qr/ERROR:  55000: .*HINT: .*$line/s, "$_ name
 restart_with('ruststream_derive, ruststream');
 app($_) for @definitions;
 views_are_right('preloaded');
-admin('REFRESH MATERIALIZED VIEW total');
-views_are_right('refreshed');
+is(attack_partial(), 1, 'preloaded: each session guards the partial aggregate');
 my $library = loaded('ruststream_derive', 'SELECT');
 
 # ------------------------------------------------- only the queue is preloaded
@@ -117,12 +132,12 @@ restart_with('ruststream');
 app('INSERT INTO sale SELECT FROM generate_series(1, 3)');
 queue_works('not preloaded');
 views_are_broken('not preloaded', $line);
-empty_partials('not preloaded');
+is(attack_partial(), 0, 'not preloaded: a session can change the partial aggregate');
 is(messages('ALTER TABLE sale ADD note text'), '', 'a migration of the source works');
 like(
 	messages(
 		q{INSERT INTO sale DEFAULT VALUES; SET ROLE pg_read_all_data;
-		SELECT format('TABLE %I.%I', schemaname, matviewname) FROM pg_matviews WHERE matviewname ~ '^partial' \gexec}),
+		SELECT 'TABLE ' || name FROM partial \gexec}),
 	qr/ERROR:  42501: permission denied for materialized view/,
 	'a session that loads the library later gets its guards');
 
@@ -180,7 +195,7 @@ for (
 install_copy($other, 'ruststream, ruststream_derive');
 like(messages($_), qr/ERROR:  55000: .*HINT:  Install both libraries/s, "$_ says what to install")
   for @definitions, 'TRUNCATE sale';
-empty_partials('another build');
+is(attack_partial(), 0, 'another build: a session can change the partial aggregate');
 
 install_copy($original, 'ruststream, ruststream_derive');
 views_are_right('the same build again');
@@ -189,7 +204,7 @@ views_are_right('the same build again');
 
 restart_with('ruststream');
 app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see')});
-is(admin(q{SELECT count(*) FROM pg_matviews WHERE matviewname ~ '^partial'}), 0, 'unsubscribe needs no preloading');
+is(admin('SELECT count(*) FROM partial'), 0, 'unsubscribe needs no preloading');
 wait_for($node, q{SELECT count(*) = 0 FROM pg_trigger WHERE tgrelid = 'sale'::regclass}, 'it drops the triggers');
 
 install_copy('text', 'ruststream');
