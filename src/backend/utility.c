@@ -13,7 +13,7 @@
 
 struct RsUtilityCall
 {
-	int remaining; /* the number of wrappers that have not seen the command */
+	int next; /* the first wrapper that has not seen the command */
 
 	/* The arguments of ProcessUtility. */
 	PlannedStmt *statement;
@@ -26,7 +26,10 @@ struct RsUtilityCall
 	QueryCompletion *completion;
 };
 
-/* The innermost comes first, so a wrapper that is added during a command does not disturb it. */
+/*
+ * The outermost comes first.  So DROP EXTENSION stops our processes before the library of the views
+ * waits for their locks, and a wrapper that is added during a command does not disturb it.
+ */
 static RsUtilityWrapper wrappers[MAX_WRAPPERS];
 static int wrapper_count = 0;
 
@@ -35,11 +38,8 @@ static ProcessUtility_hook_type next_hook = standard_ProcessUtility;
 void
 rs_utility_continue(RsUtilityCall *call)
 {
-	if (call->remaining > 0)
-	{
-		call->remaining--;
-		wrappers[call->remaining](call->statement->utilityStmt, call->context, call);
-	}
+	if (call->next < wrapper_count)
+		wrappers[call->next++](call->statement->utilityStmt, call->context, call);
 	else
 		next_hook(call->statement, call->text, call->is_read_only, call->context, call->parameters,
 				  call->environment, call->destination, call->completion);
@@ -51,8 +51,7 @@ process_utility(PlannedStmt *statement, const char *text, bool is_read_only,
 				QueryEnvironment *environment, DestReceiver *destination,
 				QueryCompletion *completion)
 {
-	RsUtilityCall call = {.remaining = wrapper_count,
-						  .statement = statement,
+	RsUtilityCall call = {.statement = statement,
 						  .text = text,
 						  .is_read_only = is_read_only,
 						  .context = context,

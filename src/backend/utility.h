@@ -21,7 +21,7 @@ typedef struct RsUtilityCall RsUtilityCall;
  */
 typedef void (*RsUtilityWrapper)(Node *command, ProcessUtilityContext context, RsUtilityCall *call);
 
-/* Add a wrapper around all earlier ones, unless this process has it already. */
+/* Add a wrapper inside all earlier ones, unless this process has it already. */
 extern RS_EXPORT void rs_utility_wrap(RsUtilityWrapper wrapper);
 
 /* Run the remaining wrappers, and the command. */

@@ -116,11 +116,11 @@ _PG_init(void)
 	rs_register_derive(&methods);
 	rs_derive_testing_init();
 	rs_entrance_init();
-	rs_ddl_guard_init();
 	rs_query_init();
 	rs_partial_init();
 	rs_buffer_init();
 	rs_reconcile_init();
+	rs_ddl_guard_init();
 	if (rs_derive_preloaded())
 		rs_removal_init();
 }

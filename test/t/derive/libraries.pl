@@ -84,7 +84,8 @@ app(<<'SQL');
 CREATE TABLE sale (id serial PRIMARY KEY, store int NOT NULL DEFAULT 1);
 CREATE TABLE seen (id int);
 CREATE MATERIALIZED VIEW total AS SELECT store, count(*) AS sales FROM sale GROUP BY store;
-CREATE FUNCTION see(id int) RETURNS void LANGUAGE sql AS 'INSERT INTO public.seen VALUES (id)';
+CREATE FUNCTION see(id int) RETURNS void LANGUAGE sql AS
+	'SELECT pg_sleep(1000) FROM public.sale WHERE store = 0; INSERT INTO public.seen VALUES (id)';
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
 SQL
 
@@ -125,6 +126,13 @@ app($_) for @definitions;
 views_are_right('preloaded');
 is(attack_partial(), 1, 'preloaded: each session guards the partial aggregate');
 my $library = loaded('ruststream_derive', 'SELECT');
+
+# The queue must stop its workers before the second library waits for their locks.
+app('INSERT INTO sale (store) VALUES (0)');
+wait_until($node, q{SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'});
+is(messages(q{BEGIN; SET lock_timeout = '30s'; DROP EXTENSION ruststream CASCADE; ROLLBACK}),
+	'', 'DROP EXTENSION does not wait for a run');
+app('UPDATE sale SET store = 1 WHERE store = 0');
 
 # ------------------------------------------------- only the queue is preloaded
 
