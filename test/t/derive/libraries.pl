@@ -134,6 +134,11 @@ is(messages(q{BEGIN; SET lock_timeout = '30s'; DROP EXTENSION ruststream CASCADE
 	'', 'DROP EXTENSION does not wait for a run');
 app('UPDATE sale SET store = 1 WHERE store = 0');
 
+restart_with('');
+is( app('SELECT DISTINCT explanation FROM ruststream.status'),
+	'add ruststream and ruststream_derive to shared_preload_libraries',
+	'without any preloading, the remedy names both libraries');
+
 # ------------------------------------------------- only the queue is preloaded
 
 restart_with('ruststream');
