@@ -614,6 +614,18 @@ if (has_extension())
 	is_deeply([ $periodic_refresh->() ], [], '.. and none after the view has given up the clock');
 	stop($child);
 
+	my $move_library = sub {
+		server->sql('postgres', "UPDATE pg_proc SET probin = $_[0] WHERE proname = 'view_metrics'");
+	};
+	$move_library->(q{probin || '_missing'});
+	($child, $place) = serve({}, 'app');
+	like(
+		(ask('GET', "${place}metrics"))[1],
+		qr/^ruststream_healthy\{subscription="jobs"/m,
+		'without the library of the views, the queues still have metrics');
+	stop($child);
+	$move_library->(q{regexp_replace(probin, '_missing$', '')});
+
 	# The target's name now belongs to another subscription.
 	($child, $place) = serve({}, 'app', '--allow-actions');
 	app(q{SELECT ruststream.subscribe('app.copy', 'jobs', 'handle', workers => 0)});

@@ -48,11 +48,12 @@ typedef struct postgres
 	source base;
 	const request *asked;
 	PGconn *connection;
-	int timeout;     /* connect_timeout, in seconds; 0: none */
-	bool is_silent;  /* the server did not answer in time */
-	int seconds;     /* the statement_timeout of the current question */
-	json_t *notices; /* those of the current question; NULL: they are ignored */
-	json_t *rows;    /* receives the values of a query in single-row mode */
+	bool is_unavailable; /* the last query needed a missing library, or one that refuses to work */
+	int timeout;         /* connect_timeout, in seconds; 0: none */
+	bool is_silent;      /* the server did not answer in time */
+	int seconds;         /* the statement_timeout of the current question */
+	json_t *notices;     /* those of the current question; NULL: they are ignored */
+	json_t *rows;        /* receives the values of a query in single-row mode */
 } postgres;
 
 /*
@@ -235,10 +236,13 @@ query(postgres *me, const char *sql, const char *const values[])
 {
 	const Oid types[] = {TEXTOID, TEXTOID, TEXTOID};
 	PGresult *result = NULL;
+	const char *state;
 	json_t *answer;
 
 	if (PQsendQueryParams(me->connection, sql, 3, types, values, NULL, NULL, 0))
 		result = await_result(me, me->seconds);
+	state = PQresultErrorField(result, PG_DIAG_SQLSTATE);
+	me->is_unavailable = is_equal(state, "55000") || is_equal(state, "58P01");
 	answer = answer_of(me, result, values[0]);
 	PQclear(result);
 	return answer;
@@ -336,6 +340,14 @@ overview_with_derive(postgres *me, const char *const values[])
 	json_t *views = query(me, rs_postgres_views_sql, values);
 	json_t *overview;
 
+	/* Without the views' library, still show the queues.  Each view's state has the cause. */
+	if (me->is_unavailable)
+	{
+		json_decref(views);
+		if (!run(me, "ROLLBACK", STATEMENT_SECONDS) || !begin(me, ASK_OVERVIEW))
+			return error_of(me, NULL);
+		return query(me, statements[ASK_OVERVIEW], values);
+	}
 	if (text_of(views, "error") != NULL)
 		return views;
 	overview = query(me, statements[ASK_OVERVIEW], values);
