@@ -45,8 +45,11 @@ SQL
 
 # start_bench_instance NAME STAGE
 start_bench_instance() {
-	start_server "$1" "$2" <<'CONF'
-shared_preload_libraries = 'ruststream, ruststream_derive'
+	local libraries=ruststream
+	# An earlier commit may have only one library.
+	[ ! -e "$2$("$PG_CONFIG" --pkglibdir)/ruststream_derive.so" ] || libraries+=', ruststream_derive'
+	start_server "$1" "$2" <<CONF
+shared_preload_libraries = '$libraries'
 shared_buffers = 1GB
 max_wal_size = 8GB
 checkpoint_timeout = 1h
