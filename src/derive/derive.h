@@ -4,7 +4,7 @@
  *	  The directory derive/: derive and on_change, which are the extension ruststream_derive.
  *
  * It is a library of its own.  It uses the queue's library, which knows it only through
- *backend/derive_methods.h.
+ * backend/derive_methods.h.
  *
  *-------------------------------------------------------------------------
  */

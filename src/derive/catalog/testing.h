@@ -4,8 +4,8 @@
  *	  The settings for the tests of the views.
  *
  * RS_LIMITED lowers a number of keys to ruststream_derive.key_limit, so that small tables take the
- *paths of large ones.  ruststream_derive.load_limit replaces RS_LOAD_LIMIT, so that a few writes
- *crowd views.
+ * paths of large ones.  ruststream_derive.load_limit replaces RS_LOAD_LIMIT, so that a few writes
+ * crowd views.
  *
  *-------------------------------------------------------------------------
  */
