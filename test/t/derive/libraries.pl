@@ -54,7 +54,7 @@ sub views_are_broken
 		app(q{SELECT state, explanation FROM ruststream.status}),
 		qr/\Abroken\|.*$hint.*\nbroken\|.*$hint.*\z/,
 		"$name: status shows the remedy");
-	like(messages($_), qr/ERROR:  (?:55000|58P01)/, "$name: $_ fails")
+	like(messages($_), qr/ERROR:  (?:55000|.{5}: could not load library)/, "$name: $_ fails")
 	  for 'CALL ruststream.wait_for()', q{CALL ruststream.wait_for('see')}, q{SELECT ruststream.run_pending('see')},
 	  q{CALL ruststream.drain('see')};
 	return;
