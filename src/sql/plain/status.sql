@@ -483,6 +483,7 @@ DECLARE
 	q ruststream_internal.queue;
 	reader ruststream_internal.subscription; -- has no name and no group, so it reads all rows
 	is_small boolean;
+	has_index boolean;
 	since pg_catalog.timestamptz;
 	beyond pg_catalog.timestamptz;
 BEGIN
@@ -502,9 +503,11 @@ BEGIN
 		PERFORM ruststream_internal.check_queue(q);
 		-- Only a small table is read without an index.
 		is_small := max(pg_relation_size(t)) <= 8 * 1024 * 1024 FROM unnest(ruststream_internal.tree($1)) AS t;
-		IF is_small OR (SELECT i.is_present FROM ruststream_internal.indexes(q) AS i WHERE i.number = 1) THEN
+		has_index := i.is_present FROM ruststream_internal.indexes(q) AS i WHERE i.number = 1;
+		IF is_small OR has_index THEN
 			EXECUTE ruststream_internal.counting(reader, q) INTO ready, waiting, since USING now;
-			IF ready + waiting > 10000 THEN
+			-- Without the index, this search would read the whole table hundreds of times.
+			IF ready + waiting > 10000 AND has_index THEN
 				EXECUTE ruststream_internal.finding_oldest(reader, q) INTO beyond USING now;
 			END IF;
 			IF is_small OR 'dead' NOT IN (SELECT m.purpose FROM ruststream_internal.missing_history_indexes(q) AS m)

@@ -328,6 +328,11 @@ SQL
 		sql("SELECT explanation FROM ruststream.why('bare')"),
 		qr/^The oldest due task is 1\./,
 		"$edition: nor for why");
+	sql('INSERT INTO bare SELECT n, n % 10 FROM generate_series(3, 10002) AS n');
+	is( sql(q{BEGIN; SELECT ready, capped FROM ruststream.stat_queue WHERE queue = 'bare'::regclass;
+			SELECT seq_scan + idx_scan FROM pg_stat_xact_user_tables WHERE relname = 'bare'; COMMIT}),
+		"10000|t\n1",
+		"$edition: without an index, a long queue is read only once");
 	return;
 }
 
