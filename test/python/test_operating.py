@@ -40,6 +40,13 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
     assert re.match(r"The oldest due task is [234]\. .*paused", run("why"))
     db.execute("SELECT ruststream.unsubscribe('default')")
     assert "task has no subscription; unfinished tasks: 3\n" in run("status")
+    db.execute(
+        "INSERT INTO ruststream_tasks.task (group_name, payload)"
+        " SELECT 'default', '{}' FROM generate_series(1, 10000)"
+    )
+    assert "unfinished tasks: at least 10000\n" in run("status")
+    db.execute("ALTER TABLE ruststream_tasks.task RENAME attempt TO tries")
+    assert "no subscription, and its tasks cannot be counted" in run("status")
     with pytest.raises(SystemExit, match="why failed: .*done"):
         run("why", "1", "--table", "done")
     with pytest.raises(SystemExit, match="check --database, or apply"):

@@ -12,7 +12,7 @@ from .database.adapters import check_url, execute
 
 _COLUMNS = ["subscription", "state", "ready", "waiting", "running", "dead", "oldest"]
 # The counts of stat_queue would read the other queues again.
-_UNSUBSCRIBED = """SELECT q.queue::pg_catalog.text, t.ready, t.waiting
+_UNSUBSCRIBED = """SELECT q.queue::pg_catalog.text, t.ready, t.waiting, t.capped
     FROM ruststream.stat_queue AS q,
         ruststream_internal.unsubscribed_tasks(q.queue) AS t
     ORDER BY 1"""
@@ -33,9 +33,12 @@ def _status(connection: Any, options: Namespace) -> None:
             _print(f"  {explanation}")
         if last_error:
             _print(f"  last error: {last_error}")
-    for queue, ready, waiting in execute(connection, _UNSUBSCRIBED):
-        if ready or waiting:
-            _print(f"{queue} has no subscription; unfinished tasks: {ready + waiting}")
+    for queue, ready, waiting, capped in execute(connection, _UNSUBSCRIBED):
+        if ready is None:
+            _print(f"{queue} has no subscription, and its tasks cannot be counted")
+        elif ready or waiting:
+            count = f"at least {ready + waiting}" if capped else ready + waiting
+            _print(f"{queue} has no subscription; unfinished tasks: {count}")
 
 
 def _why(connection: Any, options: Namespace) -> None:
