@@ -229,9 +229,13 @@ rs_mysql_commits(const char *text)
 {
 	rs_token first = rs_scan(RS_DIALECT_MYSQL, &text);
 	/* These do not commit: ROLLBACK TO, CREATE TEMPORARY, DROP TEMPORARY and DROP PREPARE. */
-	const char *exception = rs_is_keyword(first, "rollback") ? "to" : "temporary prepare";
+	const char *exception = "temporary";
 	rs_token next;
 
+	if (rs_is_keyword(first, "rollback"))
+		exception = "to";
+	else if (rs_is_keyword(first, "drop"))
+		exception = "temporary prepare";
 	if (rs_is_keyword(first, "set"))
 		return turns_on_autocommit(text);
 	do

@@ -1108,6 +1108,7 @@ test_scan(void)
 											 "RENAME TABLE a TO b",
 											 "DROP TABLE temporary",
 											 "DROP PREPARE s",
+											 "XA PREPARE 'x'",
 											 "SET autocommit = 1",
 											 "set @@session.autocommit=ON",
 											 "SET autocommit = 0",
