@@ -138,6 +138,22 @@ restart_with('');
 is( app('SELECT DISTINCT explanation FROM ruststream.status'),
 	'add ruststream and ruststream_derive to shared_preload_libraries',
 	'without any preloading, the remedy names both libraries');
+like(messages(<<'SQL'), qr/HINT:  Add it and ruststream_derive there/, 'so does the warning of a definition');
+BEGIN;
+CREATE MATERIALIZED VIEW stored AS TABLE sale;
+SELECT ruststream.derive('stored');
+ROLLBACK;
+SQL
+like(
+	admin(<<'SQL'), qr/= 'ruststream', 'ruststream_derive'$/, 'and the remedy for a task, which would break the views');
+BEGIN;
+SET ROLE app;
+SELECT ruststream.create_queue('jobs');
+SELECT ruststream.subscribe('jobs', 'jobs', 'handle'), ruststream.publish('jobs', '1');
+RESET ROLE;
+SELECT remedy FROM ruststream.why('jobs');
+ROLLBACK;
+SQL
 
 # ------------------------------------------------- only the queue is preloaded
 

@@ -10,6 +10,7 @@
 #include "backend/api/observe/why_subscription.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
+#include "backend/derive_methods.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
 
@@ -243,7 +244,7 @@ rs_why_drain_remedy(const RsWhy *why)
 	return psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name));
 }
 
-/* Return the statement that adds this library to the preloaded ones. */
+/* Return the statement that adds this database's libraries to the preloaded ones. */
 static char *
 preload(void)
 {
@@ -255,7 +256,8 @@ preload(void)
 	(void) SplitDirectoriesString(setting, ',', &libraries);
 	foreach (cell, libraries)
 		others = psprintf("%s%s, ", others, quote_literal_cstr(lfirst(cell)));
-	return psprintf("ALTER SYSTEM SET shared_preload_libraries = %s'ruststream'", others);
+	return psprintf("ALTER SYSTEM SET shared_preload_libraries = %s'ruststream'%s", others,
+					rs_has_derive_extension() ? ", '" RS_DERIVE_EXTENSION "'" : "");
 }
 
 bool
