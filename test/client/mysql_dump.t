@@ -7,6 +7,8 @@ use ClientTest qw(documented must start);
 use MysqlTest;
 use Test::More;
 
+delete $ENV{RUSTSTREAM_NO_CURSOR};
+
 my $TASKS = 100;
 my $dump = $server->session;
 

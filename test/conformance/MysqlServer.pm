@@ -23,6 +23,10 @@ use Session;
 
 my %own;    # pids of servers, by the process that started them
 
+# An overloaded machine makes searches slow too.  A worker would then use its cursor, which changes the order of tasks
+# and the number of round trips.  Only builds for tests read this variable.
+$ENV{RUSTSTREAM_NO_CURSOR} = 1;
+
 sub tool
 {
 	my ($name) = @_;

@@ -21,7 +21,11 @@
 #define CURSOR_LIFE 10
 
 /* A search is slow if it takes this long, in addition to the round trips that it may need. */
+#ifdef RUSTSTREAM_FAILPOINTS
+#define SLOW_SEARCH (getenv("RUSTSTREAM_NO_CURSOR") != NULL ? 3600 * RS_SECOND : 3 * RS_MILLISECOND)
+#else
 #define SLOW_SEARCH (3 * RS_MILLISECOND)
+#endif
 #define SEARCH_TRIPS 8
 
 /* A busy machine delays some searches too, so a cursor is only set after losing this much time. */
