@@ -112,9 +112,12 @@ check_statement(const char *text, rs_operation operation, const rs_table *table,
 	if (sqlite3_bind_parameter_count(statement) != rendered->parameter_count)
 		complain(text, "wrong number of parameters");
 	(void) sqlite3_finalize(statement);
-	/* Counting dead letters reads them in any order up to a limit. */
-	if (operation != RS_OP_DEPTH_DEAD_GROUP)
-		check_plan(text, by_id_alone);
+	/* These count rows in any order up to a limit.  But a count of tasks must not read finished
+	 * ones. */
+	if (operation == RS_OP_DEPTH_DEAD_GROUP ||
+		(operation == RS_OP_DEPTH_OF_QUEUE && table->column[RS_ROLE_PROCESSED_AT] == NULL))
+		return;
+	check_plan(text, by_id_alone);
 }
 
 static void

@@ -108,7 +108,7 @@ SELECT ruststream.on_change('"My shop".tag', '"My shop".old_name', name => 'inde
 RESET TimeZone;
 ALTER FUNCTION "My shop".old_name RENAME TO reindex;
 SELECT ruststream.alter_subscription('index', poll_interval => '3 s');
-SELECT ruststream.schedule('nightly', '0 3 * * *', '"My shop".tick', 'Europe/Berlin', true, false, 3, 'discard', '2 s', 'linear', '5 min', '1 h');
+SELECT ruststream.schedule('nightly', '0 3 * * *', '"My shop".tick', 'Europe/Berlin', true, NULL, false, 3, 'discard', '2 s', 'linear', '5 min', '1 h');
 SELECT ruststream.alter_subscription('nightly', workers => 0), ruststream.run_now('nightly');
 SET search_path = "My shop";
 SELECT ruststream.subscribe('it''s paused', 'jobs', 'handle', workers => 3, max_attempts => 4, on_error => 'retry',
