@@ -303,7 +303,7 @@ read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
 static rs_value
 value_of_text(const MYSQL_FIELD *field, const char *text, size_t length)
 {
-	column typed;
+	column typed = {0};
 
 	if (text == NULL)
 		return RS_VALUE_NULL;
