@@ -140,20 +140,20 @@ is( app('SELECT DISTINCT explanation FROM ruststream.status'),
 	'without any preloading, the remedy names both libraries');
 like(messages(<<'SQL'), qr/HINT:  Add it and ruststream_derive there/, 'so does the warning of a definition');
 BEGIN;
+SET ROLE app;
 CREATE MATERIALIZED VIEW stored AS TABLE sale;
 SELECT ruststream.derive('stored');
 ROLLBACK;
 SQL
-like(
-	admin(<<'SQL'), qr/= 'ruststream', 'ruststream_derive'$/, 'and the remedy for a task, which would break the views');
-BEGIN;
-SET ROLE app;
+app(<<'SQL');
 SELECT ruststream.create_queue('jobs');
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle'), ruststream.publish('jobs', '1');
-RESET ROLE;
-SELECT remedy FROM ruststream.why('jobs');
-ROLLBACK;
 SQL
+like(
+	admin(q{SELECT remedy FROM ruststream.why('jobs')}),
+	qr/= 'ruststream', 'ruststream_derive'$/,
+	'and the remedy for a task, which would otherwise break the views');
+app(q{SELECT ruststream.unsubscribe('jobs'); DROP TABLE jobs});
 
 # ------------------------------------------------- only the queue is preloaded
 
