@@ -87,8 +87,8 @@ ifneq ($(filter-out $(CLIENT_GOALS),$(or $(MAKECMDGOALS),all)),)
 PGXS := $(shell $(PG_CONFIG) --pgxs)
 include $(PGXS)
 
-# The second library names the queue's, so the order in shared_preload_libraries does not matter.  The soname makes it use
-# the copy that the server has loaded, even if a newer file is installed.  On macOS, a module cannot name another one.
+# The second library names the queue's, so the order in shared_preload_libraries does not matter.  The soname makes it
+# use the copy that the server has loaded, even if a newer file is installed.  On macOS, a module cannot name another.
 ifeq ($(PORTNAME),darwin)
 link_to_queue = -undefined dynamic_lookup
 else
