@@ -84,6 +84,21 @@ on_each_engine
 			0, '.. and each task completes in its first attempt');
 	}
 
+	# The groups have the names of their subscriptions.  The task of "east" runs until that of "west" has completed.
+	my $place = tempdir(CLEANUP => 1);
+	must('create-queue', $url, qw(lanes --form lease --groups --fifo));
+	must('subscribe', $url, qw(east lanes --exec), "mkdir $place/east; while [ -e $place/east ]; do sleep 0.05; done");
+	must('subscribe', $url, qw(west lanes --poll-interval 100ms --exec true));
+	must('publish', $url, qw(lanes {} --group east));
+	my $both = start({}, 'work', $url, qw(east west));
+	appears("$place/east");
+	must('publish', $url, qw(lanes {} --group west));
+	ok(eventually { $sql->("SELECT outcome FROM lanes WHERE group_name = 'west'") eq 'completed' },
+		'a running task does not hold back another FIFO group');
+	rmdir "$place/east" or die "rmdir: $!";
+	kill 'TERM', $both->{pid};
+	finish($both);
+
 	# The first worker's only slot is occupied, so the claims are those of the second worker.  A trigger refuses renewals.
 	my $listener = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 5) or die "listen: $!";
 	my $trigger = 'CREATE TRIGGER refuse BEFORE UPDATE ON hooks FOR EACH ROW';

@@ -32,8 +32,7 @@ static const char *
 name_of(ruststream_worker *worker, const rs_value *id)
 {
 	const rs_plan *plan = &worker->plan;
-	const char *part =
-		plan->table.fifo ? plan->subscription.group_name : rs_text_of_id(&worker->arena, id);
+	const char *part = plan->table.fifo ? plan->group : rs_text_of_id(&worker->arena, id);
 
 	return rs_print(&worker->arena, "%s\n%s\n%s", worker->handle->url.display, plan->table.name,
 					part != NULL ? part : "");
