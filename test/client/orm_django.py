@@ -26,6 +26,14 @@ def create():
         editor.create_model(Order)
 
 
+def describe():
+    """Print the tables whose columns Django can read, as inspectdb does."""
+    with connection.cursor() as cursor:
+        for table in connection.introspection.table_names(cursor):
+            connection.introspection.get_table_description(cursor, table)
+            print(table)
+
+
 def publish():
     """Add an order that is due, and one that is not."""
     for delay in timedelta(minutes=-1), timedelta(hours=1):

@@ -85,6 +85,7 @@ for (qw(django sqlalchemy))
 	attach();
 	is(python('autogenerate'), "remove_table invoice\n", "the guide's filter hides our objects, and no others")
 	  if $orm eq 'sqlalchemy';
+	like(python('describe'), qr/^email$/m, 'Django can inspect our tables') if $orm eq 'django';
 
 	my $ended = 'SELECT note, outcome FROM shop_order ORDER BY id';
 	subscribe('--exec', command('save'));

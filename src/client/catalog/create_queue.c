@@ -17,10 +17,13 @@
 /* The binary collation keeps groups and unique keys apart that differ only in case or accents. */
 #define MYSQL_TABLE_OPTIONS " ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
 
-/* SQLite stores any value in any column, but a task never runs unless {due} can read its time. */
+/*
+ * SQLite stores any value in any column, but a task never runs unless {due} can read its time.
+ * Django splits a table's definition at each ", ", and fails on a piece of one character.
+ */
 #define SQLITE_TIME_CHECK                                                                          \
 	"\n        CONSTRAINT ruststream_retry_after_must_be_iso_8601_text"                            \
-	" CHECK (substr(retry_after, 5, 1) = '-' AND julianday(retry_after) IS NOT NULL)"
+	" CHECK (substr(retry_after,5,1) = '-' AND julianday(retry_after) IS NOT NULL)"
 
 /* A column that a new queue can have, and its definition in each dialect. */
 typedef struct new_column
