@@ -190,6 +190,8 @@ CHECKSUM_OBJS = src/backend/derive_methods.o src/derive/catalog/library.o
 build_flag = -DRUSTSTREAM_BUILD='"$(EXTVERSION)+$(CHECKSUM)"'
 object_flags = $(if $(filter $@,$(DERIVE_OBJS)),-DRUSTSTREAM_DERIVE) $(if $(filter $@,$(CHECKSUM_OBJS)),$(build_flag))
 $(CHECKSUM_OBJS): $(SHARED_HEADERS)
+# With with_llvm=yes, PGXS compiles the queue's files a second time, by a rule of its own.
+$(CHECKSUM_OBJS:.o=.bc): BITCODE_CFLAGS += $(build_flag)
 
 # ------------------------------------------------------------ for developers
 
