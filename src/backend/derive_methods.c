@@ -31,6 +31,14 @@ rs_has_derive_extension(void)
 	return OidIsValid(get_extension_oid(RS_DERIVE_EXTENSION, /* missing_ok */ true));
 }
 
+void
+rs_refuse_missing_derive(void)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("extension \"%s\" is not installed in this database", RS_DERIVE_EXTENSION),
+			errhint("Run CREATE EXTENSION %s.", RS_DERIVE_EXTENSION));
+}
+
 /* Load the library if this database needs it.  Ignore a failure, which refuse() reports. */
 static void
 try_to_load(void)
@@ -58,9 +66,7 @@ static void
 refuse(void)
 {
 	if (!rs_has_derive_extension())
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("extension \"%s\" is not installed in this database", RS_DERIVE_EXTENSION),
-				errhint("Run CREATE EXTENSION %s.", RS_DERIVE_EXTENSION));
+		rs_refuse_missing_derive();
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 			errmsg("library \"%s\" is missing, or does not match library \"ruststream\"",
 				   RS_DERIVE_EXTENSION),

@@ -97,6 +97,9 @@ extern PGDLLEXPORT const char rs_queue_build[];
 /* Return true if this database has the extension, whether or not its library works. */
 extern bool rs_has_derive_extension(void);
 
+/* Raise 55000, because this database lacks the extension. */
+extern RS_EXPORT void rs_refuse_missing_derive(void);
+
 /* The views call this when their library is loaded. */
 extern RS_EXPORT void rs_register_derive(const RsDeriveMethods *methods);
 

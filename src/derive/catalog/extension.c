@@ -50,9 +50,7 @@ static void
 require_any_version(void)
 {
 	if (!rs_has_derive())
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("extension \"%s\" is not installed in this database", RS_DERIVE_EXTENSION),
-				errhint("Run CREATE EXTENSION %s.", RS_DERIVE_EXTENSION));
+		rs_refuse_missing_derive();
 }
 
 void
