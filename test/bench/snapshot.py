@@ -3,7 +3,7 @@
 import multiprocessing
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
 import psycopg
@@ -16,6 +16,13 @@ RATE = 100
 ROUND = 3  # the tasks of a typical claim at that rate
 TASK_TABLE = "ruststream_tasks.task"
 PAYLOAD = '{"task": "empty", "args": [], "kwargs": {}}'
+
+SQL_HANDLER = """
+SELECT ruststream.create_queue('job');
+CREATE SEQUENCE done;
+CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE plpgsql
+AS $$ BEGIN PERFORM nextval('done'); END $$;
+SELECT ruststream.subscribe('job', 'job', 'handle')"""
 
 ROW_LOCKS = """
 SELECT ruststream.create_queue('job', groups => true);
@@ -62,6 +69,9 @@ class Case:
     create_job: str = ""  # SQL for a queue "job", which replaces TASK_TABLE
     has_snapshot: bool = True
     has_leases: bool = True
+    is_python: bool = (
+        True  # otherwise the server runs the handler, and the queue has no groups
+    )
     keys: int = 0
     fifo_groups: int = 0
 
@@ -69,6 +79,10 @@ class Case:
 CASES = {
     "none": Case(has_snapshot=False),
     "old": Case(),
+    "sql-none": Case(
+        SQL_HANDLER, has_snapshot=False, has_leases=False, is_python=False
+    ),
+    "sql": Case(SQL_HANDLER, has_leases=False, is_python=False),
     "hot-keys": Case(keys=3),
     "row-locks": Case(ROW_LOCKS, has_leases=False),
     "fifo": Case(FIFO, fifo_groups=100),
@@ -88,7 +102,13 @@ async def handle(row=None):
 
 def install(connection, case):
     """Create the case's queue.  Return a function that publishes the task of a number."""
-    if case.create_job:
+    if not case.is_python:
+        connection.execute(case.create_job)
+
+        def publish(number):
+            connection.execute("SELECT ruststream.publish('job', %s::jsonb)", [PAYLOAD])
+
+    elif case.create_job:
         pg_ruststream.apply(connection)
         connection.execute(case.create_job)
         pg_ruststream.handler("job")(handle)
@@ -118,11 +138,14 @@ def add_ended_tasks(connection, case, tasks):
     table = "job" if case.create_job else TASK_TABLE
     due = f"now() - ({tasks} - n) * interval '1 s' / {RATE}"
     values = {
-        "group_name": f"n % {case.fifo_groups}" if case.fifo_groups else "'default'",
         "retry_after": due,
         "published_at": due,
         "payload": quote(PAYLOAD),
     }
+    if case.fifo_groups:
+        values["group_name"] = f"n % {case.fifo_groups}"
+    elif case.is_python:
+        values["group_name"] = "'default'"
     if case.keys:
         values["partition_key"] = f"n % {case.keys}"
     ack = "processed_at = retry_after, outcome = 'completed'"
@@ -170,8 +193,12 @@ def worker():
         process.join()
 
 
-def read_totals():
-    return server_cpu(), done.value, time.monotonic()
+def read_totals(connection, case):
+    if case.is_python:
+        tasks = done.value
+    else:
+        (tasks,) = connection.execute("SELECT last_value FROM done").fetchone()
+    return server_cpu(), tasks, time.monotonic()
 
 
 def measure_load(connection, case, ended, warm_up, seconds):
@@ -187,11 +214,11 @@ def measure_load(connection, case, ended, warm_up, seconds):
         if case.has_snapshot:
             reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
         add_ended_tasks(connection, case, ended)
-        with worker():
+        with worker() if case.is_python else nullcontext():
             load(warm_up)
-            before = read_totals()
+            before = read_totals(connection, case)
             load(seconds)
-            after = read_totals()
+            after = read_totals(connection, case)
     cpu, tasks, elapsed = (last - first for first, last in zip(before, after))
     cost = f"{1000 * cpu / tasks:.1f} ms" if tasks else "no task ran"
     return cost, f"{tasks / elapsed:.0f}"
