@@ -106,12 +106,12 @@ subtest 'connect_timeout does not limit a statement that shares a request' => su
 	is(left(), '01', '.. for a slow ack');
 };
 
-# The proxy imitates a server that gets the KILL QUERY of a timeout between two statements.
-subtest 'a timeout ends a request whose remaining results never come' => sub {
-	my $cutting = CountingProxy->new($server, qr/SAVEPOINT.*INSERT INTO effect/s);
+# The proxy imitates a server that gets KILL QUERY between two statements.  The subscription has no timeout.
+subtest 'the worker gives up a request whose remaining results never come' => sub {
+	my $cutting = CountingProxy->new($server, qr/;SELECT \@ruststream_outcome/);
 
 	new_queue('row_lock');
-	subscribe($EFFECT, qw(--timeout 1s));
+	subscribe($EFFECT);
 	sql('INSERT INTO jobs (id) VALUES (1)');
 	my $worker = start({}, 'work', $cutting->url);
 	ok(wait_for($LEFT, '01'), 'the task has its effect once');

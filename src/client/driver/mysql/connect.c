@@ -224,33 +224,26 @@ connect_killer(rs_session *killer, const rs_mysql_session *session)
 	return is_connected;
 }
 
-/*
- * If KILL QUERY arrives between two statements of a request, the server skips the remaining ones
- * without an error, although it has announced their results.  The worker would wait forever.  So
- * end a session that is idle while the worker waits.  Return false if the killer has failed.
- */
-static bool
-kill_if_stuck(MYSQL *killer, rs_mysql_session *session)
+/* Ask through another connection whether the session is idle.  Return false if that fails. */
+bool
+rs_mysql_is_idle(const rs_mysql_session *session)
 {
+	rs_error ignored;
+	rs_mysql_session other = {.base = {.url = session->base.url, .error = &ignored}};
+	MYSQL_RES *result = NULL;
 	char text[128];
-	MYSQL_RES *result;
 	bool is_idle;
 
-	if (!atomic_load(&session->awaits_results))
-		return true;
-	/* TIME counts whole seconds, so the last results have had at least one second to arrive. */
 	(void) snprintf(text, sizeof(text),
 					"SELECT 1 FROM information_schema.PROCESSLIST"
-					" WHERE ID = %lu AND INFO IS NULL AND TIME > 1",
+					" WHERE ID = %lu AND COMMAND = 'Sleep' LIMIT 1",
 					session->thread_id);
-	if (mysql_query(killer, text) != 0 || (result = mysql_store_result(killer)) == NULL)
-		return false;
-	is_idle = mysql_num_rows(result) > 0;
+	if (connect_killer(&other.base, session) && mysql_query(other.db, text) == 0)
+		result = mysql_store_result(other.db);
+	is_idle = result != NULL && mysql_num_rows(result) > 0;
 	mysql_free_result(result);
-	if (!is_idle)
-		return true;
-	(void) snprintf(text, sizeof(text), "KILL CONNECTION %lu", session->thread_id);
-	return mysql_query(killer, text) == 0;
+	mysql_close(other.db);
+	return is_idle;
 }
 
 /* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
@@ -265,7 +258,7 @@ rs_mysql_interrupt(rs_session *base)
 	(void) snprintf(text, sizeof(text), "KILL QUERY %lu", session->thread_id);
 	session->killer = NULL;
 	if ((other.db != NULL || connect_killer(&other.base, session)) &&
-		mysql_query(other.db, text) == 0 && kill_if_stuck(other.db, session))
+		mysql_query(other.db, text) == 0)
 		session->killer = other.db;
 	else
 		mysql_close(other.db);

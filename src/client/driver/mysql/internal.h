@@ -10,7 +10,6 @@
 
 #include <mysql.h>
 #include <mysqld_error.h>
-#include <stdatomic.h>
 
 #include "client/driver/driver.h"
 
@@ -77,7 +76,6 @@ typedef struct rs_mysql_session
 	/* The state that saves round trips. */
 	rs_mysql_joining joining;
 	rs_mysql_deferred deferred;
-	atomic_bool awaits_results; /* of a request's later statements; the watch thread reads it */
 	bool is_reset_often; /* it serves an SQL handler, so a prepared statement would run only once */
 	bool has_floats;     /* a result had a FLOAT column, which loses digits as text */
 	bool has_clock;      /* rs_mysql_note_clock has set the next two, and they are still unused */
@@ -120,6 +118,7 @@ extern void rs_mysql_release_group_lock(rs_session *base);
 extern bool rs_mysql_open(rs_session *base, bool is_brief);
 extern void rs_mysql_close(rs_session *base);
 extern bool rs_mysql_check_primary(rs_session *base);
+extern bool rs_mysql_is_idle(const rs_mysql_session *session);
 extern void rs_mysql_interrupt(rs_session *base);
 
 /* settings.c */

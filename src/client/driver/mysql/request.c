@@ -16,21 +16,37 @@
 #include "client/driver/mysql/internal.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <poll.h>
+
+/* In seconds: the first and the longest interval between the checks of wait_unless_cut_short. */
+#define FIRST_CHECK 2
+#define LONGEST_CHECK 64
+
+/* The session whose results this thread awaits.  libmariadb passes its callback no context. */
+static _Thread_local rs_session *awaited;
+
+/* Return false if the socket does not become ready within this many seconds. */
+static bool
+becomes_ready(my_socket socket, short event, int seconds)
+{
+	struct pollfd wanted = {.fd = (int) socket, .events = event};
+	int ready;
+
+	do
+		ready = poll(&wanted, 1, seconds * 1000);
+	while (ready == -1 && errno == EINTR);
+	return ready != 0;
+}
 
 /* Give up the connection unless the server begins to answer within connect_timeout. */
 static bool
 await_answer(rs_session *base)
 {
-	struct pollfd answer = {.fd = (int) mysql_get_socket(base->native), .events = POLLIN};
 	unsigned seconds = 0;
-	int ready;
 
 	(void) mysql_get_optionv(base->native, MYSQL_OPT_CONNECT_TIMEOUT, &seconds);
-	do
-		ready = poll(&answer, 1, (int) seconds * 1000);
-	while (ready == -1 && errno == EINTR);
-	if (ready != 0)
+	if (becomes_ready(mysql_get_socket(base->native), POLLIN, (int) seconds))
 		return true;
 	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the server has not answered for %u s",
 			 seconds);
@@ -50,6 +66,55 @@ send_text(rs_session *base, const char *text, bool is_prompt)
 	return mysql_read_query_result(base->native) == 0 || rs_mysql_fail(base, NULL);
 }
 
+/*
+ * Wait for the socket on behalf of libmariadb.  Return 1 when it is ready, or 0 to give up.
+ *
+ * If KILL QUERY arrives between two statements of a request, the server skips the remaining ones
+ * without an error, although it has announced their results.  We would wait forever, and keep our
+ * locks.  No time limit can tell that from a slow statement, so ask whether the session is idle.
+ */
+static int
+wait_unless_cut_short(my_socket socket, my_bool is_read, int timeout)
+{
+	short event = is_read ? POLLIN : POLLOUT;
+
+	(void) timeout; /* only a brief session has one, and that joins no statements */
+	for (int seconds = FIRST_CHECK; !becomes_ready(socket, event, seconds);
+		 seconds = MIN(2 * seconds, LONGEST_CHECK))
+	{
+		/* The statement may have just finished, so give its result time to arrive. */
+		if (rs_mysql_is_idle(rs_mysql_of(awaited)) && !becomes_ready(socket, event, FIRST_CHECK))
+		{
+			rs_raise(awaited, RUSTSTREAM_UNAVAILABLE, "", NULL,
+					 "the server has skipped the rest of a request, as it can after KILL QUERY");
+			(void) rs_mysql_fail_as_lost(awaited);
+			return 0;
+		}
+	}
+	return 1;
+}
+
+/* Go from a request's first result to its last, and count the statements that have succeeded. */
+static bool
+skip_results(rs_session *base, int count, int *succeeded)
+{
+	int socket = (int) mysql_get_socket(base->native);
+	int flags = fcntl(socket, F_GETFL);
+	bool done = true;
+
+	awaited = base;
+	(void) mysql_optionsv(base->native, MARIADB_OPT_IO_WAIT, wait_unless_cut_short);
+	/* Otherwise the library for TLS would wait in its own read. */
+	(void) fcntl(socket, F_SETFL, flags | O_NONBLOCK);
+	while (done && ++*succeeded < count)
+		done = mysql_next_result(base->native) == 0;
+	(void) mysql_optionsv(base->native, MARIADB_OPT_IO_WAIT, NULL);
+	/* After a lost connection, libmariadb has closed the socket, whose number may be reused. */
+	if ((int) mysql_get_socket(base->native) == socket)
+		(void) fcntl(socket, F_SETFL, flags);
+	return rs_mysql_check_usable(base) && (done || rs_mysql_fail(base, NULL));
+}
+
 /* Send a text of "count" statements that begins with the deferred ones.  Go to its last result. */
 static bool
 send_joined(rs_session *base, const char *text, int count)
@@ -60,12 +125,8 @@ send_joined(rs_session *base, const char *text, int count)
 	 * The server answers the first statement immediately.  But a proxy may collect all results, so
 	 * set no time limit for a request that contains a handler.
 	 */
-	bool done = send_text(base, text, !base->in_handler);
+	bool done = send_text(base, text, !base->in_handler) && skip_results(base, count, &succeeded);
 
-	atomic_store(&session->awaits_results, true);
-	while (done && ++succeeded < count)
-		done = mysql_next_result(session->db) == 0 || rs_mysql_fail(base, NULL);
-	atomic_store(&session->awaits_results, false);
 	if (succeeded < session->deferred.count)
 		session->needs_set_up = true;
 	/* Our callers rely on their transaction, and would blame a missing savepoint on the handler. */
