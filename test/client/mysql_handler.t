@@ -264,6 +264,12 @@ for my $collation (qw(DEFAULT utf8mb4_unicode_ci))
 		is(sql('SELECT code FROM got WHERE used'), 'aB', ".. a parameter yields to $column, and uses the index");
 	}
 }
+sql("INSERT INTO jobs (payload) VALUES ('\xE4\xB8\xAD')");
+subscribe('SET NAMES latin1; DO :payload', qw(--retry-delay 1h));
+like(
+	(run('work', $server->url('worker'), '--drain'))[2],
+	qr/error 1253.*SET NAMES/,
+	'.. and another character set cannot garble it unseen');
 sql("SET GLOBAL init_connect = ''");
 
 new_queue('row_lock');

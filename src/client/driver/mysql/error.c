@@ -58,6 +58,8 @@ hint_of(unsigned code)
 	if (code == ER_BINLOG_STMT_MODE_AND_ROW_ENGINE)
 		return "Claims and settlements run at READ COMMITTED, which the server's binlog_format "
 			   "STATEMENT cannot log. Set it to ROW or MIXED.";
+	if (code == ER_COLLATION_CHARSET_MISMATCH)
+		return "If the handler runs SET NAMES with another character set than utf8mb4, remove it.";
 	if (code == ER_LOCK_WAIT_TIMEOUT)
 		return "Another transaction held a lock for longer than innodb_lock_wait_timeout.";
 	if (code == ER_ACCESS_DENIED_ERROR)

@@ -39,6 +39,9 @@ write_string(FILE *out, const char *character_set, const rs_value *value, bool d
  *
  * On both servers, DATE_FORMAT copies its format into the connection's collation, and keeps the
  * format's coercibility.  But it returns NULL for an empty format.
+ *
+ * If a handler has chosen another character set, that copy would garble the text.  The date's
+ * COLLATE then makes the server refuse the statement.
  */
 static void
 write_in_connection_collation(FILE *out, const rs_value *value)
@@ -49,7 +52,7 @@ write_in_connection_collation(FILE *out, const rs_value *value)
 		(void) fputs("LEFT('x', 0)", out);
 		return;
 	}
-	(void) fputs("DATE_FORMAT('2000-01-01', ", out);
+	(void) fputs("DATE_FORMAT('2000-01-01' COLLATE utf8mb4_bin, ", out);
 	write_string(out, "utf8mb4", value, true);
 	(void) fputc(')', out);
 }
