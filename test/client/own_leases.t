@@ -121,4 +121,23 @@ on_each_engine
 	finish($worker);
 };
 
+SKIP:
+{
+	skip 'this build does not support mysql', 1 if must('--version') !~ /\bmysql\b/;
+	skip MysqlServer::missing(), 1 if MysqlServer::missing();
+	my @urls = map { $_->url } my @servers = map { MysqlServer->new } 1, 2;
+
+	for my $url (@urls)
+	{
+		must('install', $url);
+		must('create-queue', $url, qw(jobs --form lease));
+		must('subscribe', $url, qw(s jobs));
+		must('publish', $url, qw(jobs {}));
+	}
+	system(program('mysql_two_servers'), @urls);
+	is( join(' ', map { $_->sql('SELECT outcome FROM jobs') } @servers),
+		'completed completed',
+		'a running task does not hold back the same id on another server');
+}
+
 done_testing();

@@ -32,9 +32,11 @@ static const char *
 name_of(ruststream_worker *worker, const rs_value *id)
 {
 	const rs_plan *plan = &worker->plan;
+	const rs_url *url = &worker->handle->url;
 	const char *part = plan->table.fifo ? plan->group : rs_text_of_id(&worker->arena, id);
 
-	return rs_print(&worker->arena, "%s\n%s\n%s", worker->handle->url.display, plan->table.name,
+	return rs_print(&worker->arena, "%s\n%d\n%s\n%s\n%s", url->display, url->port,
+					rs_url_parameter(url, "socket", ""), plan->table.name,
 					part != NULL ? part : "");
 }
 
