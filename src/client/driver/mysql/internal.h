@@ -114,10 +114,13 @@ extern void rs_mysql_unlock_key(rs_session *base, const char *key);
 extern bool rs_mysql_key_is_held(rs_session *base, const char *key);
 extern void rs_mysql_release_group_lock(rs_session *base);
 
-/* connect.c */
+/* open.c */
 extern bool rs_mysql_open(rs_session *base, bool is_brief);
 extern void rs_mysql_close(rs_session *base);
 extern bool rs_mysql_check_primary(rs_session *base);
+
+/* connect.c */
+extern bool rs_mysql_connect(rs_session *base, bool is_brief);
 extern bool rs_mysql_is_idle(const rs_mysql_session *session);
 extern void rs_mysql_interrupt(rs_session *base);
 
