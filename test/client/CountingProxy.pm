@@ -4,7 +4,10 @@
 #	must('work', $proxy->url, '--drain');
 #	my @trips = $proxy->take;      the requests since the last call; their number in scalar context
 #
-# With a pattern as the second argument of new, the first request that matches gets only one packet of its answer.
+# new takes these options after the server:
+#
+#	cut => PATTERN      the first request that matches gets only one packet of its answer
+#	id => NUMBER        each client is told that its connection has this id
 package CountingProxy;
 use strict;
 use warnings;
@@ -37,9 +40,10 @@ sub record
 # Forward connections until the test has exited.
 sub serve
 {
-	my ($listening, $server, $log, $test, $cut) = @_;
+	my ($listening, $server, $log, $test, %options) = @_;
+	my ($cut, $id) = @options{qw(cut id)};
 	my $open = IO::Select->new($listening);
-	my (%other, %buffer, %cut_reads);
+	my (%other, %buffer, %cut_reads, %is_new);
 	local $SIG{PIPE} = 'IGNORE';
 
 	while (getppid() == $test)
@@ -51,11 +55,14 @@ sub serve
 				my @ends = (scalar $listening->accept, IO::Socket::UNIX->new(Peer => $server->socket));
 				@other{@ends} = reverse @ends;
 				$buffer{ $ends[0] } = '';
+				$is_new{ $ends[1] } = 1;
 				$open->add(@ends);
 			}
 			elsif ($other{$from} && sysread $from, my $bytes, 65536)
 			{
 				record($log, \($buffer{$from} .= $bytes)) if exists $buffer{$from};
+				# In the server's greeting, the id follows the version.
+				substr($bytes, index($bytes, "\0", 5) + 1, 4, pack 'V', $id) if delete $is_new{$from} && $id;
 				if ($cut && exists $buffer{$from} && $bytes =~ $cut)
 				{
 					$cut_reads{ $other{$from} } = 0;
@@ -82,7 +89,7 @@ sub serve
 
 sub new
 {
-	my ($class, $server, $cut) = @_;
+	my ($class, $server, %options) = @_;
 	my $directory = tempdir(DIR => $server->{directory});
 	my $listening = IO::Socket::UNIX->new(Local => "$directory/socket", Listen => 10) or die "socket: $!\n";
 	my $test = $$;
@@ -91,7 +98,7 @@ sub new
 	open(my $reader, '<', "$directory/log") or die "$directory/log: $!\n";
 	if ((fork() // die "fork: $!\n") == 0)
 	{
-		serve($listening, $server, $log, $test, $cut);
+		serve($listening, $server, $log, $test, %options);
 		_exit(0);
 	}
 	return bless { socket => "$directory/socket", reader => $reader }, $class;

@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start program);
+use ClientTest qw(run must start finish eventually program);
 use CountingProxy;
 use MysqlTest;
 use Test::More;
@@ -106,17 +106,37 @@ subtest 'connect_timeout does not limit a statement that shares a request' => su
 	is(left(), '01', '.. for a slow ack');
 };
 
-# The proxy imitates a server that gets KILL QUERY between two statements.  The subscription has no timeout.
-subtest 'the worker gives up a request whose remaining results never come' => sub {
-	my $cutting = CountingProxy->new($server, qr/;SELECT \@ruststream_outcome/);
+# The proxy imitates a server that gets KILL QUERY between two statements.  A timeout keeps sending that statement.
+for my $case ([ 'without a timeout', qr/;SELECT \@ruststream_outcome/ ],
+	[ 'with a timeout', qr/SAVEPOINT.*INSERT INTO effect/s, qw(--timeout 1s) ])
+{
+	my ($name, $cut, @options) = @$case;
+
+	subtest "$name, the worker gives up a request whose remaining results never come" => sub {
+		my $cutting = CountingProxy->new($server, cut => $cut);
+
+		new_queue('row_lock');
+		subscribe($EFFECT, @options);
+		sql('INSERT INTO jobs (id) VALUES (1)');
+		my $worker = start({}, 'work', $cutting->url);
+		ok(wait_for($LEFT, '01'), 'the task has its effect once');
+		stop_worker($worker);
+		cmp_ok(scalar(grep { /SAVEPOINT.*INSERT INTO effect/ } $cutting->take), '>', 1, '.. from a later delivery');
+	};
+}
+
+subtest "a proxy's id of the connection may be that of an idle session" => sub {
+	my $idle = $server->session;
 
 	new_queue('row_lock');
-	subscribe($EFFECT);
-	sql('INSERT INTO jobs (id) VALUES (1)');
-	my $worker = start({}, 'work', $cutting->url);
-	ok(wait_for($LEFT, '01'), 'the task has its effect once');
-	stop_worker($worker);
-	cmp_ok(scalar(grep { /SAVEPOINT.*INSERT INTO effect/ } $cutting->take), '>', 1, '.. from a later delivery');
+	$idle->do("INSERT INTO jobs (payload) VALUES (CONNECTION_ID()); DO GET_LOCK('gate', 0)");
+	subscribe("DO GET_LOCK('gate', 600); $EFFECT");
+	my $numbering = CountingProxy->new($server, id => sql('SELECT payload FROM jobs'));
+	my $worker = start({}, 'work', $numbering->url, '--drain');
+	my $checks = 0;
+	ok(eventually { ($checks += grep(/PROCESSLIST/, $numbering->take)) >= 2 }, 'the worker checks its session twice');
+	$idle->do("DO RELEASE_LOCK('gate')");
+	is((finish($worker))[2], "ruststream: delivered 1, of which 0 failed\n", '.. and waits for the slow handler');
 };
 
 subtest 'the worker returns to a database with an unusual name' => sub {

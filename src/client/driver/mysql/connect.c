@@ -140,22 +140,32 @@ connect_killer(rs_session *killer, const rs_mysql_session *session)
 	return is_connected;
 }
 
-/* Ask through another connection whether the session is idle.  Return false if that fails. */
+/*
+ * Ask through another connection whether the session is idle.  Return false if that fails.
+ *
+ * MariaDB shows an idle session as "Killed" after a further KILL QUERY, which the watch sends.
+ * A proxy may number its connections itself, so that our id names another session on the server.
+ * The other connection's own id shows that.
+ */
 bool
 rs_mysql_is_idle(const rs_mysql_session *session)
 {
 	rs_error ignored;
 	rs_mysql_session other = {.base = {.url = session->base.url, .error = &ignored}};
 	MYSQL_RES *result = NULL;
-	char text[128];
+	char text[256];
 	bool is_idle;
 
-	(void) snprintf(text, sizeof(text),
-					"SELECT 1 FROM information_schema.PROCESSLIST"
-					" WHERE ID = %lu AND COMMAND = 'Sleep' LIMIT 1",
-					session->thread_id);
-	if (connect_killer(&other.base, session) && mysql_query(other.db, text) == 0)
-		result = mysql_store_result(other.db);
+	if (connect_killer(&other.base, session))
+	{
+		(void) snprintf(text, sizeof(text),
+						"SELECT 1 FROM information_schema.PROCESSLIST"
+						" WHERE ID = %lu AND COMMAND IN ('Sleep', 'Killed') AND INFO IS NULL"
+						" AND CONNECTION_ID() = %lu LIMIT 1",
+						session->thread_id, mysql_thread_id(other.db));
+		if (mysql_query(other.db, text) == 0)
+			result = mysql_store_result(other.db);
+	}
 	is_idle = result != NULL && mysql_num_rows(result) > 0;
 	mysql_free_result(result);
 	mysql_close(other.db);
