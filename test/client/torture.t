@@ -8,12 +8,13 @@ use ClientTest qw(program);
 use Test::More;
 
 local $ENV{TMPDIR} = tempdir(CLEANUP => 1);
-my $report =
-  `/usr/bin/python3 -B '$FindBin::Bin/../torture/torture.py' --kills 30 --client '@{[program()]}' sqlite mariadb 2>&1`;
+my $torture = "$FindBin::Bin/../torture/torture.py";
+my $report = `/usr/bin/python3 -B '$torture' --kills 30 --client '@{[program()]}' sqlite sqlite-shared mariadb 2>&1`;
 is($?, 0, 'the run has no problem') or diag($report);
+my %names = (SQLite => 'SQLite [\d.]+', 'shared commits' => '[^|]* shared commits', MariaDB => 'MariaDB [\d.]+');
 like(
 	$report,
-	qr/^\| The client, $_ [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| 0 \|/m,
-	"$_: no task is lost, repeated or out of order") for qw(SQLite MariaDB);
+	qr/^\| The client, $names{$_} \| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| 0 \|/m,
+	"$_: no task is lost, repeated or out of order") for sort keys %names;
 
 done_testing();

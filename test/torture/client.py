@@ -25,7 +25,6 @@ LEASES = {
 }
 SQLITE = {
 	**LEASES,
-	'lease_shared_commits_keys': (LEASE + PARTITION_KEY, 2),
 	'advisory_lock': (KEY, 1),
 }
 MARIADB = {
@@ -51,15 +50,13 @@ class Worker(Service):
 		self.queue = queue
 		self.trace = Trace(log, '()')
 
-	def step(self):
-		return self.trace.steps.get(0)
-
 
 class Client(Subject):
 	kinds = {WORKER: 1}
 	accidents = [ALTER]
 	awaited = [CANCELLED, SNOOZED]
 	pause = 0.015
+	subscribe_options = []
 	workers = ()
 
 	def set_up(self):
@@ -85,7 +82,7 @@ class Client(Subject):
 			handler = (HANDLER + self.handler_end).format(queue=name, snoozes='0' if 'fifo' in name else ':id % 50 = 1')
 			# Only the policy "retry" keeps a row's place in its FIFO group.
 			self.call('subscribe', name, name, '--handler', handler, '--lease', '1s', '--poll-interval', '100ms',
-				*(['--on-error', 'retry'] if 'fifo' in name else []), *(['--deliveries-per-commit', '5'] if 'shared' in name else []))
+				*(['--on-error', 'retry'] if 'fifo' in name else []), *self.subscribe_options)
 			for number in range(processes):
 				worker = Worker(name, [self.options.client, 'work', self.url, name, '--trace'], f'{self.place}/{name}-{number}')
 				self.workers += (worker,)
@@ -171,14 +168,18 @@ class Client(Subject):
 				if status < 0:
 					self.problems.append(f'A worker of {worker.queue} crashed with {signal.Signals(-status).name}.')
 
+	def step_of(self, worker):
+		"""Return the step in which a kill would hit the worker, or None if it is no target now."""
+		return worker.trace.steps.get(0)
+
 	def strike(self, kind, steps):
-		workers = [worker for worker in self.workers if worker.step() in steps]
+		workers = [worker for worker in self.workers if self.step_of(worker) in steps]
 		if not workers:
 			return None
 		worker = random.choice(workers)
 		with frozen(worker.pid) as is_alive:
 			self.look()
-			step = worker.step()
+			step = self.step_of(worker)
 			if not is_alive or step not in steps:
 				return None
 			self.open_kills.append((kind, time.monotonic(), worker.queue))
@@ -221,6 +222,16 @@ class Sqlite(Client):
 
 	def connect(self):
 		return sqlite3.connect(self.file, timeout=30)
+
+
+class SharingSqlite(Sqlite):
+	name = f'{Sqlite.name}, with shared commits'
+	queues = LEASES
+	subscribe_options = ['--deliveries-per-commit', '10']
+
+	def step_of(self, worker):
+		"""Kill only in a shared transaction.  A new worker begins with single commits, so random kills would miss those."""
+		return super().step_of(worker) if worker.trace.settled[0] > 1 else None
 
 
 class Mariadb(Client):

@@ -1,5 +1,6 @@
 """Find out which step of a delivery a process is in, and kill the process during that step."""
 
+import collections
 import contextlib
 import glob
 import os
@@ -80,6 +81,8 @@ class Trace:
 		self.tail = b''
 		self.steps = {}
 		self.callers = set()
+		# The settlements of each deliverer's open transaction.
+		self.settled = collections.Counter()
 
 	def read(self):
 		"""Return the new lines.  Update the steps of running deliveries, and the deliverers that have called a handler."""
@@ -91,11 +94,16 @@ class Trace:
 				self.steps[deliverer] = step
 			if word == 'HANDLER':
 				self.callers.add(deliverer)
+			elif word == 'SETTLE':
+				self.settled[deliverer] += 1
+			elif word in ('BEGIN', 'ROLLBACK'):
+				self.settled[deliverer] = 0
 		return text
 
 	def clear(self):
 		self.steps.clear()
 		self.callers.clear()
+		self.settled.clear()
 
 
 class Service:

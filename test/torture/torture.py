@@ -12,13 +12,13 @@ import sys
 import tempfile
 
 from children import Children, PlainChildren
-from client import Mariadb, Mysql, Sqlite
+from client import Mariadb, Mysql, SharingSqlite, Sqlite
 from process import STEPS
 from programs import PROGRAMS
 from queues import Extension, Plain
 
-SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb': Mariadb, 'mysql': Mysql,
-	'children': Children, 'children-plain': PlainChildren, **PROGRAMS}
+SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'sqlite-shared': SharingSqlite,
+	'mariadb': Mariadb, 'mysql': Mysql, 'children': Children, 'children-plain': PlainChildren, **PROGRAMS}
 
 
 def print_table(head, rows):
