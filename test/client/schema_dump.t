@@ -22,7 +22,8 @@ ActiveRecord::Base.establish_connection($connection)
 ActiveRecord::Migration.verbose = false
 db = ActiveRecord::Base.connection
 @_
-schema = ActiveRecord::SchemaDumper.dump(db, StringIO.new).string
+source = ActiveRecord.version >= Gem::Version.new("7.2") ? db.pool : db
+schema = ActiveRecord::SchemaDumper.dump(source, StringIO.new).string
 db.execute("DROP VIEW ruststream_status")
 db.disable_referential_integrity { db.tables.each { |table| db.drop_table(table) } }
 eval(schema)
