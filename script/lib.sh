@@ -266,6 +266,8 @@ make_work() {
 		chown -R "$SERVER_USER": "$WORK"
 	fi
 	export HOME=$WORK TMPDIR=$WORK/tmp
+	# The server's user may be unable to write to the caller's cache, and Go then refuses to build.
+	unset XDG_CACHE_HOME
 	cd "$WORK" || exit
 }
 
