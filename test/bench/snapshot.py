@@ -69,9 +69,8 @@ class Case:
     create_job: str = ""  # SQL for a queue "job", which replaces TASK_TABLE
     has_snapshot: bool = True
     has_leases: bool = True
-    is_python: bool = (
-        True  # otherwise the server runs the handler, and the queue has no groups
-    )
+    # If false, the server runs the handler, and the queue has no groups.
+    is_python: bool = True
     keys: int = 0
     fifo_groups: int = 0
 
