@@ -74,11 +74,13 @@ session lock
 step hold		{ SELECT pg_advisory_lock(1), pg_advisory_lock(2); }
 step release1	{ SELECT pg_advisory_unlock(1); }
 step release2	{ SELECT pg_advisory_unlock(2); }
-# Wait until the second run has started and taken its snapshot.
+# Let the first run go on into the deadlock, and wait until the second run has taken its snapshot.
+# A timer resolves the deadlock, so with two steps, "one" could complete before or after the second.
 step second
 {
 	DO $$
 	BEGIN
+		PERFORM pg_advisory_unlock(1);
 		FOR i IN 1 .. 3000 LOOP
 			EXIT WHEN EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = 2 AND NOT granted);
 			PERFORM pg_sleep(0.01);
@@ -100,5 +102,5 @@ permutation raise hold rc change release1 show release2
 # The delivery runs again after the deadlock, and the other transaction commits meanwhile.  At
 # read committed the second run sees that commit.  At repeatable read it does not and fails
 # again, and the third run succeeds.
-permutation deadlock quiet hold rc begin two one(second) release1 second commit release2 show
-permutation deadlock quiet hold rr begin two one(second) release1 second commit release2 show
+permutation deadlock quiet hold rc begin two one second commit release2 show
+permutation deadlock quiet hold rr begin two one second commit release2 show
