@@ -75,7 +75,8 @@ step hold		{ SELECT pg_advisory_lock(1), pg_advisory_lock(2); }
 step release1	{ SELECT pg_advisory_unlock(1); }
 step release2	{ SELECT pg_advisory_unlock(2); }
 # Let the first run go on into the deadlock, and wait until the second run has taken its snapshot.
-# A timer resolves the deadlock, so with two steps, "one" could complete before or after the second.
+# Do both in one step.  Step "one" completes when deadlock_timeout fires, so the tester could report
+# it either before or after a separate step that waits.
 step second
 {
 	DO $$
