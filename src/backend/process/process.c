@@ -56,19 +56,20 @@ rs_connect_as_owner(Oid database, Oid owner)
 		CommitTransactionCommand();
 	}
 	SetConfigOption("role", "none", PGC_SUSET, PGC_S_OVERRIDE);
+	StartTransactionCommand();
 	rs_complete_session();
+	CommitTransactionCommand();
 }
 
 void
 rs_complete_session(void)
 {
+	/* A library may read the catalogs while it loads. */
+	Assert(IsTransactionState());
+
 	MessageContext =
 		AllocSetContextCreate(TopMemoryContext, "MessageContext", ALLOCSET_DEFAULT_SIZES);
-
-	/* A library may read the catalogs while it loads. */
-	StartTransactionCommand();
 	process_session_preload_libraries();
-	CommitTransactionCommand();
 }
 
 void

@@ -214,7 +214,6 @@ static bool
 read_subscriptions(void)
 {
 	ListCell *cell;
-	bool present;
 
 	foreach (cell, subscriptions)
 	{
@@ -232,22 +231,31 @@ read_subscriptions(void)
 	pgstat_report_activity(STATE_RUNNING, debug_query_string);
 	SetCurrentStatementStartTimestamp();
 	StartTransactionCommand();
-	present = (rs_objects_if_installed() != NULL);
-	if (present)
+	if (rs_objects_if_installed() == NULL)
 	{
-		follow_coordinator();
-		SPI_connect();
-		PushActiveSnapshot(GetTransactionSnapshot());
-		if (SPI_execute(subscriptions_query, /* read_only */ true, 0) != SPI_OK_SELECT)
-			elog(ERROR, "could not read the subscriptions");
-		for (uint64 i = 0; i < SPI_processed; i++)
-			take_row(SPI_tuptable->vals[i], SPI_tuptable->tupdesc);
-		PopActiveSnapshot();
-		SPI_finish();
+		CommitTransactionCommand();
+		return false;
 	}
+
+	/*
+	 * Load the database's session libraries only now.  A missing one ends this process, and the
+	 * launcher would keep starting another, even for a database that does not use us.
+	 */
+	if (MessageContext == NULL)
+		rs_complete_session();
+
+	follow_coordinator();
+	SPI_connect();
+	PushActiveSnapshot(GetTransactionSnapshot());
+	if (SPI_execute(subscriptions_query, /* read_only */ true, 0) != SPI_OK_SELECT)
+		elog(ERROR, "could not read the subscriptions");
+	for (uint64 i = 0; i < SPI_processed; i++)
+		take_row(SPI_tuptable->vals[i], SPI_tuptable->tupdesc);
+	PopActiveSnapshot();
+	SPI_finish();
 	CommitTransactionCommand();
 	rs_end_query();
-	return present;
+	return true;
 }
 
 /* Free the shared memory of subscriptions that do not exist any more. */
@@ -421,7 +429,6 @@ rs_supervisor_main(Datum arg)
 		proc_exit(0);
 	BackgroundWorkerInitializeConnectionByOid(args.database, InvalidOid, 0);
 	own_settings();
-	rs_complete_session();
 	name_process();
 
 	for (;;)

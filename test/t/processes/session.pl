@@ -120,4 +120,11 @@ waits_for_standby('worker', "INSERT INTO job (payload) VALUES ('3')");
 waits_for_standby('on_change', 'INSERT INTO item VALUES (3)');
 waits_for_standby('autonomous', q{SELECT ruststream.autonomous($$SELECT pay('on')$$)});
 
+# After a restart, a supervisor looks at each database.  It reports its transactions when it exits.
+my $stranger = "FROM pg_stat_database WHERE datname = 'stranger'";
+sql("CREATE DATABASE stranger; ALTER DATABASE stranger SET session_preload_libraries = 'removed'");
+$node->restart;
+wait_until($node, "SELECT xact_commit > 0 $stranger");
+is(sql("SELECT xact_rollback $stranger"), 0, 'without the extension, a missing library does not fail the supervisor');
+
 done_testing();
