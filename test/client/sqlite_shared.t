@@ -91,7 +91,12 @@ subscribe($WAITS, qw(--deliveries-per-commit 10));
 my @MIXED = map { (@GOOD, $_, 'adopt') } ('error', 'rollback', 'discard', 'orphan', 'late orphan') x 5;
 my $DEFERS = q{INSERT INTO strict_child SELECT :id WHERE :payload = 'orphan'; DELETE FROM strict_child;
 	PRAGMA defer_foreign_keys = on};
-for my $case ([ 'failing tasks', $HANDLER ], [ 'PRAGMA defer_foreign_keys', $DEFERS ])
+# After a change of the schema, the worker checks the handler again, inside the shared transaction.
+my $IS_CHECKED = "$DEFERS; CREATE TABLE stage (n); DROP TABLE stage";
+for my $case (
+	[ 'failing tasks', $HANDLER ],
+	[ 'PRAGMA defer_foreign_keys', $DEFERS ],
+	[ 'a PRAGMA in a handler that is checked again', $IS_CHECKED ])
 {
 	my ($what, $handler) = @$case;
 	prepare([], @MIXED);

@@ -47,6 +47,9 @@ authorize(void *arg, int action, const char *first, const char *second, const ch
 		session->denied_setting |= sqlite3_stricmp(first, settings[i]) == 0;
 	if (session->denied_setting || (action == SQLITE_TRANSACTION && session->base.forbids_commit))
 		return SQLITE_DENY;
+	/* SQLite applies most PRAGMAs as soon as they are prepared, but a check must not. */
+	if (sets && session->checks_handler)
+		return SQLITE_IGNORE;
 	return SQLITE_OK;
 }
 

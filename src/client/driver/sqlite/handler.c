@@ -197,7 +197,9 @@ rs_sqlite_check_handler(rs_session *base, const rs_plan *plan)
 		return false;
 	/* Let the authorizer refuse the same PRAGMA statements as during a delivery. */
 	base->in_handler = true;
+	rs_sqlite_of(base)->checks_handler = true;
 	done = check_statements(base, plan->subscription.handler);
+	rs_sqlite_of(base)->checks_handler = false;
 	base->in_handler = was_in_handler;
 	return done;
 }
