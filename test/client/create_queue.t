@@ -60,6 +60,19 @@ on_each_engine
 	$sql->(must('create-queue', $url, qw(half --print)) =~ s/;.*//sr);
 	like($create->('half'), qr/^0.*created the index/, 'a repetition completes an interrupted one');
 
+	my @keyed = qw(leased --form lease --partition-key --unique-key);
+	my $indexes =
+	  $server
+	  ? "SELECT DISTINCT index_name FROM information_schema.statistics WHERE table_name = 'leased' AND index_name <> 'PRIMARY'"
+	  : "SELECT name FROM pragma_index_list('leased')";
+	my $all = $sql->("$indexes ORDER BY 1");
+	$sql->("DROP INDEX $_" . ($server ? ' ON leased' : '')) for split /\n/, $all;
+	$sql->("UPDATE leased SET unique_key = 'a'");
+	like($create->(@keyed), qr/^[1-9].*\nhint: .*Set unique_key to NULL/, 'repeated keys get a remedy');
+	$sql->('UPDATE leased SET unique_key = NULL WHERE id > 1');
+	like($create->(@keyed), qr/^0.*created the index for unique keys/, '.. after which a repetition succeeds');
+	is($sql->("$indexes ORDER BY 1"), $all, '.. and restores each index');
+
 	is($create->('long' x 15 . $_, '--unique-key'), 0, 'long names may differ only at their end') for 1, 2;
 	my $names =
 	  $server

@@ -62,6 +62,8 @@ extern bool rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_aren
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
 extern const char *rs_index_purpose(rs_index index); /* for messages */
+/* Return true if the queue has a unique key, but none of these indexes enforces it. */
+extern bool rs_lacks_unique_index(const rs_plan *plan, const rs_rows *indexes);
 /* Return the column with this name, or NULL.  The name may be NULL. */
 extern const rs_value *rs_find_column(const rs_rows *columns, const char *name);
 

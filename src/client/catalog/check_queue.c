@@ -225,19 +225,29 @@ makes_unique(const rs_rows *indexes, int first, const char *column)
 		   part[INDEX_IS_UNIQUE].integer != 0 && part[INDEX_IF_PARTIAL].kind == RS_NULL;
 }
 
+bool
+rs_lacks_unique_index(const rs_plan *plan, const rs_rows *indexes)
+{
+	const char *column = plan->queue.unique_key_column;
+
+	if (column == NULL)
+		return false;
+	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
+	{
+		if (makes_unique(indexes, i, column))
+			return false;
+	}
+	return true;
+}
+
 /* Require an index for the unique key, because only that decides between concurrent publishers. */
 static bool
 check_unique_key(rs_session *session, const rs_plan *plan, const rs_rows *indexes)
 {
 	const char *column = plan->queue.unique_key_column;
 
-	if (column == NULL)
+	if (!rs_lacks_unique_index(plan, indexes))
 		return true;
-	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
-	{
-		if (makes_unique(indexes, i, column))
-			return true;
-	}
 	return rs_refuse(session, "Create a unique index on this column alone, without a condition.",
 					 "column \"%s\" of table \"%s\" is not a unique key", column, plan->table.name);
 }

@@ -16,6 +16,7 @@
 
 /* The binary collation keeps groups and unique keys apart that differ only in case or accents. */
 #define MYSQL_TABLE_OPTIONS " ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
+#define MYSQL_UNIQUE_INDEX "UNIQUE KEY ruststream_unique_key (unique_key)"
 
 /*
  * SQLite stores any value in any column, but a task never runs unless {due} can read its time.
@@ -119,6 +120,16 @@ typedef struct script
 	int count;
 } script;
 
+/* Return the statement that creates the index for unique keys, or NULL without memory. */
+static const char *
+unique_index_statement(rs_session *session, rs_plan *plan)
+{
+	if (session->driver->dialect == RS_DIALECT_MYSQL)
+		return rs_render(RS_DIALECT_MYSQL, plan, "ALTER TABLE {bare} ADD " MYSQL_UNIQUE_INDEX);
+	return rs_render(RS_DIALECT_SQLITE, plan,
+					 "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
+}
+
 static bool
 write_script(rs_session *session, rs_plan *plan, const ruststream_new_queue *given, script *into)
 {
@@ -136,15 +147,13 @@ write_script(rs_session *session, rs_plan *plan, const ruststream_new_queue *giv
 	}
 	/* MySQL commits each statement, so the table must not exist without this index. */
 	if (text != NULL && given->unique_key && is_mysql)
-		text =
-			rs_print(&plan->arena, "%s,\n    UNIQUE KEY ruststream_unique_key (unique_key)", text);
+		text = rs_print(&plan->arena, "%s,\n    " MYSQL_UNIQUE_INDEX, text);
 	if (text != NULL)
 		text = rs_print(&plan->arena, "%s\n)%s", text, is_mysql ? MYSQL_TABLE_OPTIONS : "");
 	*into = (script){.statement = {text}, .count = 1};
 	/* SQLite would choose the name of a UNIQUE constraint's index, and Rails would not dump it. */
 	if (given->unique_key && !is_mysql)
-		into->statement[into->count++] = rs_render(
-			RS_DIALECT_SQLITE, plan, "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
+		into->statement[into->count++] = unique_index_statement(session, plan);
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
 		text = rs_missing_index(session, plan, index);
@@ -214,11 +223,40 @@ keep_settings(rs_session *session, rs_plan *plan, const char *name)
 	return rs_check_memory(session, &plan->arena);
 }
 
+/*
+ * Create the index for unique keys if the table has lost it, as in a rebuild.  rs_attach restores
+ * the other indexes, but refuses a table without this one.
+ */
+static bool
+restore_unique_index(ruststream *handle, rs_plan *plan, const rs_rows *indexes)
+{
+	rs_session *session = handle->session;
+	const char *statement;
+
+	if (!rs_lacks_unique_index(plan, indexes))
+		return true;
+	statement = unique_index_statement(session, plan);
+	if (!rs_check_memory(session, &plan->arena))
+		return false;
+	if (rs_query(session, NULL, statement, NULL, 0))
+	{
+		rs_notice(&handle->notices, "created the index for unique keys: %s", statement);
+		return true;
+	}
+	if (strcmp(session->error->state, "SQLITE_CONSTRAINT") == 0 ||
+		strcmp(session->error->state, "23000") == 0)
+		(void) snprintf(session->error->hint, sizeof(session->error->hint),
+						"The table has lost its index for unique keys. Set unique_key to NULL in "
+						"all but one row of each key, and repeat the command.");
+	return false;
+}
+
 /* ------------------------------------------------------------------ calls */
 
 /* The argument of find_or_create_table. */
 typedef struct creation
 {
+	ruststream *handle;
 	rs_plan *plan;
 	const ruststream_new_queue *given;
 } creation;
@@ -235,7 +273,8 @@ find_or_create_table(rs_session *session, void *arg)
 
 	if (session->driver->read_structure(session, given->name, &table, &columns, &indexes))
 		return check_layout(session, given, plan->form, &columns) &&
-			   keep_settings(session, plan, table.row[0][1].text);
+			   keep_settings(session, plan, table.row[0][1].text) &&
+			   restore_unique_index(wanted->handle, plan, &indexes);
 	if (session->error->code != RUSTSTREAM_NOT_FOUND)
 		return false;
 	return create_table(session, plan, given);
@@ -249,7 +288,7 @@ static bool
 create_queue(ruststream *handle, rs_plan *plan, const ruststream_new_queue *given)
 {
 	rs_session *session = handle->session;
-	creation wanted = {plan, given};
+	creation wanted = {handle, plan, given};
 	bool needs_key = session->driver->wait_for_key != NULL;
 	bool done;
 
