@@ -31,7 +31,8 @@ def receive(request)
 
   id = URI::DEFAULT_PARSER.unescape(request["Webhook-Id"])
   task = JSON.parse(request.body)
-  credit = Credit.transaction do
+  # Without joinable: false, an inner "transaction do" would join this transaction, and could not roll back.
+  completed = Credit.transaction(joinable: false) do
     # Complete the task first. No row changes if the task is no longer running.
     changed = Credit.connection.update(Credit.sanitize_sql([<<~SQL, id]))
       UPDATE job SET processed_at = datetime('now'), outcome = 'completed'
@@ -40,8 +41,9 @@ def receive(request)
     raise ActiveRecord::Rollback if changed.zero?
 
     Credit.create!(account: task["account"], amount: task["amount"])
+    true
   end
-  credit ? 204 : 409
+  completed ? 204 : 409
 ensure
   Credit.connection_pool.release_connection
 end

@@ -162,6 +162,18 @@ sub restart_receiver
 	return;
 }
 
+# The same for a changed copy of a receiver, which gets this file name.
+sub restart_receiver_with
+{
+	my ($name, $source) = @_;
+
+	open(my $copy, '>', "$place/$name") or die "$place/$name: $!";
+	print $copy $source;
+	close $copy;
+	restart_receiver("$place/$name");
+	return;
+}
+
 # Send a request to the receiver, and return the connection.
 sub send_request
 {
@@ -261,6 +273,44 @@ sub deliver_under_kills
 	return ask("SELECT $TASKS - COUNT(DISTINCT account), COUNT(*) - COUNT(DISTINCT account) FROM credits");
 }
 
+# Run an application's own transactions in the Ruby receiver, as it is and with the guide's alternative.
+sub check_inner_transactions
+{
+	my ($file) = @_;
+	my $application = <<'RUBY';
+def transfer(amount)
+  Credit.transaction do
+    Credit.create!(account: 9, amount: amount)
+    raise ActiveRecord::Rollback if amount == 1
+    raise ArgumentError if amount == 2
+  end
+rescue ArgumentError
+  nil
+end
+Credit.after_commit { warn "after_commit in #{Credit.connection.open_transactions} transactions" }
+RUBY
+	my $given = ClientTest::contents($file) =~ s/^class Credit .*\n\K/$application/mr =~
+	  s/Credit\.create!\(account: task.*/transfer(task["amount"])/r;
+	my $alternative = $given =~ s/\(joinable: false\)//r =~ s/^  Credit\.transaction\K/(requires_new: true)/mr;
+
+	for ([ 'joinable: false', $given, 1, 'before' ], [ 'requires_new: true', $alternative, 0, 'after' ])
+	{
+		my ($name, $source, $open, $when) = @$_;
+
+		restart_receiver_with('inner.rb', $source);
+		ask('DELETE FROM credits; DELETE FROM job; INSERT INTO job (id, locked_until) VALUES ' . join ', ',
+			map { "($_, '2100-01-01')" } 1 .. 3);
+		is(join(' ', map { status_of(send_request(request($_, time, $_))) } 1 .. 3),
+			'204 204 204', "with $name, a task completes although an inner transaction was abandoned");
+		is(ask('SELECT amount FROM credits'), 3, '.. whose writes are rolled back');
+		like(
+			ClientTest::contents("$place/log"),
+			qr/after_commit in $open /,
+			".. and after_commit runs $when the commit");
+	}
+	return;
+}
+
 sub check_receiver
 {
 	my $name = $server ? 'receiver.php' : 'receiver.rb';
@@ -271,11 +321,9 @@ sub check_receiver
 	check_requests();
 	is(deliver_under_kills($file), '0 0', "$name neither loses nor repeats an effect");
 
-	open(my $copy, '>', "$place/$name") or die "$place/$name: $!";
-	print $copy ClientTest::contents($file) =~ s/Complete the task first.*?\n\n/\n/sr;
-	close $copy;
-	restart_receiver("$place/$name");
+	restart_receiver_with($name, ClientTest::contents($file) =~ s/Complete the task first.*?\n\n/\n/sr);
 	like(deliver_under_kills("$place/$name"), qr/^0 [1-9]/, 'without the statement, the same kills repeat effects');
+	check_inner_transactions($file) if !$server;
 	kill_receiver();
 	return;
 }
