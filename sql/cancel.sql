@@ -195,7 +195,8 @@ BEGIN
 	EXECUTE 'SELECT * FROM ruststream.' || CASE d.attempt WHEN 1 THEN payload ->> 1 ELSE 'discard()' END INTO answer;
 	RETURN answer;
 END $$;
-SELECT ruststream.subscribe(name, 'finished', 'finish', workers => 0, lease => '1 h', transactional => name = 'undone')
+SELECT ruststream.subscribe(name, 'finished', 'finish', workers => 0, lease => '1 h', on_error => 'retry',
+	transactional => name = 'undone')
 FROM unnest('{undone,kept}'::text[]) AS name;
 DELETE FROM finished;
 INSERT INTO finished (group_name, payload) SELECT name, jsonb_build_array(ending, answer)

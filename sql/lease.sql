@@ -154,7 +154,7 @@ CALL try('bare apart', '{"do": "error"}', NULL);
 -- the row has its lease while the handler runs, and ruststream.delivery() returns it
 CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT locked_until = (ruststream.delivery()).lease_until AND attempt = 2 AND ruststream.attempt() = 1 AND locked_until > clock_timestamp() FROM rs_lease.full); END $d$"}');
 
--- a handler can update its own row, but if it changes the lease, the lease is lost
+-- a handler can update its own row, but it fails if it changes the lease or deletes the row
 CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET payload = $$1$$"}');
 CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET locked_until = NULL"}');
 CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_lease.kept"}');

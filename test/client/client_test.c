@@ -386,7 +386,7 @@ test_lost_lease(const char *payload)
 	ruststream_close(db);
 }
 
-/* A handler that ends its own row has lost its lease, so its writes are rolled back. */
+/* A handler that ends its own leased row fails, so its writes are rolled back. */
 static ruststream_outcome
 ends_its_row(ruststream_delivery *delivery, void *arg)
 {
@@ -409,7 +409,10 @@ test_ended_row(void)
 	must(db, ruststream_worker_step(worker, &delivered));
 	ruststream_worker_close(worker);
 	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM leased) FROM effect"), "0/1",
-	   "a lease handler that ends its own row has lost it");
+	   "a handler that ends its own leased row is rolled back");
+	is(sql("SELECT group_concat(message) FROM ruststream_failure"),
+	   "the handler has finished or deleted its own row, or changed its lease",
+	   "and has one failure");
 	ruststream_close(db);
 }
 

@@ -140,7 +140,8 @@ extern void rs_release_row(RsDelivery *delivery);
 
 /*
  * End a delivery that has lost its lease, its key or its row.  That is a failure, unless the task
- * was cancelled.  The caller must have rolled back.
+ * was cancelled.  If only the handler's own writes had taken the lease away, settle the row as
+ * after a failed settlement.  The caller must have rolled back.
  */
 extern void rs_lose(RsDelivery *delivery);
 

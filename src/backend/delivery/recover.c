@@ -201,6 +201,8 @@ settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 	rs_conclude(delivery);
 }
 
+#define WRITES_UNDONE "Everything the handler wrote in its delivery's transaction is undone."
+
 /* Describe the loss of a lease or a key. */
 static ErrorData *
 loss(const RsDelivery *delivery)
@@ -224,7 +226,7 @@ loss(const RsDelivery *delivery)
 			   "has taken.";
 	}
 	if (delivery->engine->subscription->policy.transactional)
-		detail = "Everything the handler wrote in its delivery's transaction is undone.";
+		detail = WRITES_UNDONE;
 	error = rs_make_error(delivery->engine, RS_ERRCODE_LEASE_LOST, message, detail, hint);
 	if (delivery->error != NULL)
 		rs_add_detail(delivery->engine, error,
@@ -232,31 +234,54 @@ loss(const RsDelivery *delivery)
 	return error;
 }
 
-/* Return true if the task was cancelled.  This transaction is no step of the form. */
+/* Return true if the operation finds a row.  This transaction is no step of the form. */
 static bool
-was_cancelled(const RsDelivery *delivery)
+finds_row(const RsDelivery *delivery, rs_operation operation)
 {
 	RsEngine *engine = delivery->engine;
 	RsValues values;
 	bool result;
 
-	/* After the loss of its key, another delivery may have ended the row. */
-	if (!rs_lock_set_is_held(&delivery->lock.set))
-		return false;
 	engine->session->begin(RS_ISOLATION_READ_COMMITTED);
 	MemoryContextSwitchTo(engine->delivery_context);
 	LockRelationOid(engine->subscription->queue.relid, RowExclusiveLock);
 	rs_delivery_values(engine, delivery, &values);
-	result =
-		rs_leaves_lock_again(engine) && rs_execute(engine->plans, RS_OP_WITHDRAWN, &values) > 0;
+	result = rs_leaves_lock_again(engine) && rs_execute(engine->plans, operation, &values) > 0;
 	engine->session->rollback();
 	MemoryContextSwitchTo(engine->delivery_context);
 	return result;
 }
 
+/* Return true if the task was cancelled. */
+static bool
+was_cancelled(const RsDelivery *delivery)
+{
+	/* After the loss of its key, another delivery may have ended the row. */
+	return rs_lock_set_is_held(&delivery->lock.set) && finds_row(delivery, RS_OP_WITHDRAWN);
+}
+
+/*
+ * Return true if the rollback has brought back the leased row that the settlement could not find.
+ * Only the handler can have changed the row then, because other sessions' changes would remain.
+ */
+static bool
+has_changed_own_row(const RsDelivery *delivery)
+{
+	return delivery->lease.was_missing && finds_row(delivery, RS_OP_UNSETTLED);
+}
+
 void
 rs_lose(RsDelivery *delivery)
 {
+	if (has_changed_own_row(delivery))
+	{
+		delivery->error = rs_make_error(
+			delivery->engine, RS_ERRCODE_LEASE_LOST,
+			"the handler has finished or deleted its own row, or changed its lease", WRITES_UNDONE,
+			"Return an outcome instead, and let the worker update the row.");
+		rs_recover_row(delivery);
+		return;
+	}
 	if (was_cancelled(delivery))
 	{
 		delivery->is_over = true;

@@ -43,6 +43,11 @@ BEGIN
 			INSERT INTO jobs (payload) VALUES ('child');
 			IF word = 'publish_error' THEN PERFORM 1 / 0; END IF;
 		WHEN word = 'ended' THEN DELETE FROM jobs WHERE id = row_id;
+		WHEN word = 'ended_snooze' THEN
+			DELETE FROM jobs WHERE id = row_id;
+			RETURN ruststream.snooze('1 h');
+		WHEN word = 'finished' THEN UPDATE jobs SET processed_at = now() WHERE id = row_id;
+		WHEN word = 'unleased' THEN UPDATE jobs SET locked_until = NULL WHERE id = row_id;
 		WHEN word = 'steal' THEN UPDATE jobs SET locked_until = 'infinity' WHERE id = row_id;
 		WHEN word = 'unlock_once' AND nth = 1 THEN PERFORM pg_advisory_unlock_all();
 		WHEN word = 'transient' OR (word = 'transient_once' AND nextval('tries') = 1) THEN PERFORM transient();

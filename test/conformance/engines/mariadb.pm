@@ -62,6 +62,11 @@ BEGIN
 				SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'so it was asked';
 			END IF;
 		WHEN payload = 'ended' THEN DELETE FROM jobs WHERE jobs.id = id;
+		WHEN payload = 'ended_snooze' THEN
+			DELETE FROM jobs WHERE jobs.id = id;
+			SET outcome = 'snooze', delay = 3600;
+		WHEN payload = 'finished' THEN UPDATE jobs SET processed_at = UTC_TIMESTAMP() WHERE jobs.id = id;
+		WHEN payload = 'unleased' THEN UPDATE jobs SET locked_until = NULL WHERE jobs.id = id;
 		WHEN payload = 'steal' THEN UPDATE jobs SET locked_until = '9999-12-31' WHERE jobs.id = id;
 		ELSE SELECT 1, 2, 3;
 	END CASE;

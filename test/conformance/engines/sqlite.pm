@@ -30,18 +30,24 @@ UPDATE seen SET value = value + 1 WHERE :payload IN ('raise', 'own_once');
 WITH RECURSIVE spin (until, zero) AS (SELECT julianday('now', '1.6 seconds'), '0 seconds' WHERE :payload = 'slow' UNION ALL
 	SELECT until, zero FROM spin WHERE julianday('now', zero) < until) SELECT until FROM spin;
 INSERT INTO jobs (payload) SELECT 'child' WHERE :payload IN ('publish', 'publish_error');
-DELETE FROM jobs WHERE id = :id AND :payload = 'ended';
+DELETE FROM jobs WHERE id = :id AND :payload IN ('ended', 'ended_snooze');
 SELECT CASE
 	WHEN :payload = 'discard' THEN ruststream_discard()
 	WHEN :payload = 'retry' THEN ruststream_retry()
 	WHEN :payload = 'later' THEN ruststream_retry_after(3600)
-	WHEN :payload = 'snooze' THEN ruststream_snooze(3600)
+	WHEN :payload IN ('snooze', 'ended_snooze') THEN ruststream_snooze(3600)
 	WHEN :payload = 'dead' THEN ruststream_dead_letter()
 	WHEN :payload IN ('retry_once', 'own_once') AND :attempt = 1 THEN ruststream_retry()
 	WHEN :payload = 'later_once' AND :attempt = 1 THEN ruststream_retry_after(0)
 	WHEN :payload IN ('error', 'publish_error') OR (:payload = 'error_once' AND :attempt = 1) THEN abs(-9223372036854775808)
 END
 SQL
+
+# The payloads for which the handler updates its own row.
+my %CHANGES = (
+	finished => q{processed_at = '2030-01-01T00:00:00+00:00'},
+	unleased => q{locked_until = NULL},
+	steal => q{locked_until = '9999-12-31T00:00:00+00:00'});
 
 # ATTACH fails with SQLITE_BUSY if another connection has locked the database.  last_insert_rowid() counts the attempts,
 # because a rollback does not undo it.
@@ -132,7 +138,7 @@ sub leave
 	return;
 }
 
-# The statement that steals the lease is separate, because only lease queues have the column.
+# The statements in %CHANGES are separate, because not every queue has their columns.
 sub handler
 {
 	my ($self, $scenario) = @_;
@@ -140,9 +146,8 @@ sub handler
 	return $COMMITS if ($scenario->{handler} // '') eq 'commits';
 	return sprintf($TRANSIENT, "$self->{directory}/elsewhere.db") . $HANDLER
 	  if grep { $_->{payload} =~ /^transient/ } @{ $scenario->{rows} };
-	return $HANDLER unless $scenario->{form} eq 'lease';
-	return
-	  "UPDATE jobs SET locked_until = '9999-12-31T00:00:00+00:00' WHERE id = :id AND :payload = 'steal';\n$HANDLER";
+	my @changing = grep { $CHANGES{$_} } map { $_->{payload} } @{ $scenario->{rows} };
+	return join('', map { "UPDATE jobs SET $CHANGES{$_} WHERE id = :id AND :payload = '$_';\n" } @changing) . $HANDLER;
 }
 
 # The handler of a schedule.
