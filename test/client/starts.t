@@ -130,6 +130,30 @@ sub crashes
 	return;
 }
 
+# A task kills its workers, and a more urgent task of its partition key or FIFO group arrives before each restart.
+sub overtaken_crashes
+{
+	my ($form, @options) = @_;
+	my $log = '';
+
+	fresh("lease $form", 2, @options, '--exec',
+		"[ \$RUSTSTREAM_ID != 1 ] || { echo >> $directory/crashed; kill -9 \$PPID; }");
+	for (1 .. 3)
+	{
+		my $worker = work();
+		finish($worker);
+		$log .= ClientTest::contents("$worker->{files}.err");
+		expire($name);
+		must('publish', $url, $name, qw({} --priority -1), @publish_options);
+	}
+	my $starts = -s "$directory/crashed";
+	my $failures = failures() =~ s/ the lease expired[^,]*//gr;
+	my $logged = join ',', $log =~ /row 1 failed \(attempt (\d+)\)/g;
+	unlink "$directory/crashed";
+	return join ' ', $starts, outcomes() =~ s/,.*//r, $failures, $logged,
+	  ask("SELECT failed FROM ruststream_counter WHERE subscription = '$name'");
+}
+
 sub timeouts
 {
 	my $program = q{trap 'echo ack >$RUSTSTREAM_OUTCOME; exit 0' TERM; while :; do sleep 0.05; done};
@@ -187,6 +211,13 @@ sub transient_failures
 	fresh('lease', 1, qw(--transactional off --handler), "INSERT INTO effect VALUES (:id); $conflict");
 	finish(work());
 	is(ask('SELECT COUNT(*) FROM effect') . outcomes(), '1dead', 'a transient failure does not repeat the only start');
+
+	# The trigger refuses renewals, so the worker releases the task after each transient failure.
+	fresh('lease --partition-key', 1, '--handler', $conflict);
+	ask(    "CREATE TRIGGER refuse BEFORE UPDATE ON $name FOR EACH ROW SET NEW.priority ="
+		  . ' IF(NEW.attempt = OLD.attempt AND NEW.locked_until IS NOT NULL, NULL, 0)');
+	finish(work());
+	is(outcomes(), 'discarded', 'behind a key, a released last attempt is not taken for a lost one');
 	return;
 }
 
@@ -263,6 +294,11 @@ on_each_engine
 	with_leases();
 	shutdowns('advisory_lock', 'program');
 	crashes('advisory_lock', 'program', 1);
+	is(overtaken_crashes($_), '2 dead 1,2 1,2 2', "$_: overtaken crashes are bounded, and recorded and logged once")
+	  for '--groups --fifo', '--partition-key';
+	is( overtaken_crashes(qw(--partition-key --coalescing --create-index)),
+		'1 discarded 1 1 1',
+		'the crash of a replaced task is recorded too');
 	schedules();
 	transient_failures() if $mysql;
 };

@@ -59,6 +59,7 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	session->table = &worker->plan.table;
 	session->skipped = &worker->skipped;
 	session->passed = *found;
+	session->saw_no_lease = false;
 	if (worker->skipped.yield.kind != RS_NULL)
 		with->value[RS_PARAM_LOWER_BOUND] = worker->skipped.yield;
 	else
@@ -142,6 +143,18 @@ create_rows(rs_claim *claim, const rs_rows *found)
 }
 
 /*
+ * Return true if a claim clears and records the expired leases of its row's partition key or FIFO
+ * group.  A row of such a queue can have lost its last attempt although it has no lease.
+ */
+bool
+rs_revokes_leases(const ruststream_worker *worker)
+{
+	const rs_plan *plan = &worker->plan;
+
+	return plan->form == RS_FORM_LEASE && rs_table_ordering(&plan->table) != RS_ORDERING_NONE;
+}
+
+/*
  * Give up a row whose last attempt was lost, in the transaction of its claim.  has_expired says
  * that the claim has replaced a lease.  Return false on error.
  *
@@ -149,17 +162,18 @@ create_rows(rs_claim *claim, const rs_rows *found)
  * one, and makes the task dead without a call of the handler.
  *
  * A row can also exceed max_attempts because a user has lowered that setting.  Such a row gets one
- * more attempt, unless it may start only once.
+ * more attempt, unless it may start only once, or its lease may have been revoked.
  */
 static bool
 check_lost_attempt(rs_row *row, bool has_expired)
 {
 	int max_attempts = row->worker->plan.policy.max_attempts;
+	bool is_recorded = has_expired || rs_revokes_leases(row->worker);
 	rs_binding with;
 
 	if (max_attempts == 0 || row->attempt <= max_attempts)
 		return true;
-	if (!has_expired && !rs_starts_once(row))
+	if (!is_recorded && !rs_starts_once(row))
 		return true;
 
 	/* No handler starts, so take back the attempt that this claim has counted. */
@@ -169,7 +183,7 @@ check_lost_attempt(rs_row *row, bool has_expired)
 	row->attempt--;
 	rs_give_up_row(row, RS_STATE_LEASE_LOST, RS_LAST_ATTEMPT_LOST);
 	row->is_refused = true;
-	row->is_recorded = has_expired;
+	row->is_recorded = is_recorded;
 	return true;
 }
 
@@ -220,27 +234,43 @@ rs_keep_leases(rs_claim *claim)
 }
 
 /*
- * Clear the expired leases in the ordering group of a claimed row.  Their deliveries may still run,
- * and must not extend or settle after ours has begun.  MySQL's search does this for FIFO groups.
- * If such a delivery runs in this process, hold back the claimed row instead.
+ * Clear the expired leases in the ordering group of the bound row, and record their attempts as
+ * lost.  Their deliveries may still run, and must not extend or settle after ours has begun.  If
+ * such a delivery runs in this process, change nothing, and set *is_held.
  */
 static bool
-revoke_leases(ruststream_worker *worker, rs_binding with)
+revoke_leases(ruststream_worker *worker, rs_binding with, bool *is_held)
 {
 	rs_rows expired = {.arena = &worker->arena};
-	bool done = rs_run(&with, RS_OP_EXPIRED, &expired);
 
-	if (done && rs_is_any_held(worker, &expired))
-	{
-		rs_hold_back(worker, &with.value[RS_PARAM_ID]);
+	if (!with.session->saw_no_lease && !rs_run(&with, RS_OP_EXPIRED, &expired))
+		return false;
+	*is_held = rs_is_any_held(worker, &expired);
+	if (*is_held)
 		return true;
-	}
-	for (int i = 0; done && i < expired.count; i++)
+	for (int i = 0; i < expired.count; i++)
 	{
-		with.value[RS_PARAM_ID] = expired.row[i][0];
-		done = rs_run(&with, RS_OP_REVOKE, NULL);
+		with.value[RS_PARAM_ID] = expired.row[i][RS_CLAIMED_ID];
+		if (!rs_run(&with, RS_OP_REVOKE, NULL))
+			return false;
+		/* On MySQL, the delivery may have settled its row since we have listed it. */
+		if (with.session->found > 0 && !rs_record_expiry(worker, expired.row[i]))
+			return false;
 	}
-	return done;
+	return true;
+}
+
+/*
+ * Claim the newest row of the found row's bundle.  Revoke leases first, because the end of a
+ * replaced row would clear its lease without a record.
+ */
+static bool
+claim_bundle(ruststream_worker *worker, rs_binding *with, rs_rows *found)
+{
+	bool is_held; /* rs_coalesce or lease_row will hold the bundle back */
+
+	with->value[RS_PARAM_ID] = found->row[0][RS_CLAIMED_ID];
+	return revoke_leases(worker, *with, &is_held) && rs_coalesce(worker, with, found);
 }
 
 /* Write the leases of the rows that a search has locked. */
@@ -268,7 +298,15 @@ lease_row(ruststream_worker *worker, rs_binding *with, const rs_value *columns)
 
 	with->value[RS_PARAM_ID] = *id;
 	if (!rs_is_held(worker, id))
-		return rs_run(with, RS_OP_STAMP, NULL) && revoke_leases(worker, *with);
+	{
+		bool is_held;
+
+		if (!rs_run(with, RS_OP_STAMP, NULL) || !revoke_leases(worker, *with, &is_held))
+			return false;
+		if (is_held)
+			rs_hold_back(worker, id);
+		return true;
+	}
 	rs_hold_back(worker, id);
 	/* If the row has no lease, another worker has probably just committed a settlement. */
 	if (columns[RS_CLAIMED_HAD_LEASE].integer != 0 &&
@@ -315,7 +353,7 @@ try_claim(rs_claim *claim)
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
 		return false;
-	if (found.count > 0 && worker->plan.table.coalescing && !rs_coalesce(worker, &with, &found))
+	if (found.count > 0 && worker->plan.table.coalescing && !claim_bundle(worker, &with, &found))
 		return false;
 	if (!lease_rows(worker, &with, &found))
 		return false;

@@ -170,16 +170,25 @@ rs_write_counts(rs_session *session, void *arg)
 		   update_health(worker, worker->recent, worker->recent_count);
 }
 
-/* Record the failure of a claimed row's previous attempt, whose lease has expired. */
+/*
+ * Record and log the failure of a row's previous attempt, whose lease has expired.  columns has the
+ * row's RS_CLAIMED_ID and RS_CLAIMED_ATTEMPT.
+ */
 bool
-rs_record_expiry(ruststream_worker *worker, const rs_value *claimed)
+rs_record_expiry(ruststream_worker *worker, const rs_value *columns)
 {
+	int max_attempts = worker->plan.policy.max_attempts;
 	rs_row lost = {.worker = worker,
-				   .attempt = MAX(claimed[RS_CLAIMED_ATTEMPT].integer - 1, 1),
+				   .attempt = MAX(columns[RS_CLAIMED_ATTEMPT].integer - 1, 1),
 				   .delivery.queue = worker->plan.subscription.queue,
-				   .delivery.id = rs_text_of_id(&worker->arena, &claimed[RS_CLAIMED_ID])};
+				   .delivery.id = rs_text_of_id(&worker->arena, &columns[RS_CLAIMED_ID])};
 
 	rs_fail_row(&lost, "55R01", "Check whether its worker has crashed, or needs a longer lease.",
 				"the lease expired before the task was settled");
-	return insert_failure(&lost, NULL) && count_expiry(worker, lost.attempt);
+	if (!insert_failure(&lost, NULL) || !count_expiry(worker, lost.attempt))
+		return false;
+	/* A last attempt is logged when its task becomes dead. */
+	if (max_attempts == 0 || lost.attempt < max_attempts)
+		rs_report_failure(&lost);
+	return true;
 }

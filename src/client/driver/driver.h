@@ -170,6 +170,9 @@ typedef struct rs_session
 	bool reads_ahead; /* the search finds candidates for the next claims too */
 	bool only_looks;  /* SQLite: it finds one candidate in any form, outside of a transaction */
 
+	/* MySQL: the last search has locked a FIFO group, and none of its rows had a lease. */
+	bool saw_no_lease;
+
 	bool pauses;         /* SQLite: a worker is delivering, and must leave room for other writers */
 	bool in_handler;     /* a handler is running */
 	bool forbids_commit; /* the handler runs in our transaction, which it must not end */

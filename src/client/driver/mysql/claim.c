@@ -340,13 +340,9 @@ claim_fifo_head(rs_binding *with, rs_rows *rows)
 	/* If the head is not due, or if this worker skips it, the rows behind it wait. */
 	if (rows->row[0][RS_CLAIMED_IS_DUE].integer == 0 ||
 		rs_is_skipped(base, &rows->row[0][RS_CLAIMED_ID]))
-	{
 		rows->count = 0;
-		return true;
-	}
-	/* The delivery of an expired lease may still run.  It must not go on after ours has begun. */
-	if (counted[ALL_LEASES].integer > 0)
-		return rs_run(with, RS_OP_REVOKE, NULL);
+	/* This usually spares the claim another scan of the group, for expired leases. */
+	base->saw_no_lease = counted[ALL_LEASES].integer == 0;
 	return true;
 }
 
