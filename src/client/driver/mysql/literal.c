@@ -34,11 +34,14 @@ write_string(FILE *out, const char *character_set, const rs_value *value, bool d
 }
 
 /*
- * Write a constant that compares like a quoted string: it has the connection's collation, but
+ * Write a constant that acts like a quoted string: it has the connection's collation, but
  * yields to that of a column.  CAST and COLLATE would not yield.
  *
  * On both servers, DATE_FORMAT copies its format into the connection's collation, and keeps the
  * format's coercibility.  But it returns NULL for an empty format.
+ *
+ * MariaDB declares that DATE_FORMAT's result has no decimals, so it would round the text in
+ * arithmetic and in comparisons with numbers.  CONCAT's result has any number of decimals.
  *
  * If a handler has chosen another character set, that copy would garble the text.  The date's
  * COLLATE then makes the server refuse the statement.
@@ -52,9 +55,9 @@ write_in_connection_collation(FILE *out, const rs_value *value)
 		(void) fputs("LEFT('x', 0)", out);
 		return;
 	}
-	(void) fputs("DATE_FORMAT('2000-01-01' COLLATE utf8mb4_bin, ", out);
+	(void) fputs("CONCAT(DATE_FORMAT('2000-01-01' COLLATE utf8mb4_bin, ", out);
 	write_string(out, "utf8mb4", value, true);
-	(void) fputc(')', out);
+	(void) fputs("))", out);
 }
 
 /*
