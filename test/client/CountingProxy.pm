@@ -7,6 +7,7 @@
 # new takes these options after the server:
 #
 #	cut => PATTERN      the first request that matches gets only one packet of its answer
+#	delay => HASH       the seconds for which it holds back each kind of request, such as { ping => 0.1 }
 #	id => NUMBER        each client is told that its connection has this id
 package CountingProxy;
 use strict;
@@ -16,15 +17,16 @@ use File::Temp qw(tempdir);
 use IO::Select;
 use IO::Socket::UNIX;
 use POSIX qw(_exit);
+use Time::HiRes qw(sleep);
 
-my %NAME = (0x02 => 'use', 0x03 => 'query', 0x16 => 'prepare', 0x17 => 'execute', 0x1f => 'reset');
+my %NAME = (0x02 => 'use', 0x03 => 'query', 0x0e => 'ping', 0x16 => 'prepare', 0x17 => 'execute', 0x1f => 'reset');
 # The server does not answer COM_QUIT, COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
 my %IS_UNANSWERED = map { $_ => 1 } 0x01, 0x18, 0x19;
 
-# Remove the complete packets from a client's buffer, and log those that begin a request.
+# Remove the complete packets from a client's buffer, and log and delay those that begin a request.
 sub record
 {
-	my ($log, $buffer) = @_;
+	my ($log, $buffer, $delay) = @_;
 
 	while (length $$buffer >= 4)
 	{
@@ -32,7 +34,9 @@ sub record
 		last if length $$buffer < $size;
 		my ($sequence, $command, $text) = unpack 'x3 C C a*', substr($$buffer, 0, $size, '');
 		next if $sequence != 0 || $IS_UNANSWERED{$command};
-		syswrite $log, ($NAME{$command} // "command $command") . ' ' . ($text =~ tr/ -~/ /cr) . "\n";
+		my $name = $NAME{$command} // "command $command";
+		syswrite $log, "$name " . ($text =~ tr/ -~/ /cr) . "\n";
+		sleep $delay->{$name} if $delay->{$name};
 	}
 	return;
 }
@@ -41,7 +45,7 @@ sub record
 sub serve
 {
 	my ($listening, $server, $log, $test, %options) = @_;
-	my ($cut, $id) = @options{qw(cut id)};
+	my ($cut, $delay, $id) = @options{qw(cut delay id)};
 	my $open = IO::Select->new($listening);
 	my (%other, %buffer, %cut_reads, %is_new);
 	local $SIG{PIPE} = 'IGNORE';
@@ -60,7 +64,7 @@ sub serve
 			}
 			elsif ($other{$from} && sysread $from, my $bytes, 65536)
 			{
-				record($log, \($buffer{$from} .= $bytes)) if exists $buffer{$from};
+				record($log, \($buffer{$from} .= $bytes), $delay) if exists $buffer{$from};
 				# In the server's greeting, the id follows the version.
 				substr($bytes, index($bytes, "\0", 5) + 1, 4, pack 'V', $id) if delete $is_new{$from} && $id;
 				if ($cut && exists $buffer{$from} && $bytes =~ $cut)

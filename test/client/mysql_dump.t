@@ -4,6 +4,7 @@ use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(documented must start);
+use CountingProxy;
 use MysqlTest;
 use Test::More;
 
@@ -119,6 +120,19 @@ subscribe(
 my $worker = start_worker();
 ok(wait_for('SELECT MIN(priority) > 1500 FROM jobs', 1), 'a backlog with many priorities does not hide an urgent task');
 stop_worker($worker);
+
+# Each search passes 100 priorities without a due task.  Every fifth task publishes an urgent one, whose id is lower by 100.
+# The worker measures a round trip with pings.  A search takes longer than ten of them, but far less than one per request,
+# even on a busy machine.
+my $proxy = CountingProxy->new($server, delay => { query => 0.001, ping => 0.02 });
+new_queue(qw(row_lock --priority priority --retry-after retry_after));
+sql(    "INSERT INTO jobs (id, priority, retry_after) SELECT 1000 + id, -id, '2100-01-01' FROM other;"
+	  . 'INSERT INTO jobs (id, priority) SELECT 100 + seq, 5 FROM seq_1_to_10');
+subscribe("$EFFECT; INSERT INTO jobs (id) SELECT :id - 100 FROM DUAL WHERE :id > 100 AND :id % 5 = 0");
+must('work', $proxy->url, '--drain');
+is( sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM effect'),
+	join(',', map { $_ % 5 ? $_ : ($_, $_ - 100) } 101 .. 110),
+	'many priorities with only delayed tasks do not hide an urgent task');
 
 # Two migrations or backups each block a search for a second.  Ten times that would last for the whole backlog.
 {

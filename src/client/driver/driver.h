@@ -459,6 +459,7 @@ typedef struct rs_cursor
 	int64_t saved;                          /* the duration of the search that it saves */
 	int64_t lost;                           /* the time that slow searches have recently taken */
 	int64_t round_trip;                     /* 0 until it is measured */
+	int empty_priorities;                   /* those in which the last search found no row */
 } rs_cursor;
 
 /* A loaded queue or subscription: its settings, its table's structure, and its statements. */

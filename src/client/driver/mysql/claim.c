@@ -82,10 +82,13 @@ static bool
 read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_rows *rows)
 {
 	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
+	rs_cursor *cursor = &with->plan->cursor;
 
+	cursor->empty_priorities = 0;
 	for (int which = start; rows->count < wanted; which = NEXT_PRIORITY)
 	{
 		rs_rows level = {.arena = rows->arena};
+		int found_before = rows->count;
 
 		if (!rs_run_one(with, RS_OP_LEVEL, which, &level))
 			return false;
@@ -98,6 +101,8 @@ read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_row
 							 "a task has no priority");
 		if (!read_range(with, of.due, wanted, rows))
 			return false;
+		if (rows->count == found_before)
+			cursor->empty_priorities++;
 	}
 	return true;
 }

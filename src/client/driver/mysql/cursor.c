@@ -28,6 +28,9 @@
 #endif
 #define SEARCH_TRIPS 8
 
+/* The round trips that find a priority and read its due rows. */
+#define PRIORITY_TRIPS 2
+
 /* A busy machine delays some searches too, so a cursor is only set after losing this much time. */
 #define TOLERATED_LOSS (100 * RS_MILLISECOND)
 
@@ -83,6 +86,18 @@ set_cursor(rs_binding *with, const rs_rows *claimed)
 	return true;
 }
 
+/*
+ * Return the last search's duration, less the time that it may need for priorities with only
+ * delayed tasks.  Each of them needs a search of its own, even if there are no finished tasks.
+ */
+static int64_t
+without_empty_priorities(const rs_cursor *cursor, int64_t duration)
+{
+	int64_t per_priority = SLOW_SEARCH + PRIORITY_TRIPS * cursor->round_trip;
+
+	return duration - cursor->empty_priorities * per_priority;
+}
+
 static bool
 is_slow(const rs_cursor *cursor, int64_t duration)
 {
@@ -109,6 +124,7 @@ rs_mysql_advance_cursor(rs_binding *with, const rs_rows *claimed, int64_t durati
 
 	if (!set_cursor(with, claimed))
 		return false;
+	duration = without_empty_priorities(cursor, duration);
 	/*
 	 * Each priority has its own finished tasks, so the cursor may now save a longer search.  Do not
 	 * add up these searches, because with many priorities the cursor would never expire.
@@ -148,10 +164,11 @@ rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration
 	if (lost >= TOLERATED_LOSS && cursor->round_trip == 0 &&
 		!measure_round_trip(with->session, cursor))
 		return false;
+	duration = without_empty_priorities(cursor, duration);
 	if (!is_slow(cursor, duration))
 	{
 		/* Forget gradually, because a search that finds an urgent task is fast during a dump. */
-		cursor->lost = MAX(lost - SLOW_SEARCH, 0);
+		cursor->lost = MAX(lost - (1 + cursor->empty_priorities) * SLOW_SEARCH, 0);
 		cursor->is_set = false;
 		return true;
 	}
