@@ -3,7 +3,8 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must eventually);
+use ClientTest qw(run must eventually documented);
+use JSON::PP;
 use MysqlTest;
 use Test::More;
 
@@ -45,6 +46,7 @@ sub works_until
 
 sub task_dies { return works_until("SELECT COUNT(*) FROM jobs WHERE group_name = 'dead'", @_); }
 sub paused { return sql('SELECT paused FROM ruststream_subscription'); }
+sub shown_state { return sql(q{SELECT CONCAT_WS(' ', state, explanation) FROM ruststream_status}); }
 sub messages { return sql('SELECT message FROM ruststream_failure'); }
 
 # ------------------------------------------------------- a task's own errors
@@ -137,6 +139,7 @@ for my $form (sort keys %FORM)
 		"$form: without a destination, COMMIT pauses the subscription");
 	is(left(), '11', '.. the task stays, and has paid once');
 	like(messages(), qr/paused/, '.. and the failure says why');
+	like(shown_state(), qr/^failing a worker has paused it/, '.. as does the view');
 
 	next if $form eq 'row_lock';
 	prepare($form, "START TRANSACTION; $PAY; COMMIT; IF try = 1 THEN SIGNAL SQLSTATE '45000'; END IF");
@@ -150,6 +153,19 @@ sql("INSERT INTO jobs (payload) SELECT 'x' FROM seq_1_to_40");
 subscribe($CALL, @DEAD, qw(--workers 4));
 like((work())[2], qr/--form lease.*--transactional off/, 'the hint for a commit with row locks names both options');
 cmp_ok(sql('SELECT COUNT(*) FROM effect'), '<=', 4, '.. and each of four workers pays at most once');
+
+my $ALERT = documented('editions/mysql.md', qr/^(SELECT subscription.*?)^```/ms);
+my $status = decode_json(must('status', $url, qw(s --json)))->[0];
+like(sql($ALERT), qr/^s failing/, "after a worker's pause, the guide's alert fires");
+is("$status->{state} $status->{explanation}", shown_state(), '.. status agrees with the view');
+like((run('why', $url, 'jobs'))[1], qr/a worker has paused it.*remedy: ruststream resume/s, '.. and why gives the reason');
+must('pause', $url, 's');
+is(shown_state() . sql($ALERT), 'paused', "a user's pause raises no alert");
+must('resume', $url, 's');
+work();
+like(shown_state(), qr/^failing/, 'the next commit raises it again');
+must('resume', $url, 's');
+is(sql('SELECT paused, pause_reason IS NULL FROM ruststream_subscription'), '0 1', '.. and resume deletes the reason');
 
 for my $case (
 	[ 'ROLLBACK', 'ROLLBACK' ],

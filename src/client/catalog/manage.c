@@ -445,8 +445,37 @@ delete_subscription(rs_session *session, void *plan)
 static bool
 pause_subscription(rs_session *session, void *plan)
 {
-	return change_subscription(session, plan,
-							   "UPDATE ruststream_subscription SET paused = 1 WHERE name = ?");
+	return change_subscription(
+		session, plan,
+		"UPDATE ruststream_subscription SET paused = 1, pause_reason = NULL WHERE name = ?");
+}
+
+/* The argument of pause_with_reason. */
+typedef struct pause_request
+{
+	rs_plan plan;
+	const char *reason;
+} pause_request;
+
+static bool
+pause_with_reason(rs_session *session, void *arg)
+{
+	pause_request *request = arg;
+
+	return pause_subscription(session, &request->plan) &&
+		   rs_query(session, NULL,
+					"UPDATE ruststream_subscription SET pause_reason = ? WHERE name = ?",
+					RS_VALUES(rs_text(request->reason), rs_text(request->plan.subscription.name)));
+}
+
+bool
+rs_pause_as_worker(rs_session *session, const char *name, const char *reason)
+{
+	pause_request request = {.plan.subscription.name = name, .reason = reason};
+	bool done = rs_transact(session, RS_TRIES, pause_with_reason, &request);
+
+	rs_arena_free(&request.plan.arena);
+	return done;
 }
 
 static bool
@@ -469,7 +498,7 @@ resume_subscription(rs_session *session, void *plan)
 		return false;
 	return change_subscription(
 		session, plan,
-		"UPDATE ruststream_subscription SET paused = 0, resumed = resumed + 1"
+		"UPDATE ruststream_subscription SET paused = 0, pause_reason = NULL, resumed = resumed + 1"
 		" WHERE name = ?");
 }
 

@@ -374,8 +374,8 @@ explain_history(rs_session *session, rs_plan *plan, ruststream_status *status)
 static bool
 inspect(rs_session *session, rs_plan *plan, ruststream_status *status)
 {
-	/* Start from the present facts, not from a state that a worker has stored. */
-	if (!rs_is_among(status->state, "paused broken no_workers"))
+	/* Start from the present facts, not from a stored state.  The view has none during a pause. */
+	if (!plan->is_paused && !rs_is_among(status->state, "paused broken no_workers"))
 	{
 		status->state = "running";
 		status->explanation = NULL;
@@ -417,7 +417,9 @@ store_state(rs_session *session, rs_plan *plan, const char *name, int64_t now)
 {
 	static const char query[] =
 		"SELECT workers FROM ruststream_status"
-		" WHERE subscription = ? AND state <> 'paused' AND subscription NOT IN"
+		" WHERE subscription = ?"
+		" AND subscription IN (SELECT name FROM ruststream_subscription WHERE paused = 0)"
+		" AND subscription NOT IN"
 		" (SELECT subscription FROM ruststream_state"
 		" WHERE state <> 'broken' AND checked_at BETWEEN ? AND ?)";
 	static const char replace[] =
