@@ -190,6 +190,43 @@ subscribe($CALL, @DEAD, qw(--max-attempts 1));
 work();
 like(messages(), qr/^(?=.*declined).*could not roll back/, 'a failure has both its error and the warning about MyISAM');
 
+# ------------------------------------------------------- a procedure of another definer
+
+sub global_count { return (split ' ', sql("SHOW GLOBAL STATUS LIKE '$_[0]'"))[1]; }
+
+sql('CREATE USER caller@localhost; GRANT ALL ON app.* TO caller@localhost');
+prepare('row_lock', "DO GET_LOCK(CONCAT('task', task), 600); $PAY");
+sql("INSERT INTO jobs (payload) VALUES ('y')");
+subscribe($CALL, @DEAD, qw(--max-attempts 1 --timeout 100ms));
+$session->do("DO GET_LOCK('task1', 0), GET_LOCK('task2', 0)");
+my $caller = ClientTest::start({}, 'work', $server->url('caller'), '--drain');
+for my $task (1, 2)
+{
+	my $newest = "SELECT MAX(ID) FROM information_schema.PROCESSLIST WHERE USER = 'caller'";
+	my $await_kills = sub {
+		my $kills = global_count('Com_kill');
+		eventually { global_count('Com_kill') > $kills + 1 };
+	};
+
+	wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'", 1);
+	$await_kills->();
+	my $killer = sql($newest);
+	$await_kills->();
+	is(sql($newest), $killer, "task $task: a refused KILL QUERY is repeated on the same connection");
+	$session->do("DO RELEASE_LOCK('task$task')");
+	wait_for('SELECT COUNT(*) FROM ruststream_failure', $task);
+}
+my $log = (ClientTest::finish($caller))[2];
+is(scalar(() = $log =~ /SQL SECURITY INVOKER/g), 1, '.. the worker names the remedy once');
+like(messages(), qr/\A(.*timeout of 100 ms, and could not be interrupted\n?){2}\z/, '.. and claims no cancel');
+is(sql('SELECT COUNT(*) FROM effect'), 0, '.. but undoes the writes');
+
+sql("ALTER PROCEDURE pay SQL SECURITY INVOKER; DELETE FROM ruststream_failure; DELETE FROM jobs");
+sql("INSERT INTO jobs (id, payload) VALUES (3, 'z')");
+$session->do("DO GET_LOCK('task3', 0)");
+must('work', $server->url('caller'), '--drain');
+like(messages(), qr/cancelled after its timeout/, 'the remedy lets the worker interrupt the procedure');
+
 # ------------------------------------------------------- the session of a task
 
 for my $form (sort keys %FORM)

@@ -340,8 +340,8 @@ typedef struct rs_driver
 	rs_ending (*find_ending)(rs_session *session, bool had_transient_failure);
 	/* Return an SQLSTATE if a handler has left a transaction of its own open, otherwise NULL. */
 	const char *(*left_open)(rs_session *session);
-	/* Cancel the running statement, if any.  Called from another thread. */
-	void (*interrupt)(rs_session *session);
+	/* Cancel the running statement, if any, from another thread.  Return false if denied. */
+	bool (*interrupt)(rs_session *session);
 
 	/* Return true if another session has committed since the last call.  May be NULL. */
 	bool (*has_new_commits)(rs_session *session);

@@ -172,20 +172,31 @@ rs_mysql_is_idle(const rs_mysql_session *session)
 	return is_idle;
 }
 
-/* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
-void
+/*
+ * Send KILL QUERY through the connection "killer", which only the watch thread uses.  Return false
+ * if the server denies it, because the session belongs to a routine's definer while that runs.
+ */
+bool
 rs_mysql_interrupt(rs_session *base)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 	rs_error ignored;
 	rs_mysql_session other = {.base = {.url = base->url, .error = &ignored}, .db = session->killer};
 	char text[64];
+	bool is_denied = false;
 
 	(void) snprintf(text, sizeof(text), "KILL QUERY %lu", session->thread_id);
 	session->killer = NULL;
-	if ((other.db != NULL || connect_killer(&other.base, session)) &&
-		mysql_query(other.db, text) == 0)
-		session->killer = other.db;
-	else
+	if (other.db != NULL || connect_killer(&other.base, session))
+	{
+		bool done = mysql_query(other.db, text) == 0;
+
+		/* Keep the connection after a denial too, because the watch tries again. */
+		is_denied = mysql_errno(other.db) == ER_KILL_DENIED_ERROR;
+		if (done || is_denied)
+			session->killer = other.db;
+	}
+	if (session->killer == NULL)
 		mysql_close(other.db);
+	return !is_denied;
 }

@@ -122,7 +122,7 @@ extern bool rs_mysql_check_primary(rs_session *base);
 /* connect.c */
 extern bool rs_mysql_connect(rs_session *base, bool is_brief);
 extern bool rs_mysql_is_idle(const rs_mysql_session *session);
-extern void rs_mysql_interrupt(rs_session *base);
+extern bool rs_mysql_interrupt(rs_session *base);
 
 /* settings.c */
 extern bool rs_mysql_first_settings(rs_session *base);

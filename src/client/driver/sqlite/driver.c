@@ -151,10 +151,11 @@ has_new_commits(rs_session *base)
 	return base->number != before;
 }
 
-static void
+static bool
 interrupt(rs_session *base)
 {
 	sqlite3_interrupt(base->native);
+	return true;
 }
 
 /* ------------------------------------------------- transactions and times */
