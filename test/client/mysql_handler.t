@@ -101,7 +101,11 @@ for my $form (sort keys %FORM)
 # Make the handler the victim of a deadlock.  InnoDB rolls back the transaction that has written less.
 sub deadlock
 {
-	wait_for("SELECT COUNT(*) FROM information_schema.INNODB_TRX WHERE trx_state = 'LOCK WAIT'", 1);
+	# InnoDB's list is cached, so it can still have the handler of the previous deadlock.
+	wait_for(
+		'SELECT COUNT(*) FROM information_schema.INNODB_TRX JOIN information_schema.PROCESSLIST'
+		  . " ON ID = trx_mysql_thread_id WHERE trx_state = 'LOCK WAIT' AND INFO LIKE 'UPDATE other%'",
+		1);
 	$session->do('UPDATE other SET n = n + 1 WHERE id = 1');
 	$session->do('ROLLBACK');
 	return;
@@ -158,7 +162,10 @@ my $ALERT = documented('editions/mysql.md', qr/^(SELECT subscription.*?)^```/ms)
 my $status = decode_json(must('status', $url, qw(s --json)))->[0];
 like(sql($ALERT), qr/^s failing/, "after a worker's pause, the guide's alert fires");
 is("$status->{state} $status->{explanation}", shown_state(), '.. status agrees with the view');
-like((run('why', $url, 'jobs'))[1], qr/a worker has paused it.*remedy: ruststream resume/s, '.. and why gives the reason');
+like(
+	(run('why', $url, 'jobs'))[1],
+	qr/a worker has paused it.*remedy: ruststream resume/s,
+	'.. and why gives the reason');
 must('pause', $url, 's');
 is(shown_state() . sql($ALERT), 'paused', "a user's pause raises no alert");
 must('resume', $url, 's');
@@ -167,22 +174,51 @@ like(shown_state(), qr/^failing/, 'the next commit raises it again');
 must('resume', $url, 's');
 is(sql('SELECT paused, pause_reason IS NULL FROM ruststream_subscription'), '0 1', '.. and resume deletes the reason');
 
+# The server counts a failed statement as a rollback.
+my $DUPLICATE = 'INSERT INTO other (id, n) VALUES (1, 0)';
+my $IGNORED = "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; $DUPLICATE; $DUPLICATE; END";
+my $SWITCH = 'SET autocommit = 1; SET autocommit = 0';
 for my $case (
-	[ 'ROLLBACK', 'ROLLBACK' ],
+	[ row_lock => 'DROP TABLE', "$IGNORED; DROP TABLE scrap" ],
+	[ row_lock => 'DROP EVENT', "$IGNORED; DROP EVENT IF EXISTS missing" ],
+	[ row_lock => 'autocommit and a result', "$IGNORED; $SWITCH; SELECT 1" ],
+	[ lease => 'autocommit', "$IGNORED; $SWITCH" ],
+	[ lease => 'autocommit before an error', "$SWITCH; $DUPLICATE" ])
+{
+	my ($form, $name, $rest) = @$case;
+
+	prepare($form, "$PAY; $rest");
+	subscribe($CALL, $form eq 'row_lock' ? @DEAD : qw(--retry-delay 1h));
+	work();
+	is(paused() . sql('SELECT COUNT(*) FROM effect'), '11',
+		"$form: a failed statement does not hide a commit by $name");
+}
+
+prepare('lease', "$PAY; ROLLBACK");
+subscribe($CALL, qw(--retry-delay 1h));
+work();
+is(paused(), 0, "the worker's own SET autocommit does not make a rollback a commit");
+
+# Only MariaDB's counters tell a temporary table from another one.
+my $DEADLOCK = 'UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2';
+for my $case (
+	[ 'ROLLBACK', 'ROLLBACK', 0 ],
+	[ 'an ignored deadlock', "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET \@seen = 1; $DEADLOCK", 0, \&deadlock ],
 	[
-		'an ignored deadlock',
+		'a temporary table and an ignored deadlock',
 		'DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; CREATE TEMPORARY TABLE scratch (n INT);'
-		  . ' UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2',
+		  . " DROP TEMPORARY TABLE scratch; $DEADLOCK",
+		$server->is_mariadb ? 0 : 1,
 		\&deadlock
 	])
 {
-	my ($name, $body, $deadlock) = @$case;
+	my ($name, $body, $pauses, $deadlock) = @$case;
 
 	prepare('row_lock', "$body; $PAY");
 	subscribe($CALL, @DEAD);
 	$session->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1') if $deadlock;
 	ok(task_dies($deadlock), "after $name, the task is dead");
-	is(paused(), 0, '.. but the subscription continues');
+	is(paused(), $pauses, $pauses ? '.. and the worker pauses in doubt' : '.. but the subscription continues');
 }
 
 prepare('row_lock', "INSERT INTO scrap VALUES (try); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'declined'");

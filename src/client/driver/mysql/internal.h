@@ -83,8 +83,9 @@ typedef struct rs_mysql_session
 	int64_t clock_read_at; /* monotonic */
 
 	/* Since the session was opened or reset. */
-	bool is_used;        /* an SQL handler has run */
-	int64_t own_commits; /* the statements START TRANSACTION and COMMIT that we have sent */
+	bool is_used;            /* an SQL handler has run */
+	bool has_set_autocommit; /* the server has reported that the handler has set that variable */
+	int64_t own_commits;     /* the statements START TRANSACTION and COMMIT that we have sent */
 } rs_mysql_session;
 
 #define rs_mysql_of(base) ((rs_mysql_session *) (base))
@@ -177,6 +178,7 @@ extern const char *rs_mysql_left_open(rs_session *base);
 extern bool rs_mysql_check_writes(rs_session *base);
 extern rs_ending rs_mysql_find_ending(rs_session *base, bool had_transient_failure);
 extern void rs_mysql_note_kept_writes(rs_session *base);
+extern void rs_mysql_note_autocommit(rs_session *base);
 
 /* claim.c */
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);

@@ -63,7 +63,12 @@ send_text(rs_session *base, const char *text, bool is_prompt)
 		return rs_mysql_fail(base, NULL);
 	if (is_prompt && !await_answer(base))
 		return false;
-	return mysql_read_query_result(base->native) == 0 || rs_mysql_fail(base, NULL);
+	if (mysql_read_query_result(base->native) != 0)
+		return rs_mysql_fail(base, NULL);
+	/* Our own transaction control sets autocommit too. */
+	if (rs_mysql_of(base)->deferred.control_count == 0)
+		rs_mysql_note_autocommit(base);
+	return true;
 }
 
 /*

@@ -82,6 +82,7 @@ rs_mysql_read(rs_session *base, const char *text, rs_rows *rows)
 	{
 		if (mysql_field_count(base->native) > 0 && !read_text_rows(base, rows))
 			return false;
+		rs_mysql_note_autocommit(base);
 		if (!mysql_more_results(base->native))
 			return true;
 	}

@@ -15,6 +15,9 @@
 #define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
 #define ROLLBACK_TO "ROLLBACK TO SAVEPOINT ruststream_claim"
 
+/* These statements commit, unless their table is temporary. */
+#define TABLE_COUNTERS "IN ('Com_create_table', 'Com_drop_table')"
+
 /* Return true if the server's last response, to us or to a handler, had this status flag. */
 static bool
 has_status(rs_session *base, unsigned flag)
@@ -200,17 +203,48 @@ rs_mysql_check_writes(rs_session *base)
 }
 
 /*
- * Return true if the session has run more statements that commit than we have sent.  The counters
- * of CREATE TABLE and DROP TABLE are of no use, because they include temporary tables.
+ * Remember if the last result reports that the running handler has set autocommit.  No counter
+ * shows that, but the server tracks this variable by default.  After an error, it reports the
+ * change with the next result.
+ */
+void
+rs_mysql_note_autocommit(rs_session *base)
+{
+	static const char name[] = "autocommit";
+	rs_mysql_session *session = rs_mysql_of(base);
+	const char *text;
+	size_t length;
+
+	if (!base->in_handler || (session->db->server_status & SERVER_SESSION_STATE_CHANGED) == 0)
+		return;
+	/* Names and values alternate. */
+	for (int status = mysql_session_track_get_first(session->db, SESSION_TRACK_SYSTEM_VARIABLES,
+													&text, &length);
+		 status == 0; status = mysql_session_track_get_next(
+						  session->db, SESSION_TRACK_SYSTEM_VARIABLES, &text, &length))
+	{
+		if (length == strlen(name) && memcmp(text, name, length) == 0)
+			session->has_set_autocommit = true;
+	}
+}
+
+/*
+ * Return true if the session has run more statements that commit than we have sent.  Only MariaDB
+ * has separate counters for temporary tables.
  */
 static bool
 has_committed(rs_session *base)
 {
-	static const char commits[] = "REGEXP '^Com_(commit|begin|truncate|alter_table|rename_table"
-								  "|(create|drop)_(index|view|db|user)|analyze|optimize|check"
-								  "|repair|flush|lock_tables|grant|revoke)$'";
+	static const char commits[] =
+		"REGEXP '^Com_(commit|begin|truncate|(alter|rename|grant|revoke|install|uninstall).*"
+		"|(create|drop)_(index|view|db|user|role|event|function|procedure|trigger|sequence|server)"
+		"|analyze|optimize|check|repair|flush|reset|lock_tables|set_password"
+		"|assign_to_keycache|preload_keys)$'";
+	const rs_mysql_session *session = rs_mysql_of(base);
 
-	return read_counters(base, commits) > rs_mysql_of(base)->own_commits;
+	if (read_counters(base, commits) > session->own_commits)
+		return true;
+	return session->is_mariadb && read_counters(base, TABLE_COUNTERS) > 0;
 }
 
 /*
@@ -222,23 +256,25 @@ classify_ending(rs_session *base, bool had_transient_failure)
 {
 	const rs_mysql_session *session = rs_mysql_of(base);
 	int64_t rollbacks;
-	int64_t possible_commits;
+	bool may_have_committed;
 
 	if (session->is_used && has_committed(base))
 		return RS_ENDING_COMMIT;
 	/* The server has rolled back after a deadlock, and the handler has failed as it should. */
 	if (had_transient_failure)
 		return RS_ENDING_NONE;
-	/* This includes the rollbacks of single statements, so only zero is a proof. */
 	rollbacks = read_counters(base, "IN ('Handler_rollback', 'Com_rollback')");
-	possible_commits = read_counters(base, "IN ('Com_create_table', 'Com_drop_table')");
+	may_have_committed = session->is_used &&
+						 (session->has_set_autocommit || read_counters(base, TABLE_COUNTERS) > 0);
 	if (session->is_lost)
 		return RS_ENDING_UNCLEAR;
-	if (rollbacks == 0 || has_status(base, SERVER_STATUS_AUTOCOMMIT))
+	/*
+	 * Each failed statement counts as a rollback too, so only zero is a proof.  In doubt, assume a
+	 * commit, because a needless pause does less harm than repeated writes.
+	 */
+	if (rollbacks == 0 || may_have_committed || has_status(base, SERVER_STATUS_AUTOCOMMIT))
 		return RS_ENDING_COMMIT;
-	if (!session->is_used || possible_commits > 0)
-		return RS_ENDING_UNCLEAR;
-	return RS_ENDING_ROLLBACK;
+	return session->is_used ? RS_ENDING_ROLLBACK : RS_ENDING_UNCLEAR;
 }
 
 /* The transaction has ended if its savepoint is gone. */
