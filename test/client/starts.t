@@ -121,10 +121,10 @@ sub crashes
 	}
 	is("$starts " . outcomes(), "$max_attempts dead", "$form, $kind: max_attempts $max_attempts bounds crashes");
 	like(failures(), qr/\b$max_attempts the (lease expired|last attempt was not settled)/, '.. which are recorded');
-	# PostgreSQL counts one more failure: see docs/known-defects.md.
-	return if $is_postgres;
-	is( ask(    "SELECT attempt - 1, failed, (SELECT COUNT(*) FROM ruststream_failure WHERE subscription = '$name')"
-			  . " FROM $name, ruststream_counter WHERE subscription = '$name'"),
+	my ($failures, $counters) =
+	  $is_postgres ? qw(ruststream.failure ruststream.stat_subscription) : qw(ruststream_failure ruststream_counter);
+	is( ask(    "SELECT attempt - 1, failed, (SELECT COUNT(*) FROM $failures WHERE subscription = '$name')"
+			  . " FROM $name, $counters WHERE subscription = '$name'"),
 		"$max_attempts $max_attempts $max_attempts",
 		'.. and counted once');
 	return;

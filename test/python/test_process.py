@@ -97,10 +97,22 @@ def test_only_the_task_that_crashes_its_worker_becomes_dead(db, worker, concurre
     db.until(EMPTY)
     assert db.done() == list(range(1, 21))
     assert db.dead() == ["default"]
-    assert set(db.failures()) == {
-        "the lease expired before the task was settled",
-        "the worker was lost during the last attempt",
-    }
+    assert set(db.failures()) == {"the lease expired before the task was settled"}
+    assert db.tasks("headers ->> 'ruststream-reason'", "outcome = 'dead'") == [
+        "the worker was lost during the last attempt"
+    ]
+
+
+def test_max_attempts_holds_if_another_task_of_the_key_runs_first(db, worker):
+    enqueue(db, 1, 2)
+    db.execute("UPDATE ruststream_tasks.task SET partition_key = 'a'")
+    db.execute(
+        "UPDATE ruststream_tasks.task SET priority = 5, attempt = 3, locked_until = now()"
+        " WHERE payload -> 'args' = '[1]'"
+    )
+    worker()
+    db.until(EMPTY)
+    assert (db.done(), db.dead(), db.failures("attempt")) == ([2], ["default"], [2])
 
 
 # A run reads its key's version, and writes it later, so a change can come in between.

@@ -87,6 +87,8 @@ const (
 	// The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
 	outcomeSQL = "settle($1, $2, ROW($4, nullif($5, '')::interval, nullif($6, ''), NULL, NULL, $7, $8::text::interval, NULL), $3)"
 	failedSQL  = "settle($1, $2, ruststream.failed($4, $5, $6, worker => $7, duration => $8::text::interval), $3)"
+	// This SQLSTATE tells the server that a claim has recorded the failure already.
+	lostSQL = "settle($1, $2, ROW('dead_letter', NULL, $4, '55R01', NULL, NULL, NULL, NULL), $3)"
 )
 
 // own is the context of the worker's statements. No signal interrupts them, and the guard ignores them.
@@ -328,26 +330,29 @@ func (w *Worker) deliver(ctx context.Context, task *Task) {
 	w.running.Store(task, true)
 	defer w.running.Delete(task)
 	started := time.Now()
-	err := errors.New("the last attempt has not ended, probably because its worker crashed")
-	if !task.exhausted {
-		handBack := ctx.Err() != nil // the worker was stopped during the claim
-		if !handBack {
-			err = w.complete(ctx, task)
-			handBack = err == errStopped && !task.startsOnce
+	if task.exhausted {
+		const reason = "the last attempt has not ended, probably because its worker crashed"
+		log.Printf("task %s of %s failed: %s", task.ID, task.subscription, reason)
+		if err := w.settle(task, lostSQL, reason); err != nil {
+			log.Printf("cannot settle task %s of %s: %v", task.ID, task.subscription, err)
 		}
-		if handBack {
-			log.Printf("handing back task %s of %s", task.ID, task.subscription)
-			if err := w.settle(task, releaseSQL); err != nil {
-				log.Printf("cannot hand back task %s of %s: %v", task.ID, task.subscription, err)
-			}
-			return
+		return
+	}
+	var err error
+	handBack := ctx.Err() != nil // the worker was stopped during the claim
+	if !handBack {
+		err = w.complete(ctx, task)
+		handBack = err == errStopped && !task.startsOnce
+	}
+	if handBack {
+		log.Printf("handing back task %s of %s", task.ID, task.subscription)
+		if err := w.settle(task, releaseSQL); err != nil {
+			log.Printf("cannot hand back task %s of %s: %v", task.ID, task.subscription, err)
 		}
+		return
 	}
-	var worker, duration any // NULL, unless the attempt ran here
-	if !task.exhausted {
-		host, _ := os.Hostname()
-		worker, duration = fmt.Sprintf("%s:%d", host, os.Getpid()), fmt.Sprintf("%d us", time.Since(started).Microseconds())
-	}
+	host, _ := os.Hostname()
+	worker, duration := fmt.Sprintf("%s:%d", host, os.Getpid()), fmt.Sprintf("%d us", time.Since(started).Microseconds())
 	if o := (Outcome{}); errors.As(err, &o) { // an invalid outcome is a failure of the task
 		if o.Action != "snooze" && o.Action != "discard" {
 			log.Printf("task %s of %s failed: %v %s", task.ID, task.subscription, err, o.Reason)

@@ -60,6 +60,8 @@ const RELEASE = "release($1, $2, $3)";
 // The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
 const OUTCOME = "settle($1, $2, ROW($4, $5, $6, NULL, $7, $8, $9, NULL), $3)";
 const FAILED = "settle($1, $2, ruststream.failed($4, $5, $6, worker => $7, duration => $8), $3)";
+// This SQLSTATE tells the server that a claim has recorded the failure already.
+const LOST = "settle($1, $2, ROW('dead_letter', NULL, $4, '55R01', NULL, NULL, NULL, NULL), $3)";
 const WAIT = "CALL ruststream.wait($1::text[], '1 s', NULL)";
 const HEARTBEAT = "SELECT ruststream.heartbeat($1, $2, $3, $4)";
 
@@ -254,16 +256,18 @@ export class Worker {
       console.warn(`handing back ${label}`);
       return this.settle(delivery, RELEASE);
     };
-    if (this.signals > 1 && !delivery.exhausted) return handBack(); // stopped during the claim
+    if (delivery.exhausted) {
+      const reason = "the worker of the last attempt has probably crashed";
+      console.error(`${label} failed:`, reason);
+      return this.settle(delivery, LOST, [reason]);
+    }
+    if (this.signals > 1) return handBack(); // stopped during the claim
     const started = performance.now();
-    // The worker and the duration of an attempt are known only if it ran here.
-    const ran = () =>
-      delivery.exhausted
-        ? [null, null]
-        : [`${hostname()}:${process.pid}`, `${(performance.now() - started).toFixed(3)} ms`];
+    const ran = () => [
+      `${hostname()}:${process.pid}`,
+      `${(performance.now() - started).toFixed(3)} ms`,
+    ];
     try {
-      if (delivery.exhausted)
-        throw new Error("the worker of the last attempt has probably crashed");
       await this.complete(delivery).catch((error) => {
         if (!(error instanceof Outcome)) throw error;
         const { action, delay, reason } = error;
@@ -277,8 +281,7 @@ export class Worker {
       const code = sqlstate(unwrap(error));
       if (code === "55R01") return; // without its lease, the task is no longer ours
       const message = withCauses(unwrap(error)).map(String).join(": ");
-      const stack = delivery.exhausted ? null : stackOf(error);
-      await this.settle(delivery, FAILED, [message, code, stack, ...ran()]);
+      await this.settle(delivery, FAILED, [message, code, stackOf(error), ...ran()]);
     }
   }
 

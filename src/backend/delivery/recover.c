@@ -139,7 +139,13 @@ rs_release_row(RsDelivery *delivery)
 {
 	if (delivery->lease.is_leased)
 	{
-		decide_without_cap(delivery, RS_OUTCOME_RETRY);
+		const RsSubscription *subscription = delivery->engine->subscription;
+
+		/* A release is no failure, so it must not make a task dead that may start again. */
+		if (rs_release_would_end(delivery) && !delivery->cannot_repeat && !delivery->is_given_up)
+			delivery->settlement = rs_hand_back(&subscription->queue.table, &subscription->policy);
+		else
+			decide_without_cap(delivery, RS_OUTCOME_RETRY);
 		(void) try_to_settle(delivery, /* settles */ true, /* records */ false);
 		delivery->lease.is_leased = false;
 	}

@@ -288,7 +288,8 @@ enum
 	RATE_INTERVAL,
 	PAYLOAD_COLUMN,
 	BACKOFF,
-	RETRY_DELAY
+	RETRY_DELAY,
+	ORDERING_COLUMN
 };
 
 static int64_t
@@ -313,7 +314,10 @@ load_settings(worker *me, const char *name)
 				 " queue_settings OPERATOR(pg_catalog.->>) 'locked_until_column',"
 				 " extract(epoch FROM rate_period) OPERATOR(pg_catalog./) rate_limit,"
 				 " queue_settings OPERATOR(pg_catalog.->>) 'payload_column',"
-				 " backoff, extract(epoch FROM retry_delay)"
+				 " backoff, extract(epoch FROM retry_delay),"
+				 " queue_settings OPERATOR(pg_catalog.->>) CASE"
+				 " WHEN queue_settings OPERATOR(pg_catalog.@>) '{\"fifo\": true}'"
+				 " THEN 'group_column' ELSE 'partition_key_column' END"
 				 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
 				 PARAMETERS(name)))
 		return false;
@@ -340,6 +344,7 @@ load_settings(worker *me, const char *name)
 	me->loaded_at = rs_monotonic();
 	me->queue = PQgetvalue(me->settings, 0, QUEUE);
 	me->locked_until_column = PQgetvalue(me->settings, 0, LOCKED_UNTIL_COLUMN);
+	me->ordering_column = PQgetvalue(me->settings, 0, ORDERING_COLUMN);
 	me->max_attempts = atoll(PQgetvalue(me->settings, 0, MAX_ATTEMPTS));
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_DECODE_ERROR), &me->on_decode_error);
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_ERROR), &me->on_error);

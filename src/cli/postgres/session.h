@@ -42,6 +42,8 @@ typedef struct task
 	char lease[64];    /* the lease's token; empty in the row lock form */
 	bool is_whole_row; /* it has no payload, so the handler gets the row */
 	bool has_expired;  /* the claim has replaced the lease of an earlier attempt */
+	bool is_ordered;   /* it has a partition key or a FIFO group */
+	bool is_spent;     /* it must not start, because its last attempt was lost */
 	int failed_tries;  /* URL: the settlements that have not reached the server */
 	bool is_lost;      /* URL: it was cancelled, or its lease was lost */
 } task;
@@ -68,6 +70,7 @@ typedef struct worker
 	int64_t loaded_at;
 	const char *queue;
 	const char *locked_until_column; /* empty without leases */
+	const char *ordering_column;     /* of the FIFO group or the partition key; empty without */
 	bool has_payload_column;
 	rs_outcome on_error; /* as on a queue with retry_after, which a URL needs */
 	rs_outcome on_decode_error;

@@ -68,9 +68,10 @@ claim_tasks(worker *me, int most)
 		!run_sql(me,
 				 "SELECT id, attempt, coalesce(payload, \"row\"), coalesce(headers, '{}'),"
 				 " token," REMAINING_LEASE ", payload IS NULL,"
-				 " \"row\" OPERATOR(pg_catalog.->>) $3::pg_catalog.text"
+				 " \"row\" OPERATOR(pg_catalog.->>) $3::pg_catalog.text,"
+				 " \"row\" OPERATOR(pg_catalog.->>) $4::pg_catalog.text"
 				 " FROM (SELECT *, lease AS token FROM ruststream.claim($1, $2)) AS claimed",
-				 PARAMETERS(me->thread->name, limit, me->locked_until_column)))
+				 PARAMETERS(me->thread->name, limit, me->locked_until_column, me->ordering_column)))
 		return false;
 	for (int i = 0; i < PQntuples(me->result); i++)
 	{
@@ -103,6 +104,7 @@ claim_tasks(worker *me, int most)
 		read_lease(me, one, i, 4);
 		one->is_whole_row = PQgetvalue(me->result, i, 6)[0] == 't';
 		one->has_expired = !PQgetisnull(me->result, i, 7);
+		one->is_ordered = !PQgetisnull(me->result, i, 8);
 		/* A NULL payload must not reveal the row's other columns to a receiver. */
 		if (one->is_whole_row && me->has_payload_column && rs_is_http(me->program))
 		{
@@ -260,6 +262,9 @@ try_answer(worker *me, task *one)
 	char delay[32] = "";
 	char duration[32] = "";
 
+	/* This SQLSTATE tells the server that a claim has recorded the failure already. */
+	if (one->is_spent && answer->is_given_up)
+		state = RS_STATE_LEASE_LOST;
 	(void) gethostname(host, sizeof(host) - 1);
 	(void) snprintf(process, sizeof(process), "%s:%d", host, (int) getpid());
 	if (answer->has_delay)
@@ -417,8 +422,11 @@ bool
 may_start(worker *me, task *one)
 {
 	bool is_over_limit = me->max_attempts > 0 && one->delivery.attempt > me->max_attempts;
+	/* The claim of another task of the key or group clears an expired lease. */
+	bool may_be_lost = one->has_expired || (one->is_ordered && is_leased(one));
 
-	if (is_over_limit && (one->has_expired || starts_once(me, one)))
+	one->is_spent = is_over_limit && (may_be_lost || starts_once(me, one));
+	if (one->is_spent)
 	{
 		rs_give_up(&one->answer, RS_LAST_ATTEMPT_LOST);
 		return false;

@@ -310,6 +310,7 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
 		previous := ruststream_internal.find_record(s, d);
+		fate := NULL;
 		-- In the row lock form, an aborted start has usually made the task suspect.
 		free_starts := (d.version IS NOT NULL)::integer;
 		IF previous.has_started IS NOT NULL THEN
@@ -350,6 +351,22 @@ BEGIN
 				PERFORM ruststream_internal.hand_back(state, s, earlier);
 				d.attempt := earlier.attempt;
 			END IF;
+		END IF;
+		/*
+		 * The claim of another task of the ordering group clears an expired lease, so only the attempt shows that the
+		 * last one was lost.  A transient failure or a shutdown also uses an attempt, but the record shows that.
+		 */
+		IF d.attempt > s.max_attempts AND d.lease IS NOT NULL AND d.ordering_group IS NOT NULL
+			AND coalesce(fate, 'lost') = 'lost'
+		THEN
+			PERFORM ruststream_internal.operate(state, s, 'stamp', d);
+			d.status := 'answer';
+			d.answer := ruststream.dead_letter();
+			d.error := ROW('55R01', 'the last attempt was not settled, probably because its session was lost',
+				NULL, NULL, NULL);
+			d := ruststream_internal.settle_apart(state, s, queue, d, is_external => false);
+			state := ruststream_internal.report(state, s, d);
+			CONTINUE;
 		END IF;
 		-- The record carries this count from one session or CALL to the next.
 		IF free_starts > coalesce((state.transients ->> d.id)::integer, 0) THEN

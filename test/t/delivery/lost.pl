@@ -148,10 +148,53 @@ SQL
 	return;
 }
 
+# Task 1 has lost its last attempt, and the claim of the more urgent task 2 revokes its lease.
+sub check_overtaken
+{
+	my ($name, $queue, $key) = @_;
+	my $create = sub {
+		my ($table, $handler) = @_;
+		return "SELECT FROM ruststream.subscribe('$table', ruststream.create_queue('$table', 'lease', $queue), $handler,
+				max_attempts => 2);
+			ALTER TABLE $table ALTER $key SET DEFAULT '$table';
+			INSERT INTO $table (id, payload, priority, attempt, locked_until)
+				VALUES (1, '1', 5, 3, now() - interval '1 s'), (2, '2', 1, 1, NULL);";
+	};
+	my $result = sub { return "SELECT outcome, attempt FROM $_[0] ORDER BY id;" . lost($_[0]) };
+
+	is( sql($create->($name, "'conflict_once', workers => 0") . "CALL ruststream.drain('$name');" . $result->($name)),
+		"dead|3\ncompleted|2\n1|1.2",
+		"$database, $name: a lost last attempt is not repeated behind another task, and is one failure");
+	is( sql("ALTER SEQUENCE starts RESTART; INSERT INTO $name (id, payload, attempt) VALUES (3, '3', 2);
+			CALL ruststream.drain('$name'); SELECT outcome, last_value FROM $name, starts WHERE id = 3"),
+		'completed|2',
+		"$database, $name: a transient failure in the last attempt is not taken for a loss");
+
+	$name .= '_outside';
+	is( sql($create->($name, 'NULL')
+			  . "SELECT FROM ruststream.claim('$name'), ruststream.settle('$name', id, lease => lease);
+			SELECT FROM ruststream.claim('$name'), ruststream.settle('$name', id, '(dead_letter,,lost,55R01,,,,)', lease);"
+			  . $result->($name)),
+		"dead|3\ncompleted|2\n1|1.2",
+		"$database, $name: an external worker ends such a task without another failure or attempt");
+	return;
+}
+
 for (qw(postgres plain))
 {
 	$database = $_;
 	check_score();
+	sql(<<'SQL');
+CREATE SEQUENCE starts;
+CREATE FUNCTION conflict_once(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	IF nextval('starts') = 1 AND payload = '3' THEN
+		RAISE serialization_failure;
+	END IF;
+END $$
+SQL
+	check_overtaken('behind_key', 'partition_key => true', 'partition_key');
+	check_overtaken('behind_group', 'groups => true, fifo => true', 'group_name');
 	check_locked_row('conflicting', 'RAISE serialization_failure', 'completed|');
 	check_locked_row('refused_ack', 'NULL', 'completed|23514');
 	check_locked_batch();

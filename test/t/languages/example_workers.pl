@@ -226,9 +226,10 @@ sub test_cases
 	$worker->finish;
 	$start->(200);
 	$becomes->(
-		"SELECT bool_or(message ~ 'crashed') FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'",
-		't',
-		'a task that crashes its worker becomes a dead letter');
+		"SELECT headers ->> 'ruststream-reason' ~ 'crashed', f.attempt, sqlstate
+			FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'",
+		't|1|55R01',
+		'a task that crashes its worker becomes a dead letter, with one failure');
 	my $id = $publish->('hang');
 	$prints->(qr/cancelled $id\b/, 'the timeout cancels a handler');
 	$publish->('sleep');

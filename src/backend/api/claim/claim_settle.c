@@ -95,6 +95,31 @@ read_answer(RsDelivery *delivery, Datum outcome)
 }
 
 /*
+ * Return true if the worker ends a task without starting it, because its last attempt was lost.
+ * The claim that found the expired lease has recorded that failure.
+ */
+static bool
+ends_lost_attempt(const RsDelivery *delivery)
+{
+	return rs_has_leases(delivery->engine) && delivery->status == RS_ATTEMPT_ANSWERED &&
+		   delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER && delivery->error != NULL &&
+		   delivery->error->sqlerrcode == RS_ERRCODE_LEASE_LOST;
+}
+
+/* Take back the attempt that the claim has counted. */
+static void
+uncount(RsDelivery *delivery)
+{
+	RsEngine *engine = delivery->engine;
+	RsValues values;
+
+	if (engine->subscription->queue.attnum[RS_ROLE_ATTEMPT] == 0)
+		return;
+	rs_delivery_values(engine, delivery, &values);
+	(void) rs_execute(engine->plans, RS_OP_UNCOUNT, &values);
+}
+
+/*
  * Write the row's settlement below a savepoint.  If that fails, the row is unsettled and has the
  * new error.  Returns false if the lease is lost.  Raise a transient error or a cancel, because the
  * worker can then repeat the same outcome.
@@ -109,6 +134,8 @@ try_settlement(RsDelivery *delivery)
 	MemoryContextSwitchTo(delivery->engine->delivery_context);
 	PG_TRY();
 	{
+		if (delivery->is_recorded)
+			uncount(delivery);
 		is_kept = rs_write_settlement(delivery);
 		rs_fire_deferred_constraints();
 		ReleaseCurrentSubTransaction();
@@ -119,6 +146,7 @@ try_settlement(RsDelivery *delivery)
 		delivery->error = rs_keep_error(delivery->engine, delivery->error);
 		RollbackAndReleaseCurrentSubTransaction();
 		delivery->is_unsettled = true;
+		delivery->is_recorded = false; /* the delivery has a new error */
 	}
 	PG_END_TRY();
 	MemoryContextSwitchTo(delivery->engine->delivery_context);
@@ -163,6 +191,7 @@ apply_answer(RsDelivery *delivery)
 	delivery->is_unsettled = false;
 	rs_fence_commit();
 	rs_decide(delivery);
+	delivery->is_recorded = ends_lost_attempt(delivery);
 	/* Unlike an error inside the server, ruststream.failed can have its own delay. */
 	if (delivery->status == RS_ATTEMPT_ERROR)
 		delivery->settlement.delay_is_given = delivery->answer.has_delay;

@@ -144,6 +144,26 @@ is_over_cap(const RsDelivery *delivery)
 	return cap > 0 && delivery->row.attempt > cap;
 }
 
+/*
+ * Return true if a claim may have cleared an expired lease of the row, because it has a partition
+ * key or a FIFO group.  Only the row's attempt then shows that its last attempt was lost.
+ */
+static bool
+may_have_been_revoked(const RsDelivery *delivery)
+{
+	const rs_table *table = &delivery->engine->subscription->queue.table;
+
+	return table->column[RS_ROLE_LOCKED_UNTIL] != NULL && delivery->row.has_ordering_group;
+}
+
+bool
+rs_release_would_end(const RsDelivery *delivery)
+{
+	int cap = rs_policy_of(delivery).max_attempts;
+
+	return cap > 0 && delivery->row.attempt >= cap && may_have_been_revoked(delivery);
+}
+
 /* Return true, and set the answer, if the row's deliveries have crashed their process too often. */
 static bool
 give_up(RsDelivery *delivery, int crashes)
@@ -228,7 +248,14 @@ rs_check_lost_attempt(RsDelivery *delivery)
 		return;
 	}
 	/* These rules need only the row, so they also hold for batches, and after a power failure. */
-	if (is_over_cap(delivery) && (delivery->row.has_expired || rs_starts_once(delivery)))
+	if (!is_over_cap(delivery))
+		return;
+	if (may_have_been_revoked(delivery))
+	{
+		fail_lost_attempt(delivery);
+		delivery->is_recorded = true; /* by the claim that has revoked the lease */
+	}
+	else if (delivery->row.has_expired || rs_starts_once(delivery))
 		fail_lost_attempt(delivery);
 }
 

@@ -43,6 +43,9 @@ extern bool rs_starts_once(const RsDelivery *delivery);
  */
 extern void rs_check_lost_attempt(RsDelivery *delivery);
 
+/* Return true if the next claim would take this attempt for a lost last one, unless we undo it. */
+extern bool rs_release_would_end(const RsDelivery *delivery);
+
 /* Return the error to record for a delivery with is_given_up. */
 extern ErrorData *rs_give_up_error(const RsDelivery *delivery);
 

@@ -178,7 +178,7 @@ class Subscription:
         if delivery.attempt <= policy.max_attempts:
             return False
         # The claim of another task of the key removes an expired lease, and so hides a crash.
-        if policy.starts_once and self.lease and self.is_ordered(delivery):
+        if self.lease and self.is_ordered(delivery):
             return True
         # A worker that lacks the task may have used up its attempts, too.
         return self.has_crashed(delivery)
