@@ -201,8 +201,11 @@ is(paused(), 0, "the worker's own SET autocommit does not make a rollback a comm
 
 # Only MariaDB's counters tell a temporary table from another one.
 my $DEADLOCK = 'UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2';
+my $ROLLS_BACK = 'DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END';
 for my $case (
 	[ 'ROLLBACK', 'ROLLBACK', 0 ],
+	[ 'a temporary table and ROLLBACK', "$ROLLS_BACK; CREATE TEMPORARY TABLE scratch (n INT); $DUPLICATE", 0 ],
+	[ 'SET autocommit = 0 and ROLLBACK', "$ROLLS_BACK; SET autocommit = 0; $DUPLICATE", 0 ],
 	[ 'an ignored deadlock', "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET \@seen = 1; $DEADLOCK", 0, \&deadlock ],
 	[
 		'a temporary table and an ignored deadlock',

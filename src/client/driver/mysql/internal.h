@@ -86,6 +86,7 @@ typedef struct rs_mysql_session
 	bool is_used;            /* an SQL handler has run */
 	bool has_set_autocommit; /* the server has reported that the handler has set that variable */
 	int64_t own_commits;     /* the statements START TRANSACTION and COMMIT that we have sent */
+	int64_t own_rollbacks;   /* the same for ROLLBACK */
 } rs_mysql_session;
 
 #define rs_mysql_of(base) ((rs_mysql_session *) (base))

@@ -186,7 +186,7 @@ rs_mysql_reset(rs_session *base)
 	session->deferred = (rs_mysql_deferred){0};
 	rs_mysql_start_joining(base);
 	session->is_used = session->has_set_autocommit = false;
-	session->own_commits = 0;
+	session->own_commits = session->own_rollbacks = 0;
 	is_same = rs_prepare_connection(base) && rs_mysql_read(base, session->find_defaults, &found) &&
 			  strcmp(found.row[0][0].text, session->defaults) == 0;
 	has_autocommit = is_same && is_true(&found.row[0][1]);

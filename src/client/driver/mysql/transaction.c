@@ -149,6 +149,7 @@ rs_mysql_rollback(rs_session *base)
 	bool done;
 
 	session->has_clock = false;
+	session->own_rollbacks++;
 	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
 	if (session->may_be_open || has_status(base, SERVER_STATUS_IN_TRANS))
 		done = rs_mysql_run(base, ROLLBACK);
@@ -255,7 +256,8 @@ static rs_ending
 classify_ending(rs_session *base, bool had_transient_failure)
 {
 	const rs_mysql_session *session = rs_mysql_of(base);
-	int64_t rollbacks;
+	bool has_run_rollback;
+	bool has_undone_writes;
 	bool may_have_committed;
 
 	if (session->is_used && has_committed(base))
@@ -263,16 +265,22 @@ classify_ending(rs_session *base, bool had_transient_failure)
 	/* The server has rolled back after a deadlock, and the handler has failed as it should. */
 	if (had_transient_failure)
 		return RS_ENDING_NONE;
-	rollbacks = read_counters(base, "IN ('Handler_rollback', 'Com_rollback')");
+	has_run_rollback = read_counters(base, "= 'Com_rollback'") > session->own_rollbacks;
+	has_undone_writes = read_counters(base, "= 'Handler_rollback'") > 0;
 	may_have_committed = session->is_used &&
 						 (session->has_set_autocommit || read_counters(base, TABLE_COUNTERS) > 0);
 	if (session->is_lost)
 		return RS_ENDING_UNCLEAR;
+	if (has_status(base, SERVER_STATUS_AUTOCOMMIT))
+		return RS_ENDING_COMMIT;
+	/* The handler's ROLLBACK explains the ending, but does not rule out an earlier commit. */
+	if (has_run_rollback && may_have_committed)
+		return RS_ENDING_UNCLEAR;
 	/*
-	 * Each failed statement counts as a rollback too, so only zero is a proof.  In doubt, assume a
-	 * commit, because a needless pause does less harm than repeated writes.
+	 * Without a ROLLBACK, only an ignored deadlock competes with a commit.  Handler_rollback cannot
+	 * prove one, because it counts each failed statement too.  So assume a commit if possible.
 	 */
-	if (rollbacks == 0 || may_have_committed || has_status(base, SERVER_STATUS_AUTOCOMMIT))
+	if (!has_run_rollback && (!has_undone_writes || may_have_committed))
 		return RS_ENDING_COMMIT;
 	return session->is_used ? RS_ENDING_ROLLBACK : RS_ENDING_UNCLEAR;
 }
