@@ -266,6 +266,19 @@ $session->do("DO GET_LOCK('task3', 0)");
 must('work', $server->url('caller'), '--drain');
 like(messages(), qr/cancelled after its timeout/, 'the remedy lets the worker interrupt the procedure');
 
+# The worker keeps its connection, but cannot open another one for KILL QUERY.
+sql('DELETE FROM ruststream_failure; DELETE FROM jobs');
+$caller = ClientTest::start({}, 'work', $server->url('caller'));
+wait_for('SELECT COUNT(*) FROM ruststream_worker', 1);
+my $refusals = global_count('Aborted_connects');
+sql("ALTER USER caller\@localhost ACCOUNT LOCK; INSERT INTO jobs (id, payload) VALUES (3, 'z')");
+eventually { global_count('Aborted_connects') > $refusals + 5 };
+$session->do("DO RELEASE_LOCK('task3')");
+wait_for('SELECT COUNT(*) FROM ruststream_failure', 1);
+kill 'TERM', $caller->{pid};
+like((ClientTest::finish($caller))[2], qr/Check max_connections/, 'without a second connection, the worker says so');
+like(messages(), qr/could not be interrupted/, '.. and claims no cancel');
+
 # ------------------------------------------------------- the session of a task
 
 for my $form (sort keys %FORM)

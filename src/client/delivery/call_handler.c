@@ -274,19 +274,36 @@ start_watch(rs_claim *claim, rs_session *session, int64_t timeout, rs_value *che
 					"no thread could be started to watch the handler");
 }
 
-/* Report once per worker that the server has refused to interrupt a handler. */
-static void
-report_denial(ruststream_worker *worker)
+/* Return true if the last handler could not be interrupted.  A program gets a signal instead. */
+static bool
+has_interrupt_failed(const ruststream_worker *worker)
 {
-	if (worker->has_reported_denial)
+	rs_interruption result = worker->watch.interruption;
+
+	return worker->program == NULL &&
+		   (result == RS_INTERRUPTION_FAILED || result == RS_INTERRUPTION_DENIED);
+}
+
+/* Report why the last handler could not be interrupted.  Do not repeat the same reason. */
+static void
+report_failed_interrupt(ruststream_worker *worker)
+{
+	if (worker->logged_interruption == worker->watch.interruption)
 		return;
-	worker->has_reported_denial = true;
-	rs_notice(&worker->handle->notices,
-			  "subscription \"%s\": the server has refused to interrupt the handler, so a timeout,"
-			  " a cancel or a shutdown must wait for it. If the handler runs a routine of another"
-			  " definer, declare that routine with SQL SECURITY INVOKER, or make the worker's"
-			  " account its definer.",
-			  worker->name);
+	worker->logged_interruption = worker->watch.interruption;
+	if (worker->watch.interruption == RS_INTERRUPTION_DENIED)
+		rs_notice(&worker->handle->notices,
+				  "subscription \"%s\": the server has refused to interrupt the handler, so a"
+				  " timeout, a cancel or a shutdown must wait for it. If the handler runs a routine"
+				  " of another definer, declare that routine with SQL SECURITY INVOKER, or make the"
+				  " worker's account its definer.",
+				  worker->name);
+	else
+		rs_notice(&worker->handle->notices,
+				  "subscription \"%s\": the worker could not interrupt the handler, because that"
+				  " needs another connection to the same server. Check max_connections and"
+				  " max_user_connections.",
+				  worker->name);
 }
 
 /* Fail a handler that was asked to end.  done is the result of its call. */
@@ -300,12 +317,12 @@ fail_cancelled(rs_claim *claim, rs_session *session, bool done)
 	session->blame = RS_BLAME_TASK;
 	if (!done && session->error->kind == RS_LOST)
 		return false;
-	if (worker->watch.is_denied && rs_watch_has_timed_out(&worker->watch))
+	if (has_interrupt_failed(worker) && rs_watch_has_timed_out(&worker->watch))
 		return rs_raise(
 			session, RUSTSTREAM_DATABASE, "57014", NULL,
 			"the handler has exceeded its timeout of %lld ms, and could not be interrupted",
 			(long long) worker->plan.subscription.timeout);
-	if (worker->watch.is_denied)
+	if (has_interrupt_failed(worker))
 		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
 						"the handler could not be interrupted for %s",
 						claim->is_interrupted ? "the worker's shutdown" : "a user's cancel");
@@ -377,8 +394,8 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	session->own_task = NULL;
 	session->in_handler = session->forbids_commit = false;
 	rs_unwatch_handler(&worker->watch);
-	if (worker->watch.is_denied)
-		report_denial(worker);
+	if (has_interrupt_failed(worker))
+		report_failed_interrupt(worker);
 	if (!rs_handles_in_transaction(worker))
 		done = check_left_open(session, done);
 	RS_FAILPOINT("after_handler");

@@ -282,9 +282,11 @@ watch_main(void *arg)
 
 		if (now >= until)
 		{
+			rs_interruption result;
+
 			watch->timed_out = true;
-			if (!watch->session->driver->interrupt(watch->session))
-				watch->is_denied = true;
+			result = watch->session->driver->interrupt(watch->session);
+			watch->interruption = MAX(watch->interruption, result);
 			/* Repeat the interrupt, because it has no effect between two statements. */
 			until = now + 50 * RS_MILLISECOND;
 		}
@@ -423,7 +425,8 @@ rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const ch
 	watch->task = task;
 	watch->check = check;
 	watch->check_values = check_values;
-	watch->timed_out = watch->is_denied = watch->is_revoked = watch->is_withdrawn = false;
+	watch->timed_out = watch->is_revoked = watch->is_withdrawn = false;
+	watch->interruption = RS_INTERRUPTION_NONE;
 	if (watch->cancels)
 		watch->deadline = 0;
 	else if (timeout > 0)

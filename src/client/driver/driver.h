@@ -142,6 +142,15 @@ typedef enum rs_ending
 	RS_ENDING_COMMIT
 } rs_ending;
 
+/* The result of an interrupt.  If a handler gets several, the greatest result counts. */
+typedef enum rs_interruption
+{
+	RS_INTERRUPTION_NONE,
+	RS_INTERRUPTION_FAILED, /* for example, because no connection was available */
+	RS_INTERRUPTION_SENT,
+	RS_INTERRUPTION_DENIED
+} rs_interruption;
+
 /* The application's function that prepares each connection.  It may be NULL. */
 typedef struct rs_preparer
 {
@@ -340,8 +349,8 @@ typedef struct rs_driver
 	rs_ending (*find_ending)(rs_session *session, bool had_transient_failure);
 	/* Return an SQLSTATE if a handler has left a transaction of its own open, otherwise NULL. */
 	const char *(*left_open)(rs_session *session);
-	/* Cancel the running statement, if any, from another thread.  Return false if denied. */
-	bool (*interrupt)(rs_session *session);
+	/* Cancel the running statement, if any, from another thread. */
+	rs_interruption (*interrupt)(rs_session *session);
 
 	/* Return true if another session has committed since the last call.  May be NULL. */
 	bool (*has_new_commits)(rs_session *session);

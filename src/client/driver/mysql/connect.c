@@ -173,30 +173,31 @@ rs_mysql_is_idle(const rs_mysql_session *session)
 }
 
 /*
- * Send KILL QUERY through the connection "killer", which only the watch thread uses.  Return false
- * if the server denies it, because the session belongs to a routine's definer while that runs.
+ * Send KILL QUERY through the connection "killer", which only the watch thread uses.  The server
+ * can deny it, because the session belongs to a routine's definer while that routine runs.
  */
-bool
+rs_interruption
 rs_mysql_interrupt(rs_session *base)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 	rs_error ignored;
 	rs_mysql_session other = {.base = {.url = base->url, .error = &ignored}, .db = session->killer};
 	char text[64];
-	bool is_denied = false;
+	rs_interruption result = RS_INTERRUPTION_FAILED;
 
 	(void) snprintf(text, sizeof(text), "KILL QUERY %lu", session->thread_id);
 	session->killer = NULL;
 	if (other.db != NULL || connect_killer(&other.base, session))
 	{
-		bool done = mysql_query(other.db, text) == 0;
-
-		/* Keep the connection after a denial too, because the watch tries again. */
-		is_denied = mysql_errno(other.db) == ER_KILL_DENIED_ERROR;
-		if (done || is_denied)
-			session->killer = other.db;
+		if (mysql_query(other.db, text) == 0)
+			result = RS_INTERRUPTION_SENT;
+		else if (mysql_errno(other.db) == ER_KILL_DENIED_ERROR)
+			result = RS_INTERRUPTION_DENIED;
 	}
-	if (session->killer == NULL)
+	/* Keep the connection after a denial too, because the watch tries again. */
+	if (result == RS_INTERRUPTION_FAILED)
 		mysql_close(other.db);
-	return !is_denied;
+	else
+		session->killer = other.db;
+	return result;
 }

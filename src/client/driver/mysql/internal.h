@@ -124,7 +124,7 @@ extern bool rs_mysql_check_primary(rs_session *base);
 /* connect.c */
 extern bool rs_mysql_connect(rs_session *base, bool is_brief);
 extern bool rs_mysql_is_idle(const rs_mysql_session *session);
-extern bool rs_mysql_interrupt(rs_session *base);
+extern rs_interruption rs_mysql_interrupt(rs_session *base);
 
 /* settings.c */
 extern bool rs_mysql_first_settings(rs_session *base);

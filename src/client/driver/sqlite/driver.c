@@ -151,11 +151,11 @@ has_new_commits(rs_session *base)
 	return base->number != before;
 }
 
-static bool
+static rs_interruption
 interrupt(rs_session *base)
 {
 	sqlite3_interrupt(base->native);
-	return true;
+	return RS_INTERRUPTION_SENT;
 }
 
 /* ------------------------------------------------- transactions and times */
