@@ -48,6 +48,7 @@ sub task_dies { return works_until("SELECT COUNT(*) FROM jobs WHERE group_name =
 sub paused { return sql('SELECT paused FROM ruststream_subscription'); }
 sub shown_state { return sql(q{SELECT CONCAT_WS(' ', state, explanation) FROM ruststream_status}); }
 sub messages { return sql('SELECT message FROM ruststream_failure'); }
+sub global_count { return (split ' ', sql("SHOW GLOBAL STATUS LIKE '$_[0]'"))[1]; }
 
 # ------------------------------------------------------- a task's own errors
 
@@ -199,6 +200,18 @@ subscribe($CALL, qw(--retry-delay 1h));
 work();
 is(paused(), 0, "the worker's own SET autocommit does not make a rollback a commit");
 
+# An idle worker rolls back after each search.
+prepare('row_lock', "$PAY; $IGNORED; $SWITCH");
+sql('DELETE FROM jobs');
+subscribe($CALL, @DEAD);
+my $rollbacks = global_count('Com_rollback');
+task_dies(
+	sub {
+		eventually { global_count('Com_rollback') > $rollbacks + 1 };
+		sql("INSERT INTO jobs (payload) VALUES ('x')");
+	});
+is(paused(), 1, "the worker's own ROLLBACK does not hide a commit");
+
 # Only MariaDB's counters tell a temporary table from another one.
 my $DEADLOCK = 'UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2';
 my $ROLLS_BACK = 'DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END';
@@ -230,8 +243,6 @@ work();
 like(messages(), qr/^(?=.*declined).*could not roll back/, 'a failure has both its error and the warning about MyISAM');
 
 # ------------------------------------------------------- a procedure of another definer
-
-sub global_count { return (split ' ', sql("SHOW GLOBAL STATUS LIKE '$_[0]'"))[1]; }
 
 sql('CREATE USER caller@localhost; GRANT ALL ON app.* TO caller@localhost');
 prepare('row_lock', "DO GET_LOCK(CONCAT('task', task), 600); $PAY");
