@@ -60,6 +60,19 @@ rs_failure_of(const rs_row *row)
 	return failure;
 }
 
+/* Log the failure of a row's attempt. */
+void
+rs_report_failure(const rs_row *row)
+{
+	ruststream_worker *worker = row->worker;
+	rs_error failure = rs_failure_of(row);
+
+	if (rs_may_log(worker->log_limit, &worker->handle->notices))
+		rs_notice(&worker->handle->notices,
+				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s", worker->name,
+				  row->delivery.id, (long long) row->attempt, rs_format_error(&failure).text);
+}
+
 /* Add a row to ruststream_failure.  worker_id is NULL if the attempt's worker is unknown. */
 static bool
 insert_failure(const rs_row *row, const char *worker_id)

@@ -152,6 +152,7 @@ extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text
 extern void rs_mysql_drop(void *prepared);
 
 /* request.c */
+extern void rs_mysql_note_autocommit(rs_session *base);
 extern bool rs_mysql_flush(rs_session *base);
 extern bool rs_mysql_send(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
@@ -179,7 +180,6 @@ extern const char *rs_mysql_left_open(rs_session *base);
 extern bool rs_mysql_check_writes(rs_session *base);
 extern rs_ending rs_mysql_find_ending(rs_session *base, bool had_transient_failure);
 extern void rs_mysql_note_kept_writes(rs_session *base);
-extern void rs_mysql_note_autocommit(rs_session *base);
 
 /* claim.c */
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);

@@ -53,6 +53,32 @@ await_answer(rs_session *base)
 	return rs_mysql_fail_as_lost(base);
 }
 
+/*
+ * Remember if the last result reports that the running handler has set autocommit.  No counter
+ * shows that, but the server tracks this variable by default.  After an error, it reports the
+ * change with the next result.
+ */
+void
+rs_mysql_note_autocommit(rs_session *base)
+{
+	static const char name[] = "autocommit";
+	rs_mysql_session *session = rs_mysql_of(base);
+	const char *text;
+	size_t length;
+
+	if (!base->in_handler || (session->db->server_status & SERVER_SESSION_STATE_CHANGED) == 0)
+		return;
+	/* Names and values alternate. */
+	for (int status = mysql_session_track_get_first(session->db, SESSION_TRACK_SYSTEM_VARIABLES,
+													&text, &length);
+		 status == 0; status = mysql_session_track_get_next(
+						  session->db, SESSION_TRACK_SYSTEM_VARIABLES, &text, &length))
+	{
+		if (length == strlen(name) && memcmp(text, name, length) == 0)
+			session->has_set_autocommit = true;
+	}
+}
+
 /* Send a text, and read the first result up to its rows. */
 static bool
 send_text(rs_session *base, const char *text, bool is_prompt)

@@ -204,32 +204,6 @@ rs_mysql_check_writes(rs_session *base)
 }
 
 /*
- * Remember if the last result reports that the running handler has set autocommit.  No counter
- * shows that, but the server tracks this variable by default.  After an error, it reports the
- * change with the next result.
- */
-void
-rs_mysql_note_autocommit(rs_session *base)
-{
-	static const char name[] = "autocommit";
-	rs_mysql_session *session = rs_mysql_of(base);
-	const char *text;
-	size_t length;
-
-	if (!base->in_handler || (session->db->server_status & SERVER_SESSION_STATE_CHANGED) == 0)
-		return;
-	/* Names and values alternate. */
-	for (int status = mysql_session_track_get_first(session->db, SESSION_TRACK_SYSTEM_VARIABLES,
-													&text, &length);
-		 status == 0; status = mysql_session_track_get_next(
-						  session->db, SESSION_TRACK_SYSTEM_VARIABLES, &text, &length))
-	{
-		if (length == strlen(name) && memcmp(text, name, length) == 0)
-			session->has_set_autocommit = true;
-	}
-}
-
-/*
  * Return true if the session has run more statements that commit than we have sent.  Only MariaDB
  * has separate counters for temporary tables.
  */
