@@ -345,7 +345,7 @@ SKIP:
 	is($code, 0, 'the documented privileges suffice to install') or diag($err);
 	$url = $server->url;
 	new_queue('lease');
-	sql("CREATE PROCEDURE handle (IN id BIGINT, IN payload LONGTEXT) BEGIN INSERT INTO effect (id, payload) VALUES (id, payload); DO SLEEP(IF(payload = 'slow', 30, 0)); END//"
+	sql("CREATE PROCEDURE handle (IN id BIGINT, IN payload LONGTEXT) SQL SECURITY INVOKER BEGIN INSERT INTO effect (id, payload) VALUES (id, payload); DO SLEEP(IF(payload = 'slow', 30, 0)); END//"
 		  =~ s/^/DELIMITER \/\/\n/r . "\nGRANT EXECUTE ON PROCEDURE app.handle TO works//");
 	# The quick task has no timeout, because a busy machine could exceed it.
 	$err = '';
