@@ -354,7 +354,7 @@ BEGIN
 		END IF;
 		/*
 		 * The claim of another task of the ordering group clears an expired lease, so only the attempt shows that the
-		 * last one was lost.  A transient failure or a shutdown also uses an attempt, but the record shows that.
+		 * last one was lost.  A shutdown also uses an attempt, but the record shows that.
 		 */
 		IF d.attempt > s.max_attempts AND d.lease IS NOT NULL AND d.ordering_group IS NOT NULL
 			AND coalesce(fate, 'lost') = 'lost'

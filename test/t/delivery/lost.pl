@@ -169,6 +169,11 @@ sub check_overtaken
 			CALL ruststream.drain('$name'); SELECT outcome, last_value FROM $name, starts WHERE id = 3"),
 		'completed|2',
 		"$database, $name: a transient failure in the last attempt is not taken for a loss");
+	is( sql("ALTER SEQUENCE starts RESTART; INSERT INTO $name (id, payload, attempt) VALUES (4, '4', 2);
+			CALL ruststream.drain('$name'); UPDATE $name SET retry_after = now() WHERE id = 4;
+			CALL ruststream.drain('$name'); SELECT outcome, last_value FROM $name, starts WHERE id = 4"),
+		'completed|3',
+		"$database, $name: .. not even after a snooze");
 
 	$name .= '_outside';
 	is( sql($create->($name, 'NULL')
@@ -186,11 +191,14 @@ for (qw(postgres plain))
 	check_score();
 	sql(<<'SQL');
 CREATE SEQUENCE starts;
-CREATE FUNCTION conflict_once(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION conflict_once(payload jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
-	IF nextval('starts') = 1 AND payload = '3' THEN
+	IF nextval('starts') = 1 AND payload IN ('3', '4') THEN
 		RAISE serialization_failure;
+	ELSIF currval('starts') = 2 AND payload = '4' THEN
+		RETURN ruststream.snooze('1 h');
 	END IF;
+	RETURN ruststream.ack();
 END $$
 SQL
 	check_overtaken('behind_key', 'partition_key => true', 'partition_key');
