@@ -168,6 +168,18 @@ sub timeouts
 	return;
 }
 
+sub cleared_lease
+{
+	my $table = $name;
+
+	$table++;
+	fresh('lease', 2, qw(--transactional off --handler), "UPDATE $table SET locked_until = NULL WHERE attempt < 5");
+	finish(work());
+	is(outcomes() . ' ' . failures() =~ s/ the lease was lost[^,]*//gr,
+		'dead 1,2', 'max_attempts limits a handler that clears its lease and commits');
+	return;
+}
+
 sub lowered_limit
 {
 	fresh('lease', 2, qw(--exec true));
@@ -294,6 +306,7 @@ on_each_engine
 	with_leases();
 	shutdowns('advisory_lock', 'program');
 	crashes('advisory_lock', 'program', 1);
+	cleared_lease();
 	is(overtaken_crashes($_), '2 dead 1,2 1,2 2', "$_: overtaken crashes are bounded, and recorded and logged once")
 	  for '--groups --fifo', '--partition-key';
 	is( overtaken_crashes(qw(--partition-key --coalescing --create-index)),

@@ -162,7 +162,7 @@ rs_revokes_leases(const ruststream_worker *worker)
  * one, and makes the task dead without a call of the handler.
  *
  * A row can also exceed max_attempts because a user has lowered that setting.  Such a row gets one
- * more attempt, unless it may start only once, or its lease may have been revoked.
+ * more attempt, unless it may start only once, or its last attempt may have lost its lease.
  */
 static bool
 check_lost_attempt(rs_row *row, bool has_expired)
@@ -173,6 +173,13 @@ check_lost_attempt(rs_row *row, bool has_expired)
 
 	if (max_attempts == 0 || row->attempt <= max_attempts)
 		return true;
+	/* The handler may have cleared its own lease. */
+	if (!is_recorded && row->worker->plan.form == RS_FORM_LEASE)
+	{
+		if (!rs_find_lost_lease(row, row->attempt - 1, /* by_holder */ true))
+			return false;
+		is_recorded = row->worker->handle->session->found > 0;
+	}
 	if (!is_recorded && !rs_starts_once(row))
 		return true;
 

@@ -104,6 +104,22 @@ rs_record_failure(const rs_row *row)
 	return !rs_has_failed(row) || row->is_recorded || insert_failure(row, row->worker->id);
 }
 
+/*
+ * Look for the record that an attempt of the row has lost its lease, and set the session's "found".
+ * by_holder selects the record of the attempt's own worker, instead of that of a later claim.
+ */
+bool
+rs_find_lost_lease(const rs_row *row, int64_t attempt, bool by_holder)
+{
+	static const char select[] =
+		"SELECT 1 FROM ruststream_failure WHERE subscription = ? AND id = ? AND attempt = ?"
+		" AND `sqlstate` = '" RS_STATE_LEASE_LOST "' AND (worker IS NOT NULL) = ?";
+
+	return rs_query(row->worker->handle->session, NULL, select,
+					RS_VALUES(rs_text(row->worker->name), rs_text(row->delivery.id),
+							  rs_integer(attempt), rs_integer(by_holder)));
+}
+
 /* Apply events to the score in the counter's row, which the transaction has locked. */
 static bool
 update_health(const ruststream_worker *worker, const rs_health_event *events, int count)

@@ -288,6 +288,22 @@ BEGIN
 END $$;
 
 /*
+ * Return true if a worker has recorded that it lost its lease in a task's previous attempt.  The handler may have
+ * cleared that lease itself, so the claim has found no expired one.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.has_lost_lease(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM ruststream_internal.failure_history AS f
+		WHERE f.subscription_id = s.id AND f.row_id = d.id AND f.attempt = d.attempt - 1
+			AND f.sqlstate = '55R01' AND f.worker IS NOT NULL);
+END $$;
+
+/*
  * Write the records of the state's deliveries, whose rows the caller has locked but not yet stamped.  If the last
  * attempt of a task was lost, or has had its tenth conflict, settle that attempt instead, and remove the task from the
  * deliveries.
@@ -356,8 +372,8 @@ BEGIN
 		 * The claim of another task of the ordering group clears an expired lease, so only the attempt shows that the
 		 * last one was lost.  A shutdown also uses an attempt, but the record shows that.
 		 */
-		IF d.attempt > s.max_attempts AND d.lease IS NOT NULL AND d.ordering_group IS NOT NULL
-			AND coalesce(fate, 'lost') = 'lost'
+		IF d.attempt > s.max_attempts AND d.lease IS NOT NULL AND coalesce(fate, 'lost') = 'lost'
+			AND (d.ordering_group IS NOT NULL OR ruststream_internal.has_lost_lease(s, d))
 		THEN
 			PERFORM ruststream_internal.operate(state, s, 'stamp', d);
 			d.status := 'answer';

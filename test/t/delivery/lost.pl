@@ -185,6 +185,24 @@ sub check_overtaken
 	return;
 }
 
+sub check_cleared_lease
+{
+	is(sql(<<'SQL'), "dead|3\n{1,2}", "$database: max_attempts limits a handler that clears its lease and commits");
+SELECT FROM ruststream.create_queue('cleared', 'lease');
+CREATE FUNCTION clear(payload jsonb) RETURNS void LANGUAGE sql
+	AS 'UPDATE cleared SET locked_until = NULL WHERE attempt < 5';
+SELECT FROM ruststream.subscribe('cleared', 'cleared', 'clear',
+	workers => 0, max_attempts => 2, transactional => false);
+INSERT INTO cleared (payload) VALUES ('1');
+CALL ruststream.drain('cleared');
+CALL ruststream.drain('cleared');
+CALL ruststream.drain('cleared');
+SELECT outcome, attempt FROM cleared;
+SELECT array_agg(attempt ORDER BY attempt) FROM ruststream.failure WHERE subscription = 'cleared'
+SQL
+	return;
+}
+
 for (qw(postgres plain))
 {
 	$database = $_;
@@ -203,6 +221,7 @@ END $$
 SQL
 	check_overtaken('behind_key', 'partition_key => true', 'partition_key');
 	check_overtaken('behind_group', 'groups => true, fifo => true', 'group_name');
+	check_cleared_lease();
 	check_locked_row('conflicting', 'RAISE serialization_failure', 'completed|');
 	check_locked_row('refused_ack', 'NULL', 'completed|23514');
 	check_locked_batch();

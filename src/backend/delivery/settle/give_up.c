@@ -156,6 +156,30 @@ may_have_been_revoked(const RsDelivery *delivery)
 	return table->column[RS_ROLE_LOCKED_UNTIL] != NULL && delivery->row.has_ordering_group;
 }
 
+/*
+ * Return true if a worker has recorded that it lost its lease in the row's previous attempt.  The
+ * handler may have cleared that lease itself, so the claim has found no expired one.
+ */
+static bool
+has_lost_lease(const RsDelivery *delivery)
+{
+	Oid types[] = {INT4OID, TEXTOID, INT8OID};
+	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id),
+					  CStringGetTextDatum(delivery->row.id_text),
+					  Int64GetDatum(delivery->row.attempt - 1)};
+	uint64 found;
+
+	if (delivery->engine->subscription->queue.attnum[RS_ROLE_LOCKED_UNTIL] == 0)
+		return false;
+	PushActiveSnapshot(GetTransactionSnapshot());
+	found = rs_catalog_execute("SELECT FROM ruststream_internal.failure_history "
+							   "WHERE subscription_id = $1 AND row_id = $2 AND attempt = $3 "
+							   "AND sqlstate = '55R01' AND worker IS NOT NULL",
+							   lengthof(types), types, values, NULL);
+	PopActiveSnapshot();
+	return found > 0;
+}
+
 bool
 rs_release_would_end(const RsDelivery *delivery)
 {
@@ -250,10 +274,10 @@ rs_check_lost_attempt(RsDelivery *delivery)
 	/* These rules need only the row, so they also hold for batches, and after a power failure. */
 	if (!is_over_cap(delivery))
 		return;
-	if (may_have_been_revoked(delivery))
+	if (may_have_been_revoked(delivery) || has_lost_lease(delivery))
 	{
 		fail_lost_attempt(delivery);
-		delivery->is_recorded = true; /* by the claim that has revoked the lease */
+		delivery->is_recorded = true; /* by the revoking claim, or by the lease's holder */
 	}
 	else if (delivery->row.has_expired || rs_starts_once(delivery))
 		fail_lost_attempt(delivery);
