@@ -154,6 +154,24 @@ sub overtaken_crashes
 	  ask("SELECT failed FROM ruststream_counter WHERE subscription = '$name'");
 }
 
+# A handler stalls, while another worker takes its expired lease and completes the task.
+sub overtaken_stall
+{
+	fresh('lease', 2, qw(--lease 1h --exec),
+		"[ \$RUSTSTREAM_ATTEMPT = 2 ] || { : > $directory/stalled; while [ -e $directory/stalled ]; do sleep 0.05; done; }"
+	);
+	my $stalled = work();
+	eventually { -e "$directory/stalled" };
+	expire($name);
+	finish(work());
+	unlink "$directory/stalled";
+	finish($stalled);
+	is( failures() . ' ' . ask("SELECT failed, lease_lost FROM ruststream_counter WHERE subscription = '$name'"),
+		'1 the lease expired before the task was settled 1 1',
+		'a worker that has lost its lease to a claim records no second failure');
+	return;
+}
+
 sub timeouts
 {
 	my $program = q{trap 'echo ack >$RUSTSTREAM_OUTCOME; exit 0' TERM; while :; do sleep 0.05; done};
@@ -312,6 +330,7 @@ on_each_engine
 	is( overtaken_crashes(qw(--partition-key --coalescing --create-index)),
 		'1 discarded 1 1 1',
 		'the crash of a replaced task is recorded too');
+	overtaken_stall();
 	schedules();
 	transient_failures() if $mysql;
 };
