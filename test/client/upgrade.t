@@ -29,7 +29,7 @@ sub upgrades
 	$sql->('CREATE TABLE jobs (id BIGINT NOT NULL PRIMARY KEY); INSERT INTO jobs VALUES (1)');
 	must('install', $url);
 	must('attach', $url, qw(jobs --id id --lock-key key-{id} --delete-finished --create-index));
-	must('subscribe', $url, qw(s jobs --exec true));
+	must('subscribe', $url, qw(s jobs --exec true --poll-interval 50ms));
 	is($version->(), 1, 'a new database has version 1');
 	like(
 		$next->('check'),
@@ -41,7 +41,14 @@ sub upgrades
 	is($sql->("SELECT COUNT(*) FROM $catalog = 'ruststream_note'"),
 		$tables_left, '.. and only changes that the database cannot roll back');
 	$sql->('CREATE TABLE gate (id INTEGER)');
+	my $worker = start({}, 'work', $url);
+	eventually { $sql->('SELECT COUNT(*) FROM jobs') == 0 };
 	is($next->(), 'done', 'the next install completes the upgrade');
+	# On SQLite, the very next claim notices the upgrade.
+	$sql->('INSERT INTO jobs VALUES (2)') if $url =~ /^sqlite/;
+	eventually { $sql->('SELECT state FROM ruststream_worker') eq 'broken' };
+	like($sql->('SELECT explanation FROM ruststream_worker'), qr/have version 2/, '.. which a running worker notices');
+	$sql->('INSERT INTO jobs VALUES (2)') if $url !~ /^sqlite/;
 	is($next->(), 'done', '.. and can be repeated');
 	is($sql->('SELECT name FROM ruststream_note'), 's', '.. the upgrade ran once, and kept the subscription');
 	is($next->('check'), 'done', '.. the next client accepts the tables');
@@ -55,8 +62,10 @@ sub upgrades
 			qr/^5 .*have version 2, but this program needs version 1\n.*Use a newer version/s,
 			"$name refuses newer tables");
 	}
+	kill 'TERM', $worker->{pid};
+	finish($worker);
 	is($version->() . ' ' . $sql->('SELECT COUNT(*) FROM jobs'),
-		'2 1', '.. and changes neither the version nor the queue');
+		'2 1', 'no command and no worker has changed the version or the queue');
 	return;
 }
 

@@ -60,14 +60,17 @@ rs_still_fits_schema(ruststream_worker *worker)
 }
 
 /*
- * Return true if a claim may go on after a migration: the subscription is unchanged, and still fits
- * the schema.  Otherwise the worker must load it again, which also reports any cause.
+ * Return true if a claim may go on after a migration: our tables have the same version, and the
+ * subscription is unchanged and still fits the schema.  Otherwise the worker must load it again,
+ * which also reports any cause.
  */
 bool
 rs_survives_migration(ruststream_worker *worker)
 {
+	rs_session *session = worker->handle->session;
 	rs_plan stored = {0};
-	bool survives = rs_load_subscription(worker->handle->session, &stored, worker->name) &&
+	bool survives = rs_check_version(session) &&
+					rs_load_subscription(session, &stored, worker->name) &&
 					rs_same_settings(&stored, &worker->plan) && rs_still_fits_schema(worker);
 
 	rs_arena_free(&stored.arena);

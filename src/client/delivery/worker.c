@@ -100,6 +100,18 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	return true;
 }
 
+/*
+ * Return false if a later release has upgraded our tables, whose rows may then mean something else.
+ * A schedule is reloaded before each claim, but this check keeps to the usual interval.
+ */
+static bool
+check_version_if_due(ruststream_worker *worker)
+{
+	if (worker->is_loaded && rs_monotonic() < worker->next_reload)
+		return true;
+	return rs_check_version(worker->handle->session);
+}
+
 /* Reconnect if necessary, and load the subscription's current settings. */
 static bool
 load(ruststream_worker *worker)
@@ -119,8 +131,9 @@ load(ruststream_worker *worker)
 	/* A new session reports its first schema as new, so take note of that before the checks. */
 	if (!worker->is_loaded)
 		(void) rs_notice_migration(worker);
-	worker->is_loaded =
-		rs_load_subscription(handle->session, &plan, worker->name) && switch_plan(worker, &plan);
+	worker->is_loaded = check_version_if_due(worker) &&
+						rs_load_subscription(handle->session, &plan, worker->name) &&
+						switch_plan(worker, &plan);
 	rs_arena_free(&plan.arena);
 	if (!worker->is_loaded || rs_monotonic() < worker->next_reload)
 		return worker->is_loaded;
