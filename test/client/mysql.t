@@ -369,6 +369,9 @@ SQL
 must('subscribe', $url, qw(s jobs --on-error discard --transactional off));
 system(program('mysql_call'), $url, 's', 'CALL half()');
 is(left(), '00', "a callback's procedure that fails in its own transaction is undone");
+sql(q{INSERT INTO jobs (payload) VALUES ('x')});
+system(program('mysql_call'), $url, 's', 'HALF');
+is(left(), '00', '.. also if the callback closes its prepared statement, and acks');
 
 my $insert = 'INSERT INTO effect (id) VALUES (1)';
 sql(q{INSERT INTO jobs (payload) VALUES ('x')});

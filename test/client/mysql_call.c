@@ -8,8 +8,9 @@
  * It drains the queue.  Each call of the callback executes the next argument, whose statements are
  * separated by semicolons, and fails if one of them fails.  It reads no results.  Without
  * statements, the subscription's own handler runs.  Like many applications, it uses the locale of
- * its environment.  Two words can take the place of a statement:
+ * its environment.  Three words can take the place of a statement:
  *
+ *	  HALF      prepare and execute CALL half(), close that statement, and ignore its error
  *	  WAIT      wait until the server has closed the connection, and fail
  *	  CANCEL    call the library, and only then read the last statement's result
  *
@@ -39,7 +40,15 @@ handle(ruststream_delivery *delivery, void *arg)
 			(void) poll(&(struct pollfd){.fd = (int) mysql_get_socket(connection)}, 1, -1);
 			return RUSTSTREAM_FAIL;
 		}
-		if (strcmp(text, "CANCEL") == 0)
+		if (strcmp(text, "HALF") == 0)
+		{
+			MYSQL_STMT *call = mysql_stmt_init(connection);
+
+			if (mysql_stmt_prepare(call, "CALL half()", strlen("CALL half()")) == 0)
+				(void) mysql_stmt_execute(call);
+			(void) mysql_stmt_close(call);
+		}
+		else if (strcmp(text, "CANCEL") == 0)
 		{
 			(void) ruststream_cancel(delivery->handle, "jobs", "0", NULL, &(bool){false});
 			mysql_free_result(mysql_store_result(connection));

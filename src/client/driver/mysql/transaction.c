@@ -135,7 +135,11 @@ rs_mysql_note_kept_writes(rs_session *base)
 const char *
 rs_mysql_left_open(rs_session *base)
 {
-	if (mysql_errno(base->native) != 0)
+	/*
+	 * An error carries no status flags.  If the application has the connection, it may also have
+	 * closed a failed statement, which clears the error number.
+	 */
+	if (mysql_errno(base->native) != 0 || rs_mysql_of(base)->joining == RS_JOINING_NEVER)
 		rs_mysql_refresh_status(base);
 	if (has_status(base, SERVER_STATUS_IN_TRANS))
 		return "25000";
