@@ -526,6 +526,7 @@ sub undone_ack
 	is(one('SELECT COUNT(*) FROM noted'), 1, '.. so they commit once');
 	is(one('SELECT id FROM jobs WHERE processed_at IS NULL'), 2, '.. the other rows are completed');
 	is(one('SELECT message FROM ruststream_failure'), 'the settlement of row 2 was undone', '.. and only one fails');
+	is(one('SELECT transient FROM ruststream_counter'), 0, '.. which is no transient failure');
 	return;
 }
 
