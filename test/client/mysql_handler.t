@@ -448,6 +448,16 @@ for (@engines)
 		like($code ? $err : 'accepted', qr/$word.*--transactional off/s, "$engine: subscribe refuses $word");
 		is((run(@handler, "$start; $word", qw(--transactional off)))[0], 0, '.. but only in a transaction');
 	}
+	next if $engine ne 'SQLite';
+	for my $use ('UPDATE bare SET id = 0 WHERE 0', 'SELECT 1 FROM bare')
+	{
+		my @late = (@handler, "$use; PRAGMA wal_checkpoint(TRUNCATE)");
+
+		like(join(' ', run(@late)), qr/^4 .*wal_checkpoint.*--transactional off/s,
+			"a checkpoint after $use is refused");
+		is((run(@late, qw(--transactional off)))[0], 0, '.. but only in a transaction');
+	}
+	is((run(@handler, 'SELECT 1; PRAGMA wal_checkpoint; SELECT 1 FROM bare'))[0], 0, 'an earlier one is accepted');
 }
 
 done_testing();

@@ -149,12 +149,16 @@ check_statements(rs_session *base, const char *handler)
 	return done;
 }
 
-/* Refuse a statement that cannot run in our transaction, even if it cannot be prepared yet. */
+/*
+ * Refuse a statement that cannot run in our transaction, even if it cannot be prepared yet.  A
+ * checkpoint works as long as that transaction has not used a table.
+ */
 static bool
 check_fits_transaction(rs_session *base, const rs_plan *plan)
 {
 	const char *cursor = plan->subscription.handler;
 	bool in_trigger = false; /* its body has semicolons, and is closed by END */
+	bool has_used_table = false;
 	rs_token first;
 
 	while ((first = rs_scan(RS_DIALECT_SQLITE, &cursor)).kind != RS_TOKEN_END)
@@ -172,6 +176,11 @@ check_fits_transaction(rs_session *base, const rs_plan *plan)
 				in_trigger = true;
 			if (rs_is_keyword(first, "rollback") && rs_is_keyword(next, "to"))
 				is_refused = false;
+			if (rs_is_keyword(token, "from into update create drop alter analyze reindex"))
+				has_used_table = true;
+			if (has_used_table && rs_is_keyword(token, "pragma") &&
+				rs_is_keyword(next, "wal_checkpoint"))
+				return rs_refuse_in_transaction(base, plan, next);
 			token = next;
 		}
 		if (is_refused)
