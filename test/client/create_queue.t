@@ -73,6 +73,19 @@ on_each_engine
 	like($create->(@keyed), qr/^0.*created the index for unique keys/, '.. after which a repetition succeeds');
 	is($sql->("$indexes ORDER BY 1"), $all, '.. and restores each index');
 
+	# On SQLite, the indexes of all tables share their names.
+	my $printed = must('create-queue', $url, @keyed, '--print');
+	like($printed, qr/\b$_\b/, '--print keeps the name of an existing index') for split /\n/, $all;
+	for my $year (2025, 2026)
+	{
+		$sql->("ALTER TABLE leased RENAME TO leased_$year");
+		is($create->(@keyed), 0, 'a new queue can take the name of a renamed one');
+	}
+	$all = $sql->("$indexes ORDER BY 1");
+	$sql->("DROP INDEX $_" . ($server ? ' ON leased' : '')) for split /\n/, $all;
+	like($create->(@keyed), qr/^0.*created the index for unique keys/, '.. and a repetition succeeds');
+	is($sql->("$indexes ORDER BY 1"), $all, '.. and restores each index');
+
 	is($create->('long' x 15 . $_, '--unique-key'), 0, 'long names may differ only at their end') for 1, 2;
 	my $names =
 	  $server

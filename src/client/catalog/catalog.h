@@ -60,7 +60,9 @@ extern bool rs_check_description(rs_session *session, rs_plan *plan);
 extern bool rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena,
 							   const char **reason);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
-extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
+extern const char *rs_missing_index(rs_session *session, rs_plan *plan, rs_index index);
+/* Return true if one of our statements would create an index whose name is taken. */
+extern bool rs_repeats_index_name(rs_session *session, rs_plan *plan, const char *statement);
 extern const char *rs_index_purpose(rs_index index); /* for messages */
 /* Return true if the queue has a unique key, but none of these indexes enforces it. */
 extern bool rs_lacks_unique_index(const rs_plan *plan, const rs_rows *indexes);

@@ -312,10 +312,32 @@ rs_index_purpose(rs_index index)
 	return index == RS_INDEX_OUTCOME ? "ended tasks" : "claims";
 }
 
-/* Return true if a statement would create an index with the name of an existing one. */
+/*
+ * Return true if SQLite has the index name of a CREATE INDEX.  All tables share these names, and a
+ * renamed table keeps its indexes.  If the plan has not read its table, the statement is for a new
+ * table.  Then ignore an existing one, so that --print gives the same names before and after.
+ */
 static bool
-repeats_index_name(rs_plan *plan, const char *statement)
+repeats_sqlite_name(rs_session *session, const rs_plan *plan, const char *statement)
 {
+	const char *start = strstr(statement, "INDEX ") + strlen("INDEX ");
+	const char *ignored = plan->indexes.count == 0 ? plan->table.name : "";
+	char name[65];
+
+	(void) snprintf(name, sizeof(name), "%.*s", (int) strcspn(start, " "), start);
+	return rs_query(session, NULL,
+					"SELECT 1 FROM sqlite_schema"
+					" WHERE name = ? COLLATE NOCASE AND tbl_name <> ? COLLATE NOCASE",
+					RS_VALUES(rs_text(name), rs_text(ignored))) &&
+		   session->found > 0;
+}
+
+bool
+rs_repeats_index_name(rs_session *session, rs_plan *plan, const char *statement)
+{
+	if (session->driver->dialect == RS_DIALECT_SQLITE)
+		return repeats_sqlite_name(session, plan, statement);
+	/* If a column is dropped, MySQL keeps the rest of its index. */
 	for (int i = 0; i < plan->indexes.count; i++)
 	{
 		const char *words =
@@ -328,7 +350,7 @@ repeats_index_name(rs_plan *plan, const char *statement)
 }
 
 const char *
-rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index)
+rs_missing_index(rs_session *session, rs_plan *plan, rs_index index)
 {
 	rs_dialect dialect = session->driver->dialect;
 	rs_table table = plan->table;
@@ -341,14 +363,11 @@ rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index)
 	text = rs_alloc(&plan->arena, size);
 	if (text == NULL)
 		return NULL;
-	/* If a column is dropped, MySQL keeps the rest of its index, so our first name may be taken. */
-	for (int i = 0; i <= plan->indexes.count; i++)
+	do
 	{
-		table.name_variant = (uint32_t) i;
 		(void) rs_index_render(dialect, &table, index, text, size);
-		if (dialect != RS_DIALECT_MYSQL || !repeats_index_name(plan, text))
-			break;
-	}
+		table.name_variant++;
+	} while (rs_repeats_index_name(session, plan, text));
 	return text;
 }
 

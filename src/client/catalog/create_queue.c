@@ -120,14 +120,22 @@ typedef struct script
 	int count;
 } script;
 
-/* Return the statement that creates the index for unique keys, or NULL without memory. */
+/* Return the statement that creates the index for unique keys, or "" without memory. */
 static const char *
 unique_index_statement(rs_session *session, rs_plan *plan)
 {
+	const char *text;
+
 	if (session->driver->dialect == RS_DIALECT_MYSQL)
 		return rs_render(RS_DIALECT_MYSQL, plan, "ALTER TABLE {bare} ADD " MYSQL_UNIQUE_INDEX);
-	return rs_render(RS_DIALECT_SQLITE, plan,
-					 "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
+	do
+	{
+		text = rs_render(RS_DIALECT_SQLITE, plan,
+						 "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
+		plan->table.name_variant++;
+	} while (text[0] != '\0' && rs_repeats_index_name(session, plan, text));
+	plan->table.name_variant = 0;
+	return text;
 }
 
 static bool
@@ -228,12 +236,12 @@ keep_settings(rs_session *session, rs_plan *plan, const char *name)
  * the other indexes, but refuses a table without this one.
  */
 static bool
-restore_unique_index(ruststream *handle, rs_plan *plan, const rs_rows *indexes)
+restore_unique_index(ruststream *handle, rs_plan *plan)
 {
 	rs_session *session = handle->session;
 	const char *statement;
 
-	if (!rs_lacks_unique_index(plan, indexes))
+	if (!rs_lacks_unique_index(plan, &plan->indexes))
 		return true;
 	statement = unique_index_statement(session, plan);
 	if (!rs_check_memory(session, &plan->arena))
@@ -269,12 +277,12 @@ find_or_create_table(rs_session *session, void *arg)
 	const ruststream_new_queue *given = wanted->given;
 	rs_rows table = {.arena = &plan->arena};
 	rs_rows columns = {.arena = &plan->arena};
-	rs_rows indexes = {.arena = &plan->arena};
 
-	if (session->driver->read_structure(session, given->name, &table, &columns, &indexes))
+	plan->indexes = (rs_rows){.arena = &plan->arena};
+	if (session->driver->read_structure(session, given->name, &table, &columns, &plan->indexes))
 		return check_layout(session, given, plan->form, &columns) &&
 			   keep_settings(session, plan, table.row[0][1].text) &&
-			   restore_unique_index(wanted->handle, plan, &indexes);
+			   restore_unique_index(wanted->handle, plan);
 	if (session->error->code != RUSTSTREAM_NOT_FOUND)
 		return false;
 	return create_table(session, plan, given);
