@@ -179,8 +179,8 @@ typedef bool (*ruststream_connect_callback)(void *arg, void *connection);
  * background thread.  On MySQL, it runs again after each reset for an SQL handler.  It must not use
  * the handle, or leave a transaction open.  On SQLite, it must not replace the library's
  * authorizer, busy handler (also set by PRAGMA busy_timeout), trace, commit hook or rollback hook.
- * On MySQL, the library then sets its own isolation level and character set, and except for SQL
- * handlers its SQL mode.
+ * On MySQL, the library then sets its own isolation level and character set.  Except for SQL
+ * handlers, it also sets its SQL mode, sql_select_limit, sql_safe_updates and sql_big_selects.
  *
  * RUSTSTREAM_UNAVAILABLE: the function or the connection has failed.  RUSTSTREAM_MISUSE: the handle
  * already has a worker.

@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish program said);
+use ClientTest qw(run must start finish has_ended eventually program said);
 use File::Temp qw(tempdir);
 use IO::Socket::UNIX;
 use MysqlServer;
@@ -100,6 +100,28 @@ must('subscribe', $url, qw(s jobs --transactional off --handler), 'INSERT INTO e
 sql($DEFAULTS);
 is(sql('SELECT GROUP_CONCAT(id) FROM effect'), '1,1', 'without a transaction, autocommit is on after each reset')
   or diag($err);
+
+# These settings guard against careless statements.  They apply to a handler, but must not cut or refuse ours.
+for my $guard ([ sql_select_limit => 1 ], [ max_join_size => 1 ], [ sql_safe_updates => 1 ])
+{
+	my ($name, $value) = @$guard;
+	my $guards = 'CONCAT_WS(0x20, @@sql_select_limit, @@max_join_size, @@sql_big_selects, @@sql_safe_updates)';
+
+	new_queue('lease');
+	must('subscribe', $url, $_, 'jobs', '--handler', "INSERT INTO effect (payload) VALUES ($guards)") for qw(s t);
+	sql("INSERT INTO jobs (group_name) VALUES ('s'), ('s'), ('t'); SET GLOBAL $name = $value");
+	my $of_new_session = sql("SELECT $guards");
+	($code, $out, $err) = run('work', $url, '--drain');
+	is($code, 0, "with $name, a drain succeeds") or diag($err);
+	is(sql("SET sql_big_selects = 1; SELECT COUNT(*) FROM effect WHERE payload = '$of_new_session'"),
+		3, '.. and the handlers of all tasks see that setting');
+	my $worker = start({}, 'work', $url);
+	eventually { has_ended($worker) || sql('SET sql_big_selects = 1; SELECT COUNT(*) FROM ruststream_worker') == 2 };
+	like(join(' ', run('status', $url)), qr/^0 (.*running){2}/s, '.. and status shows the workers');
+	kill 'TERM', $worker->{pid};
+	finish($worker);
+	sql("SET GLOBAL $name = DEFAULT, GLOBAL sql_big_selects = 1");
+}
 
 # ---------------------------------------------------------------- connections
 

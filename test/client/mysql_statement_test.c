@@ -194,9 +194,6 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 					 operation == RS_OP_DEPTH_OF_QUEUE || operation == RS_OP_PUBLISH;
 
 	statements++;
-	/* EXPLAIN cannot precede MariaDB's SET STATEMENT, which is in a leading comment. */
-	if (strncmp(text, "/*", 2) == 0)
-		text = strstr(text, "*/") + 2;
 	(void) snprintf(explain, sizeof(explain), "%s%s", any_order ? "" : prefix, text);
 	if (prepared == NULL || mysql_stmt_prepare(prepared, explain, strlen(explain)) != 0)
 		complain(text, prepared != NULL ? mysql_stmt_error(prepared) : "out of memory");

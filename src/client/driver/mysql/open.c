@@ -8,9 +8,8 @@
 #include "client/driver/mysql/internal.h"
 
 #define LIMITS(timeout)                                                                            \
-	"CONCAT('sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"                   \
-	" @@sql_safe_updates, ', foreign_key_checks = ', @@foreign_key_checks, ', " timeout            \
-	" = ', @@" timeout ", ', time_zone = ', QUOTE(@@time_zone))"
+	"CONCAT('foreign_key_checks = ', @@foreign_key_checks, ', " timeout " = ', @@" timeout         \
+	", ', time_zone = ', QUOTE(@@time_zone))"
 
 static const rs_mysql_product mysql = {
 	.name = "MySQL",

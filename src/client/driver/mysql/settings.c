@@ -25,6 +25,7 @@ enum
 	FIRST_HAS_ANSI_QUOTES,
 	FIRST_COLLATION, /* NULL: the default of utf8mb4 */
 	FIRST_LIMITS,
+	FIRST_GUARDS,
 	FIRST_HAS_FIXED_OFFSET,
 	FIRST_MAX_PACKET,
 	FIRST_HAS_INIT_CONNECT,
@@ -32,11 +33,23 @@ enum
 };
 
 /*
+ * These settings guard against careless statements, so they apply to a handler.  But they would
+ * silently cut our results, or refuse our statements.  GUARDS is an expression for the part of a
+ * SET that restores them.  sql_big_selects decides whether max_join_size applies.
+ */
+#define GUARDS                                                                                     \
+	"CONCAT('sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"                   \
+	" @@sql_safe_updates, ', sql_big_selects = ', @@sql_big_selects)"
+#define NO_GUARDS                                                                                  \
+	"sql_select_limit = 18446744073709551615, sql_safe_updates = 0, sql_big_selects = 1"
+
+/*
  * All that we remember of a new session and that can change, and the role, which a reset keeps.
  * This is a format, whose argument is rs_mysql_product.limits.
  */
 #define DEFAULTS                                                                                   \
-	"CONCAT_WS(' ', %s, @@sql_mode, @@max_allowed_packet, LENGTH(@@init_connect), CURRENT_ROLE())"
+	"CONCAT_WS(' ', %s, " GUARDS ", @@sql_mode, @@max_allowed_packet,"                             \
+	" LENGTH(@@init_connect), CURRENT_ROLE())"
 
 static bool
 is_true(const rs_value *value)
@@ -63,14 +76,14 @@ remember(rs_mysql_session *session, const rs_value *first)
 	session->opened_at = rs_monotonic();
 
 	/* A claim can insert a failure, and so set LAST_INSERT_ID(). */
-	session->handler_settings =
-		rs_print(&session->arena, "SET SESSION last_insert_id = 0, sql_mode = '%s'%s%s",
-				 first[FIRST_SQL_MODE].text, collation != NULL ? ", collation_connection = " : "",
-				 collation != NULL ? collation : "");
+	session->handler_settings = rs_print(
+		&session->arena, "SET SESSION last_insert_id = 0, %s, sql_mode = '%s'%s%s",
+		first[FIRST_GUARDS].text, first[FIRST_SQL_MODE].text,
+		collation != NULL ? ", collation_connection = " : "", collation != NULL ? collation : "");
 	/* Avoid idle timeouts, because the session is idle while a program or callback runs. */
 	session->our_settings =
 		rs_print(&session->arena,
-				 "SET NAMES utf8mb4, SESSION completion_type = 'NO_CHAIN',"
+				 "SET NAMES utf8mb4, SESSION completion_type = 'NO_CHAIN', " NO_GUARDS ","
 				 " sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION',"
 				 " %s_isolation = 'READ-COMMITTED', %s_read_only = 0, %s, wait_timeout = 31536000"
 				 " /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
@@ -110,7 +123,7 @@ rs_mysql_first_settings(rs_session *base)
 				 " FIND_IN_SET('NO_BACKSLASH_ESCAPES', @@sql_mode) = 0,"
 				 " FIND_IN_SET('ANSI_QUOTES', @@sql_mode) > 0,"
 				 " IF(LEFT(@@collation_connection, 7) = 'utf8mb4',"
-				 " NULLIF(@@collation_connection, COLLATION(_utf8mb4 'a')), NULL), %s,"
+				 " NULLIF(@@collation_connection, COLLATION(_utf8mb4 'a')), NULL), %s, " GUARDS ","
 				 " LEFT(@@time_zone, 1) IN ('+', '-')"
 				 " OR IF(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone) = 'UTC',"
 				 " @@max_allowed_packet, LENGTH(@@init_connect) > 0, " DEFAULTS " LIMIT 1",
