@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(documented must start);
+use ClientTest qw(documented eventually finish has_ended must start);
 use CountingProxy;
 use MysqlTest;
 use Test::More;
@@ -93,6 +93,23 @@ for my $retention ('0', '1d')
 	ok(wait_for('SELECT COUNT(*) FROM effect', 1), "retention $retention: an ack waits for no row of another worker");
 	$_->do('ROLLBACK') for $other_worker, $dump;
 	stop_worker($worker);
+}
+
+# With such statistics, the redrive of one task could likewise scan the index of the outcomes.
+{
+	my $other = $server->session;
+
+	must('create-queue', $url, 'ended');
+	$dump->do('START TRANSACTION WITH CONSISTENT SNAPSHOT');
+	sql("ALTER TABLE ended STATS_AUTO_RECALC = 0;
+		INSERT INTO ended (payload) SELECT '{}' FROM seq_1_to_1000 AS a, seq_1_to_20 AS b; DELETE FROM ended;
+		INSERT INTO ended (id, processed_at, outcome) VALUES (90001, NOW(), 'dead'), (90002, NOW(), 'dead');
+		ANALYZE TABLE ended");
+	$other->do('BEGIN; UPDATE ended SET attempt = 2 WHERE id = 90002');
+	my $redrive = start({}, 'redrive', $url, qw(ended 90001));
+	eventually { has_ended($redrive) };
+	is((finish($redrive))[1], "1\n", 'the redrive of one task waits for no other row');
+	$_->do('ROLLBACK') for $other, $dump;
 }
 
 # An application completes the only task of a queue.  A scan of an index would also lock the gap behind that task.

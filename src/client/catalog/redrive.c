@@ -47,13 +47,13 @@ static const char routes_query[] =
 	" (SELECT COUNT(*) > 1 FROM route AS other WHERE other.dead_letter = route.dead_letter)"
 	" FROM route ORDER BY origin IN (SELECT dead_letter FROM route), origin";
 
-/* Run an operation if it applies to the queue, and count its rows. */
+/* Run an operation's statement for all tasks or for one, if the queue has it.  Count the rows. */
 static bool
 move(redriving *work, rs_binding *with, rs_operation operation)
 {
 	if (rs_count_statements(with, operation) == 0)
 		return true;
-	if (!rs_run(with, operation, NULL))
+	if (!rs_run_one(with, operation, work->id != NULL ? 1 : 0, NULL))
 		return false;
 	work->moved += with->session->found;
 	return true;
