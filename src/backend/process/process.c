@@ -9,6 +9,9 @@
 #include "postgres.h"
 
 #include "access/xact.h"
+#include "catalog/pg_proc.h"
+#include "common/string.h"
+#include "fmgr.h"
 #include "libpq/pqsignal.h"
 #include "miscadmin.h"
 #include "pgstat.h"
@@ -18,12 +21,71 @@
 #include "storage/latch.h"
 #include "storage/sinval.h"
 #include "tcop/tcopprot.h"
+#include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
+#include "utils/syscache.h"
 
 #include "backend/compat.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shmem.h"
+
+/* ------------------------------------------------------------------ sslinfo */
+
+static needs_fmgr_hook_type previous_needs_fmgr_hook;
+static fmgr_hook_type previous_fmgr_hook;
+
+/* Return true if a function is in the library of the extension sslinfo. */
+static bool
+is_in_sslinfo(Oid function)
+{
+	HeapTuple tuple = SearchSysCache1(PROCOID, ObjectIdGetDatum(function));
+	bool isnull;
+	Datum value;
+	bool result = false;
+
+	if (!HeapTupleIsValid(tuple))
+		return false;
+	value = SysCacheGetAttr(PROCOID, tuple, Anum_pg_proc_probin, &isnull);
+	if (!isnull)
+	{
+		char *library = TextDatumGetCString(value);
+
+		result = pg_str_endswith(library, "/sslinfo");
+		pfree(library);
+	}
+	ReleaseSysCache(tuple);
+	return result;
+}
+
+static bool
+needs_port(Oid function)
+{
+	return is_in_sslinfo(function) ||
+		   (previous_needs_fmgr_hook != NULL && previous_needs_fmgr_hook(function));
+}
+
+/*
+ * Provide a connection without TLS while a function of sslinfo runs.  These functions do not check
+ * MyProcPort for NULL, so they would crash the server.  All other code must still find NULL there,
+ * or it would expect a client.
+ */
+static void
+lend_port(FmgrHookEventType event, FmgrInfo *function, Datum *private_data)
+{
+	/*
+	 * These zeroes are many more than a Port has.  We cannot use that type, because libpq-be.h
+	 * needs the headers of Kerberos and OpenSSL.
+	 */
+	static PGAlignedBlock no_client;
+
+	if (MyProcPort == (struct Port *) &no_client)
+		MyProcPort = NULL;
+	if (previous_fmgr_hook != NULL)
+		previous_fmgr_hook(event, function, private_data);
+	if (event == FHET_START && MyProcPort == NULL && is_in_sslinfo(function->fn_oid))
+		MyProcPort = (struct Port *) &no_client;
+}
 
 /* ---------------------------------------------------------------- beginning */
 
@@ -70,6 +132,11 @@ rs_complete_session(void)
 	MessageContext =
 		AllocSetContextCreate(TopMemoryContext, "MessageContext", ALLOCSET_DEFAULT_SIZES);
 	process_session_preload_libraries();
+
+	previous_needs_fmgr_hook = needs_fmgr_hook;
+	needs_fmgr_hook = needs_port;
+	previous_fmgr_hook = fmgr_hook;
+	fmgr_hook = lend_port;
 }
 
 void

@@ -41,11 +41,11 @@ extern void rs_connect_as_owner(Oid database, Oid owner);
 
 /*
  * Create MessageContext, and load session_preload_libraries.  The server does this only for the
- * session of a client, but other extensions rely on it wherever SQL runs.  Call this once, in a
- * transaction.
+ * session of a client, but other extensions rely on it wherever SQL runs.  Also install the hooks
+ * that let sslinfo work without a client.  Call this once, in a transaction.
  *
- * They also expect a query text.  So set debug_query_string before a user's code can run, and call
- * rs_end_query after the transaction.  That clears the text, and resets MessageContext.
+ * Extensions also expect a query text.  So set debug_query_string before a user's code can run, and
+ * call rs_end_query after the transaction.  That clears the text, and resets MessageContext.
  */
 extern void rs_complete_session(void);
 extern void rs_end_query(void);

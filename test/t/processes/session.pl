@@ -73,6 +73,25 @@ wait_for(
 	"SELECT pg_read_file('/proc/' || pid || '/maps') ~ 'auto_explain' $supervisor",
 	'the supervisor has the library too');
 
+# sslinfo expects the connection of a client.
+sql(<<'SQL');
+CREATE EXTENSION sslinfo;
+CREATE TABLE audit (
+	who text, tls boolean DEFAULT ssl_is_used(), subject text DEFAULT ssl_client_dn(), address inet);
+CREATE FUNCTION audit(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM ssl_version(), ssl_cipher(), ssl_client_cert_present(), ssl_client_serial(), ssl_issuer_dn(),
+		ssl_client_dn_field('CN'), ssl_issuer_field('CN'), (SELECT count(*) FROM ssl_extension_info());
+	INSERT INTO audit (who, address) VALUES (task ->> 0, inet_client_addr());
+END $$;
+SELECT ruststream.create_queue('audited');
+SELECT ruststream.subscribe('audited', 'audited', 'audit');
+SELECT ruststream.autonomous($$SELECT audit('["autonomous"]')$$);
+SELECT ruststream.publish('audited', '["handler"]');
+CALL ruststream.wait_for('audited', '3 min');
+SQL
+is(sql('SELECT * FROM audit ORDER BY who'), "autonomous|f||\nhandler|f||", 'sslinfo reports a session without TLS');
+
 # Check that a statement leads to exactly one commit that waits for the absent standby.  A cancel ends that wait.
 sub waits_for_standby
 {
