@@ -275,10 +275,20 @@ CALL ruststream.drain('$name');
 SQL
 	is(result($name), '3||completed, completed, completed', "$form: the claim of a procedure is always flushed");
 }
+is(sql(<<'SQL'), "t\nt", 'the claim and the renewal of an external worker are always flushed');
+SELECT ruststream.create_queue('external', 'lease') \gset
+SELECT ruststream.subscribe('external', 'external', NULL) \gset
+INSERT INTO external (payload) VALUES ('{}');
+SET synchronous_commit = off;
+SELECT id, lease, pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('external') \gset
+SELECT pg_current_wal_flush_lsn() > :'lsn';
+SELECT ruststream.extend('external', :'id', :'lease'), pg_current_wal_insert_lsn() AS lsn \gset
+SELECT pg_current_wal_flush_lsn() > :'lsn';
+SQL
 my $wal_end = $node->lsn('flush');
 my @wal_files = map { $node->data_dir . '/pg_wal/' . sql("SELECT pg_walfile_name('$_')") } $wal_start, $wal_end;
 my ($commits) = run_command([ qw(pg_waldump -r Transaction -s), $wal_start, '-e', $wal_end, @wal_files ]);
-ok($commits =~ /COMMIT/ && $commits !~ /; sync/, '.. but does not make a standby flush its control file');
+ok($commits =~ /COMMIT/ && $commits !~ /; sync/, 'none of these commits makes a standby flush its control file');
 
 # A shutdown
 
