@@ -6,6 +6,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use RuststreamTest;
+use IPC::Run;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
@@ -139,12 +140,41 @@ for my $command ('DROP DATABASE one', 'ALTER DATABASE one SET TABLESPACE space',
 	my ($status) = $node->psql('postgres', "BEGIN; $command; COMMIT");
 	isnt($status, 0, "$command is refused in a transaction block");
 }
+for my $command ('ALTER DATABASE one RENAME TO postgres', 'CREATE DATABASE postgres TEMPLATE one')
+{
+	like(($node->psql('postgres', $command))[2], qr/already exists/, "$command is refused");
+}
+$node->safe_psql('postgres', 'ALTER DATABASE one IS_TEMPLATE true');
+like(($node->psql('postgres', 'DROP DATABASE one'))[2], qr/cannot drop a template/, 'a template cannot be dropped');
+$node->safe_psql('postgres', 'ALTER DATABASE one IS_TEMPLATE false');
 is($node->safe_psql('postgres', $present), $before, 'the refused commands did not stop any process');
 
+# Each of these commands waits some seconds for a client, so they run in parallel on different databases.
+my %needs_no_clients = (
+	one => 'CREATE DATABASE copy TEMPLATE one',
+	deux => 'ALTER DATABASE deux RENAME TO zwei',
+	three => 'DROP DATABASE three');
+$node->safe_psql('three', "SELECT ruststream.resume('jobs')");
+wait_until($node, workers_in($_, 1)) for keys %needs_no_clients;
+my %client = map { $_ => $node->open_session($_) } keys %needs_no_clients;
+my (%error, @commands);
+$before = $node->safe_psql('postgres', $present);
+push @commands,
+  IPC::Run::start([ 'psql', '-X', '-d', $node->connstr('postgres'), '-c', $needs_no_clients{$_} ], '2>', \$error{$_})
+  for keys %needs_no_clients;
+$_->finish for @commands;
+like($error{$_}, qr/is being accessed by other users/, "a client prevents $needs_no_clients{$_}") for sort keys %error;
+is($node->safe_psql('postgres', $present), $before, 'these commands did not stop any process either');
+
+$node->safe_psql('postgres', 'DROP DATABASE three WITH (FORCE)');
+is($node->safe_psql('postgres', "SELECT count(*) FROM pg_database WHERE datname = 'three'"),
+	'0', 'FORCE does not wait for clients');
+$_->disconnect for values %client;
+
 # If a command fails later, the workers start again.
-my ($status) = $node->psql('postgres', 'ALTER DATABASE one RENAME TO postgres');
-isnt($status, 0, 'renaming a database to an existing name fails');
-wait_for($node, workers_in('one', 1), 'after a failed rename, the workers start again');
+my ($status) = $node->psql('postgres', 'CREATE DATABASE copy TEMPLATE one CONNECTION LIMIT -5');
+isnt($status, 0, 'copying a database with an invalid option fails');
+wait_for($node, workers_in('one', 1), 'after a failed copy, the workers start again');
 
 # --------------------------------------------------------------------- DROP DATABASE
 
