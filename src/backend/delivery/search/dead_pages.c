@@ -32,7 +32,8 @@
  * their snapshots may still see the ended rows.
  *
  * This depends on the internals of B-trees, so ruststream.skip_dead_pages can turn it off.  A minor
- * release may change them, so it is also off on any other version than that of the build.
+ * release may change them, so a session skips no page until it has compared a scan's position with
+ * a real page (check_layout).
  *
  *-------------------------------------------------------------------------
  */
@@ -64,6 +65,12 @@
 /* Fewer dead pages than this are cheap to check, and get no cursor. */
 #define MIN_CURSOR_PAGES 8
 
+/*
+ * A session stops checking the layout, and never skips pages, after this many mismatches.  A single
+ * one proves nothing, because another session may have changed the page since the scan read it.
+ */
+#define MAX_MISMATCHES 100
+
 typedef struct PageKey
 {
 	Oid file; /* the index's file, which changes with each rewrite */
@@ -88,8 +95,14 @@ typedef struct DeadPage
 
 bool rs_skips_dead_pages = true;
 
-static bool is_built_for_server = false;
 static HTAB *dead_pages;
+
+/* What this session knows about the layout of BTScanPosData in the server. */
+static struct
+{
+	bool is_verified; /* it is the layout of our headers */
+	int mismatches;
+} layout;
 
 /* All cursors of a session expire together, so that the next search misses no row. */
 static struct
@@ -99,26 +112,6 @@ static struct
 	TimestampTz until;   /* when the others expire, on the steady clock */
 	bool may_hide_rows;  /* the current search has followed the cursor of an earlier one */
 } cursors = {.first_search = 1};
-
-void
-rs_dead_pages_init(void)
-{
-	int server = pg_strtoint32(GetConfigOption("server_version_num", false, false));
-	int build = PG_VERSION_NUM;
-
-	if (RS_DEFECT("other_minor_version"))
-		build++;
-	is_built_for_server = (build == server);
-	if (!is_built_for_server)
-		ereport(
-			LOG, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-			errmsg("ruststream.skip_dead_pages has no effect on this server"),
-			errdetail(
-				"The library was built for PostgreSQL %d.%d, but the server has version %d.%d.",
-				build / 10000, build % 10000, server / 10000, server % 10000),
-			errhint(
-				"Build ruststream for this version, to keep claims fast beside an old snapshot."));
-}
 
 static bool
 is_found(IndexFetchTableData *fetch, ItemPointerData row, Snapshot snapshot, TupleTableSlot *slot)
@@ -361,6 +354,9 @@ skip_pages(Relation index, BTScanPos position, bool uses_cursors)
 
 	while ((page = find_dead_page(index, block)) != NULL)
 	{
+		/* check_layout may have seen only a last page, whose link of 0 proves little. */
+		if (block == position->currPage && page->next != position->nextPage)
+			break;
 		if (!position->moreRight)
 			return page->next;
 		if (uses_cursors && page->range != 0)
@@ -370,16 +366,15 @@ skip_pages(Relation index, BTScanPos position, bool uses_cursors)
 	return block;
 }
 
-/* Return true if a scan's item is marked as dead on its locked page, which may have changed. */
+/* Return true if a scan's item is still at its offset on its locked page. */
 static bool
-is_marked(Page page, BTScanPosItem *item)
+is_on_page(Page page, BTScanPosItem *item)
 {
 	BTPageOpaque opaque = BTPageGetOpaque(page);
 	IndexTuple entry;
 
 	if (P_IGNORE(opaque) || item->indexOffset < P_FIRSTDATAKEY(opaque) ||
-		item->indexOffset > PageGetMaxOffsetNumber(page) ||
-		!ItemIdIsDead(PageGetItemId(page, item->indexOffset)))
+		item->indexOffset > PageGetMaxOffsetNumber(page))
 		return false;
 	entry = (IndexTuple) PageGetItem(page, PageGetItemId(page, item->indexOffset));
 	if (!BTreeTupleIsPosting(entry))
@@ -390,6 +385,13 @@ is_marked(Page page, BTScanPosItem *item)
 			return true;
 	}
 	return false;
+}
+
+/* Return true if a scan's item is marked as dead on its locked page, which may have changed. */
+static bool
+is_marked(Page page, BTScanPosItem *item)
+{
+	return is_on_page(page, item) && ItemIdIsDead(PageGetItemId(page, item->indexOffset));
 }
 
 /*
@@ -438,13 +440,79 @@ may_use_cursors(IndexScanDesc scan)
 		   DatumGetInt32(DirectFunctionCall1(pg_trigger_depth, (Datum) 0)) == 0;
 }
 
+/* Return true if a position describes the entry that its forward scan has just returned. */
+static bool
+matches_entry(IndexScanDesc scan, BTScanPos position)
+{
+	return position->firstItem == 0 && position->itemIndex >= 0 &&
+		   position->itemIndex <= position->lastItem && position->lastItem < MaxTIDsPerBTreePage &&
+		   memcmp(&position->items[position->itemIndex].heapTid, &scan->xs_heaptid,
+				  sizeof(ItemPointerData)) == 0;
+}
+
+/* Return true if the page of a position has its current item, its last item and its right link. */
+static bool
+matches_page(Relation index, BTScanPos position)
+{
+	Buffer buffer;
+	Page page;
+	bool matches;
+
+	if (position->currPage == BTREE_METAPAGE ||
+		position->currPage >= RelationGetNumberOfBlocks(index))
+		return false;
+	buffer = ReadBuffer(index, position->currPage);
+	LockBuffer(buffer, BUFFER_LOCK_SHARE);
+	page = BufferGetPage(buffer);
+	matches = !PageIsNew(page) && P_ISLEAF(BTPageGetOpaque(page)) &&
+			  BTPageGetOpaque(page)->btpo_next == position->nextPage &&
+			  is_on_page(page, &position->items[position->itemIndex]) &&
+			  is_on_page(page, &position->items[position->lastItem]);
+	UnlockReleaseBuffer(buffer);
+	return matches;
+}
+
+/*
+ * Check that the server has the fields of a position where our headers have them.  Call this after
+ * the scan has returned an entry.  The function only reads, and trusts no field.
+ *
+ * The proof needs the second of at least three items, because firstItem, itemIndex and lastItem
+ * then differ.  A scan that passes a dead page always gets there.
+ */
+static void
+check_layout(IndexScanDesc scan, BTScanPos position)
+{
+	if (matches_entry(scan, position))
+	{
+		if (position->itemIndex != 1 || position->lastItem < 2)
+			return;
+		layout.is_verified = matches_page(scan->indexRelation, position);
+	}
+	if (!layout.is_verified && ++layout.mismatches == MAX_MISMATCHES)
+		ereport(LOG, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("ruststream.skip_dead_pages has no effect on this server"),
+				errdetail("B-tree scans have another layout than in PostgreSQL %s, for which the "
+						  "library was built.",
+						  PG_VERSION),
+				errhint("Build ruststream for the version of this server."));
+}
+
+/* Return the position of a scan.  A test moves it, as a new field in the server would. */
+static BTScanPos
+position_of(BTScanOpaque state)
+{
+	if (RS_DEFECT("moved_scan_position"))
+		return (BTScanPos) ((char *) &state->currPos + MAXIMUM_ALIGNOF);
+	return &state->currPos;
+}
+
 /* Return the next entry like btgettuple, but skip dead pages. */
 static bool
 next_entry(IndexScanDesc scan, ScanDirection direction)
 {
 	BTScanOpaque state = scan->opaque;
-	BTScanPos position = &state->currPos;
-	BlockNumber passed = BTScanPosIsValid(*position) ? position->currPage : InvalidBlockNumber;
+	BTScanPos position = position_of(state);
+	BlockNumber passed;
 	bool uses_cursors;
 
 	/*
@@ -453,10 +521,21 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 	 */
 	if (!rs_skips_dead_pages || rs_own_statement == NULL || !ScanDirectionIsForward(direction) ||
 		IsolationIsSerializable() || state->numArrayKeys != 0 ||
-		!RelationNeedsWAL(scan->indexRelation))
+		!RelationNeedsWAL(scan->indexRelation) || layout.mismatches >= MAX_MISMATCHES)
 		return btgettuple(scan, direction);
 
 	uses_cursors = may_use_cursors(scan);
+	if (!layout.is_verified)
+	{
+		/* The check needs entries, even if all of them are marked.  The caller finds no row for
+		 * those. */
+		if (!read_entry(scan, /* with_marked */ uses_cursors))
+			return false;
+		check_layout(scan, position);
+		return true;
+	}
+
+	passed = BTScanPosIsValid(*position) ? position->currPage : InvalidBlockNumber;
 	while (read_entry(scan, /* with_marked */ uses_cursors))
 	{
 		BlockNumber page = position->currPage;
@@ -498,7 +577,7 @@ rs_skip_dead_pages(Oid table)
 	ListCell *cell;
 
 	begin_search();
-	if (!rs_skips_dead_pages || !is_built_for_server)
+	if (!rs_skips_dead_pages)
 		return;
 	relation = RelationIdGetRelation(table);
 	if (relation == NULL)

@@ -185,9 +185,6 @@ extern RsProbeResult rs_probe_queue(RsEngine *engine, Relation table, RsRemainin
 
 /* ------------------------------------------------------------ dead_pages.c */
 
-/* Compare the server's version with that of the build, and log a difference. */
-extern void rs_dead_pages_init(void);
-
 /*
  * Make our scans of this table's indexes skip pages that contain only ended rows.  Call this before
  * each search, because it also lets the cursors over such pages expire.

@@ -1,4 +1,4 @@
-# dead_pages.c relies on the internals of B-trees, so it works only on the minor version of its build.
+# dead_pages.c relies on the internals of B-trees, so it skips pages only if a scan has the expected layout.
 use strict;
 use warnings;
 
@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('minor_version', conf => "autovacuum = off\nruststream.workers = off");
+my $node = new_node('scan_layout', conf => "autovacuum = off\nruststream.workers = off");
 need_failpoints($node);
 my $rows = 4000;
 
@@ -38,12 +38,14 @@ SQL
 
 sub reports { return scalar(() = slurp_file($node->logfile) =~ /skip_dead_pages has no effect/g); }
 
-is(passes(), 1, 'on the version of the build, claims skip dead pages');
+is(passes(), 1, 'with the expected layout, claims skip dead pages');
 is(reports(), 0, 'and the log has no message');
 
-$node->append_conf('postgresql.conf', "ruststream.defect = 'other_minor_version'");
-$node->restart;
-cmp_ok(passes(), '>=', 3, 'on another version, each claim reads them');
-is(reports(), 1, 'and the log says so once for all sessions');
+# The defect looks for the scan's position at a wrong offset, as if the server had added a field in front of it.
+$node->safe_psql('postgres', "ALTER DATABASE postgres SET ruststream.defect = 'moved_scan_position'");
+cmp_ok(passes(), '>=', 3, 'with another layout, each claim reads them');
+is(reports(), 1, 'and the session logs that once');
+$node->safe_psql('postgres', "INSERT INTO job SELECT generate_series(1, 200); CALL ruststream.drain('work')");
+is($node->safe_psql('postgres', 'SELECT count(*) FROM job'), '0', 'the tasks are still delivered');
 
 done_testing();
