@@ -139,9 +139,8 @@ def _outcome(
             action = "dead_letter"  # The server would retry.
             code = _RAISED if code == LEASE_LOST else code  # See below.
     elif action == "dead_letter" and subscription.is_spent(delivery, policy):
-        code = (
-            LEASE_LOST  # This tells the server that a claim has recorded the failure.
-        )
+        # This SQLSTATE tells the server that a claim has recorded the failure.
+        code = LEASE_LOST
     elif action == "retry_after" and is_last:
         action = "dead_letter"
         reason = reason or "the task raised Retry in its last attempt"
