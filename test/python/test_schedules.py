@@ -7,6 +7,7 @@ from functools import wraps
 
 import psycopg
 import pytest
+from conftest import Database
 from test_enqueue import TEXT, async_transaction, transaction
 
 import pg_ruststream
@@ -416,3 +417,20 @@ def test_a_run_has_not_started_while_its_function_is_unknown(db, work, monkeypat
     worker.stop()
     db.until(lambda: look(db, "digest") == [("waiting", 0)])
     assert db.column("SELECT started_at FROM ruststream.schedule_runs") == [None]
+
+
+@pytest.mark.long
+def test_an_extra_run_fails_if_its_session_is_lost(db, url):
+    cron("0 3 1 6 *", name="x")(lambda at: None)
+    apply(db.connection)
+    assert come_due(db, "x") == [("waiting", 0)]
+    db.execute(
+        """CREATE OR REPLACE FUNCTION ruststream_tasks.follow_task(
+            delivery ruststream.delivery) RETURNS ruststream.outcome LANGUAGE sql
+        AS 'SELECT pg_terminate_backend(pg_backend_pid()); SELECT ruststream.ack()'"""
+    )
+    with psycopg.connect(url, autocommit=True) as lost:
+        with pytest.raises(psycopg.errors.AdminShutdown):
+            look(Database(lost), "x")
+    db.until(lambda: look(db, "x") == [("failed", 0)])
+    assert db.groups() == ["default"]
