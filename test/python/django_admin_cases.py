@@ -165,6 +165,22 @@ class Admin(TestCase):
             )
             entry.delete()
 
+    @patch("pg_ruststream.django.admin._ACTION_LIMIT", 0)
+    def test_a_slow_action_stops_and_can_be_repeated(self):
+        form = {"action": "redrive", "_selected_action": [1, 2], "index": 0}
+        page = self.client.post(TASKS, form, follow=True)
+        self.assertContains(page, "Repeat it for the remaining rows")
+        self.assertEqual(self.rows(f"{TASKS}?state=dead"), {2: "dead"})
+        self.assertNotContains(self.client.post(TASKS, form, follow=True), "Repeat it")
+        self.assertEqual(self.rows(f"{TASKS}?state=dead"), {})
+
+    def test_a_queue_without_a_subscription_gets_a_warning(self):
+        query("SELECT ruststream.create_queue('unserved')")
+        self.assertNotContains(self.client.get(QUEUES), "has no subscription")
+        query("SELECT ruststream.publish('unserved', '1')")
+        warning = "has no subscription; unfinished tasks: 1"
+        self.assertContains(self.client.get(QUEUES), warning, 1)
+
     def test_a_superuser_cannot_edit(self):
         User.objects.update(is_superuser=True)
         for path in "add/", "1/change/", "1/delete/":

@@ -2,6 +2,7 @@
 
 import sys
 from argparse import ArgumentParser, Namespace
+from collections.abc import Iterator
 from typing import Any
 
 import psycopg
@@ -33,12 +34,18 @@ def _status(connection: Any, options: Namespace) -> None:
             _print(f"  {explanation}")
         if last_error:
             _print(f"  last error: {last_error}")
+    for line in describe_unsubscribed(connection):
+        _print(line)
+
+
+def describe_unsubscribed(connection: Any) -> Iterator[str]:
+    """Yield a line for each queue that may have unfinished tasks, but no subscription."""
     for queue, ready, waiting, capped in execute(connection, _UNSUBSCRIBED):
         if ready is None:
-            _print(f"{queue} has no subscription, and its tasks cannot be counted")
+            yield f"{queue} has no subscription, and its tasks cannot be counted"
         elif ready or waiting:
             count = f"at least {ready + waiting}" if capped else ready + waiting
-            _print(f"{queue} has no subscription; unfinished tasks: {count}")
+            yield f"{queue} has no subscription; unfinished tasks: {count}"
 
 
 def _why(connection: Any, options: Namespace) -> None:

@@ -7,6 +7,7 @@ view_details, as arguments and tracebacks do.
 
 import json
 import re
+import time
 from typing import Any
 
 from django.contrib import admin, messages
@@ -21,11 +22,15 @@ from django.utils.timezone import template_localtime
 
 from ..api.definitions import QUEUES, TABLE
 from ..execution.results import IS_LEASED
+from ..operating import describe_unsubscribed
 from .models import QueueStatus, ScheduleStatus, StoredTask
 from .views import query
 
 # The most tasks that a list reads from one end of an index.  Functions have no index.
 SEARCH_LIMIT = 10_000
+
+# The seconds after which an action stops, because many web servers allow a request only 30.
+_ACTION_LIMIT = 20
 
 _UNFINISHED = ["ready", "waiting", "running"]
 _OUTCOMES = ["dead", "completed", "discarded", "cancelled"]
@@ -176,7 +181,13 @@ class ReadOnlyAdmin(admin.ModelAdmin):
         A change and its log entry are one transaction.  The first error stops the action.
         """
         rows, changed = list(queryset.order_by("pk")), 0
+        stop_at = time.monotonic() + _ACTION_LIMIT
         for row in rows:
+            if changed and time.monotonic() >= stop_at:
+                text = f"The action has stopped after {_ACTION_LIMIT} seconds."
+                text += " Repeat it for the remaining rows."
+                self.message_user(request, text, messages.WARNING)
+                break
             try:
                 with transaction.atomic():
                     [(has_changed,)] = query(statement, pk=row.pk, **values)
@@ -223,6 +234,14 @@ class QueueAdmin(SubscriptionAdmin):
     def get_queryset(self, request: Any) -> Any:
         schedules = RawSQL("SELECT name FROM ruststream.schedules", [])
         return super().get_queryset(request).exclude(name__in=schedules)
+
+    def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
+        # This call checks the permission.  Django renders the page only later.
+        response = super().changelist_view(request, extra_context)
+        if response.status_code == 200:  # The page after a redirect would repeat them.
+            for line in describe_unsubscribed(connection.connection):
+                self.message_user(request, line, messages.WARNING)
+        return response
 
 
 class ScheduleAdmin(SubscriptionAdmin):
