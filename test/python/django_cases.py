@@ -304,6 +304,11 @@ class Tasks(TestCase):
         with self.assertRaisesRegex(ValueError, "two functions"):
             each(Order, done="invoiced_at")
 
+    def test_the_model_of_a_tenant_is_refused(self):
+        with self.settings(TENANT_APPS=["shop"]):
+            with self.assertRaisesRegex(ValueError, "has a table per tenant"):
+                on_change(Product, fields=["price"])(print)
+
 
 class Imports(TestCase):
     def setUp(self):

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from functools import cache
 from typing import Any, Unpack
 
+from django.conf import settings
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS
 from django.db import connection as wrapper
@@ -203,6 +204,15 @@ def _field(model: type[models.Model], name: str) -> Any:
     return field
 
 
+def _is_of_tenants(model: type[models.Model]) -> bool:
+    """Return true if django-tenants creates a model's table in each tenant's schema."""
+    app = model._meta.concrete_model._meta.app_config
+    listed = getattr(settings, "TENANT_APPS", [])
+    # The setting names either an application's package or its AppConfig.
+    config = f"{type(app).__module__}.{type(app).__name__}"
+    return app is not None and (app.name in listed or config in listed)
+
+
 def _kept(
     connection: Any, name: str, table: str, columns: list[str], is_each: bool
 ) -> list[str]:
@@ -240,6 +250,11 @@ def _follow(
         raise TypeError(f"{model._meta.label} has a composite primary key")
     if _chosen_for_write(model) not in (None, DEFAULT_DB_ALIAS):
         raise ValueError(f"{model._meta.label} is not in the default database")
+    if _is_of_tenants(model):
+        raise ValueError(
+            f"{model._meta.label} has a table per tenant, but a function can follow only"
+            " one table: enqueue a task where your code writes the row"
+        )
     if task.name in tasks.tasks:
         raise ValueError(f"two tasks have the name {task.name}, so pass another name")
     tasks.register(task)
