@@ -6,6 +6,7 @@ import sys
 import textwrap
 
 import pytest
+from conftest import PATIENCE
 from test_children import EMPTY, PRELUDE, SLEEPING, Application, long, outage
 from test_middleware import example
 
@@ -169,8 +170,10 @@ if "ruststream_worker" in sys.argv:
 """
 
 
-def test_a_backend_rotates_the_password(db, project, rotating):
-    project.define("def body(n): query(f'INSERT INTO done VALUES ({n})')")
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_backend_rotates_the_password(db, project, rotating, atomic):
+    body = "def body(n): query(f'INSERT INTO done VALUES ({n})')"
+    project.define(body, atomic=atomic)
     (project.directory / "rotating").mkdir()
     (project.directory / "rotating/base.py").write_text(ROTATING_BACKEND)
     with open(project.directory / "settings.py", "a") as settings:
@@ -195,6 +198,20 @@ def test_a_backend_rotates_the_password(db, project, rotating):
     secret.write_text("third")
     project.shell("blocking.enqueue(3)")
     db.until(lambda: db.done() == [1, 2, 3])
+
+
+def test_an_async_cron_with_a_connection_needs_another_worker(db, project):
+    project.define(
+        """
+        @pg_ruststream.cron("@yearly", queue="other")
+        async def report(connection):
+            pass
+        """
+    )
+    assert project.work().wait(PATIENCE) == 1
+    assert "no connection to the async cron shop.tasks.report" in project.log()
+    project.work("--queue=default")
+    project.until_log("serving")
 
 
 def test_a_result_has_the_crash(db, project):

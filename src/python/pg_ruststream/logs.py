@@ -2,8 +2,10 @@
 
 import logging
 import math
+import sys
 import threading
 import time
+from contextlib import suppress
 
 log = logging.getLogger("ruststream")
 
@@ -17,6 +19,24 @@ def printable(value: object) -> str:
     """Escape the control characters with which a row's value could forge a log line."""
     text = str(value)
     return text if text.isprintable() else repr(text)
+
+
+def reopen_streams() -> None:
+    """Replace sys.stdout and sys.stderr if a task has closed them, also in our log.
+
+    Otherwise logging would raise ValueError, and so end the process.  Closing a standard
+    stream leaves its descriptor open.
+    """
+    for name, descriptor in ("stdout", 1), ("stderr", 2):
+        old = getattr(sys, name)
+        if not getattr(old, "closed", False):
+            continue
+        with suppress(OSError):  # The task has closed the descriptor too.
+            new = open(descriptor, "w", 1, errors="backslashreplace", closefd=False)
+            setattr(sys, name, new)
+            for handler in *log.handlers, *logging.root.handlers:
+                if isinstance(handler, logging.StreamHandler) and handler.stream is old:
+                    handler.stream = new  # setStream would flush the closed stream.
 
 
 class ErrorLog:

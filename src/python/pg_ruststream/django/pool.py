@@ -7,6 +7,7 @@ starts, which would wait for that task's connection, or never return their own.
 
 import os
 import threading
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
@@ -16,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.pq import TransactionStatus
 
-from ..database.adapters import command
+from ..database.adapters import command, run_blocking
 from ..database.network import LastPassword, with_connect_timeout
 from ..database.pool import Permits
 from ..execution import attempts
@@ -105,9 +106,8 @@ class Borrower(BaseDatabaseWrapper):
         return self.lender.model.copy(alias)
 
     def get_new_connection(self, parameters: dict[str, Any]) -> Any:
-        connect = super().get_new_connection
         if os.getpid() != self.lender.pid:  # A child must not use its parent's sockets.
-            return connect(parameters)
+            return super().get_new_connection(parameters)
         self.revoke()  # A task may call connect without close.
         attempt = attempts.running()
         with ExitStack() as stack, attempt.untimed() if attempt else nullcontext():
@@ -116,10 +116,7 @@ class Borrower(BaseDatabaseWrapper):
                 attempt.call_on_stop(lambda: self.lender.permits.release(permit))
             if permit.turn:
                 permit.turn.result()
-            idle = self.lender.take_idle(self.checks_loan)
-            loan = idle or self.lender.last_password.connect(
-                connect, with_connect_timeout(parameters)
-            )
+            loan = self._take_or_connect(parameters, attempt)
             if attempt:
                 attempt.backend_pid = loan.info.backend_pid
             with self.loan_lock:
@@ -129,6 +126,24 @@ class Borrower(BaseDatabaseWrapper):
             loan.close()
             raise RuntimeError("the task has already ended")
         return loan
+
+    def _take_or_connect(
+        self, parameters: dict[str, Any], attempt: attempts.Attempt | None
+    ) -> Any:
+        """Return an idle or a new connection.  Wait for the server, as begin does."""
+        first_try_at = time.monotonic()
+        while True:
+            try:
+                idle = self.lender.take_idle(self.checks_loan)
+                return idle or self.lender.last_password.connect(
+                    super().get_new_connection, with_connect_timeout(parameters)
+                )
+            except psycopg.OperationalError as error:
+                if not attempt or not attempt.is_open or attempt.is_stopped:
+                    raise
+                if not run_blocking(attempt.wait_after_refusal(error, first_try_at)):
+                    raise
+            parameters = self.get_connection_params()  # The password may have changed.
 
     def _close(self) -> None:
         if os.getpid() != self.lender.pid:

@@ -25,6 +25,7 @@ from ..api.tasks import Handler, Task, UnknownTask
 from ..database.adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
 from ..database.network import CHECK_CLIENT, CHECK_CLIENT_EVERY, may_connect_later
 from ..database.pool import Permit, Permits, wait
+from ..logs import reopen_streams
 from . import results
 from .deliveries import CONFLICTS, TRANSIENT, Subscription, settlement
 
@@ -162,6 +163,7 @@ class Attempt:
             self.error = error
         finally:
             current.reset(token)
+            reopen_streams()
 
     async def transact(self) -> None:
         """Call the handler, and end its transaction.  Raise the first error."""
@@ -344,7 +346,7 @@ class Attempt:
         """
         adapter, locking = self.adapter, self.locking
         spare = self.permits.size if locking is None else 0
-        give_up_at = time.monotonic() + _CONNECT_PATIENCE
+        first_try_at = time.monotonic()
         while True:
             loan = adapter.connection() if locking is None else nullcontext(locking)
             connection, has_begun = None, False
@@ -365,11 +367,26 @@ class Attempt:
                             raise
                         spare -= 1
             except Exception as error:
-                is_refusal = connection is None and may_connect_later(error)
-                has_hope = is_refusal and time.monotonic() < give_up_at
-                if not (has_hope and self.observer.on_refusal(error)):
+                if connection is not None:
                     raise
-                await self.pause(_CONNECT_PAUSE)
+                if not await self.wait_after_refusal(error, first_try_at):
+                    raise
+
+    async def wait_after_refusal(self, error: Exception, first_try_at: float) -> bool:
+        """Pause and return true if the task should try again to connect after an error.
+
+        Raise an error if the task was stopped during the pause.
+        """
+        is_patient = time.monotonic() < first_try_at + _CONNECT_PATIENCE
+        has_hope = is_patient and may_connect_later(error)
+        if not (has_hope and self.observer.on_refusal(error)):
+            return False
+        if self.is_blocking:
+            time.sleep(_CONNECT_PAUSE)
+        else:
+            await asyncio.sleep(_CONNECT_PAUSE)
+        self.check_open()
+        return True
 
     async def open_guard(self, connection: Any) -> None:
         """Keep a new transaction from committing.  Raise an error if it is read-only."""
@@ -380,14 +397,6 @@ class Attempt:
             statements.insert(0, "BEGIN")
         if await self.adapter.command(connection, *statements) == "on":
             raise ReadOnlySqlTransaction("the server is read-only")
-
-    async def pause(self, seconds: float) -> None:
-        """Sleep, and then raise an error if the task was stopped meanwhile."""
-        if self.is_blocking:
-            time.sleep(seconds)
-        else:
-            await asyncio.sleep(seconds)
-        self.check_open()
 
     async def ack(self) -> None:
         """End the task, or raise TransactionEnded if its transaction is gone."""

@@ -6,7 +6,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import DEFAULT_DB_ALIAS, ProgrammingError, connection, connections
 
-from ....api import definitions
+from ....api import definitions, tasks
 from ....logs import log
 from ....worker import command
 from ... import immediate
@@ -35,8 +35,25 @@ class Command(BaseCommand):
             log.setLevel(logging.INFO if options["verbosity"] else logging.WARNING)
         if not connection.settings_dict["AUTOCOMMIT"]:
             raise CommandError("The worker needs a database with AUTOCOMMIT.")
+        _check_crons(options["queue"])
         _disconnect()
         command.Command(Django(), options, _check_migrated).run()
+
+
+def _check_crons(queues: list[str] | None) -> None:
+    """Raise CommandError if each run of a cron in these queues, or in any, would fail.
+
+    cron itself cannot know that, because a worker without Django may serve the queue.
+    """
+    for task in tasks.tasks.values():
+        if not isinstance(task, tasks.Cron) or (queues and task.queue not in queues):
+            continue
+        if task.is_async and task.takes_connection:
+            raise CommandError(
+                f"This worker can give no connection to the async cron {task.name}."
+                " Put cron above Django's @task, and use the ORM."
+                f" If another worker serves the queue {task.queue}, pass --queue."
+            )
 
 
 def _disconnect() -> None:
