@@ -636,6 +636,47 @@ def test_suspects_run_one_at_a_time_beside_other_tasks(db, app):
 
 
 @long
+@one_edition
+def test_a_suspect_holds_up_others_for_only_one_lease(db, app):
+    app.define(
+        """
+        queue(lease="2 s")
+
+        @task(max_attempts=2)
+        def step(n):
+            note(n)
+            gate()
+        """
+    )
+    app.enqueue("step", 1, 2)
+    db.execute("UPDATE ruststream_tasks.task SET attempt = 2, locked_until = now()")
+    app.work()
+    assert app.until_notes(2) == ["1", "2"]
+
+
+@long
+@one_edition
+def test_a_task_closes_the_standard_streams(db, app):
+    app.define(
+        """
+        import sys
+
+        @task(max_attempts=1)
+        def close(n):
+            print(n)
+            sys.stdout.close()
+            sys.stderr.close()
+            raise OSError(n)
+        """
+    )
+    app.enqueue("close", 1, 2)
+    app.work("--concurrency=1")
+    db.until(EMPTY)
+    assert sorted(db.failures()) == ["OSError: 1", "OSError: 2"]
+    app.until_log("OSError: 2")
+
+
+@long
 def test_row_locks_count_crashes_and_are_stopped(db, app):
     db.execute(
         "SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL,"

@@ -232,12 +232,15 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 			due = append(due, name)
 		}
 		for _, task := range tasks {
-			if task.suspect {
-				w.deliver(aborting, task) // claim nothing meanwhile
-			} else {
-				running++
-				runningOf[name]++
-				go func(task *Task) { w.deliver(aborting, task); ended <- name }(task)
+			running++
+			runningOf[name]++
+			delivered := make(chan bool)
+			go func(task *Task) { w.deliver(aborting, task); ended <- name; close(delivered) }(task)
+			if task.suspect { // claim nothing meanwhile, but for at most one lease, because the task may run for hours
+				select {
+				case <-delivered:
+				case <-time.After(time.Duration(task.seconds.Load()) * time.Second):
+				}
 			}
 		}
 	}

@@ -206,7 +206,8 @@ export class Worker {
             wake();
           });
         this.running.set(delivery, ended);
-        if (delivery.suspect) await ended; // claim nothing meanwhile
+        // Claim nothing meanwhile, but for at most one lease, because the task may run for hours.
+        if (delivery.suspect) await atMost(delivery.seconds * 1000, ended);
       }
     }
     await Promise.all([...this.running.values(), waiting]);

@@ -284,6 +284,12 @@ sub test_cases
 		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '1',
 		'an idle worker waits on one connection');
 
+	my $suspect = $sql->(q{INSERT INTO cases (payload, locked_until) VALUES ('"hang"', now()) RETURNING id});
+	$prints->(qr/started $suspect\b/, 'a last attempt hangs after a crash');
+	$id = $publish->('neighbour');
+	$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', 'the worker claims again after one lease');
+	$sql->("SELECT ruststream.cancel('cases', $suspect)");
+
 	# On a busy machine, a short lease could expire before its extension.
 	$sql->(q{SELECT ruststream.alter_subscription('cases', lease => '5 s', max_attempts => 100)});
 	$id = $publish->('hang');

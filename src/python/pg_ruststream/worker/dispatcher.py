@@ -362,14 +362,22 @@ class Dispatcher:
         The leases of a crashed worker expire together.  If their last attempts ran
         together too, one task would make all of them dead.  A deferred task keeps a short
         lease, so it stays a suspect, keeps its place, and holds up only its own key.
+
+        A suspect holds up the others for at most one lease, because it may run for hours.
         """
         suspects = [lease for lease in claimed if lease.is_suspect]
         if not suspects:
             return claimed
-        running = [lease for lease in self.leases.running.values() if lease.is_suspect]
+        now = time.monotonic()
+        running = [
+            lease
+            for lease in self.leases.running.values()
+            if lease.is_suspect and now < lease.claimed_at + lease.seconds
+        ]
         first, *deferred = running[:1] + suspects
-        age = time.monotonic() - first.claimed_at
-        delay = min(max(age, _MIN_SUSPECT_DELAY), _MAX_SUSPECT_DELAY)
+        age = now - first.claimed_at
+        delay = min(age, first.seconds - age, _MAX_SUSPECT_DELAY)
+        delay = max(delay, _MIN_SUSPECT_DELAY)
         if deferred:
             reason = "after a crash, last attempts run one at a time"
             self.session.run(
