@@ -154,4 +154,25 @@ SELECT ruststream.create_queue('moved'), ruststream.resume('moved');
 CALL ruststream.drain('moved');
 SELECT outcome FROM moved;
 
+-- The parts of an interval may cancel each other, although each of them exceeds the range of a timestamp.
+\set odd '4000000 months -120000000 days +0.01 seconds'
+SELECT ruststream.subscribe('odd', ruststream.create_queue('odd', retention => :'odd'::interval + '30 s'), 'work',
+	workers => 0);
+CALL ruststream.drain('odd');
+CALL ruststream.work(:'odd', 'odd');
+CALL ruststream.wait('odd', :'odd');
+
+-- Months and days that cancel each other do not lengthen a backoff, although real months have more than 30 days.
+CREATE TABLE hasty (id int PRIMARY KEY, payload jsonb);
+CREATE SEQUENCE tries;
+CREATE FUNCTION fail_once(jsonb) RETURNS void LANGUAGE plpgsql AS $$BEGIN ASSERT nextval('tries') > 1; END$$;
+SET client_min_messages = error;
+SELECT ruststream.attach_queue('hasty', 'id', payload_column => 'payload', delete_finished => true) \gset
+SELECT ruststream.subscribe('hasty', 'hasty', 'fail_once', workers => 0,
+	retry_delay => '1200 months -36000 days +0.01 seconds', max_retry_delay => '0.01 seconds') \gset
+INSERT INTO hasty VALUES (1, '{}');
+CALL ruststream.drain('hasty');
+SELECT count(*) FROM hasty;
+SET client_min_messages = warning;
+
 DROP SCHEMA rs_prune CASCADE;

@@ -89,7 +89,8 @@ BEGIN
 	IF is_drain AND count >= 5 THEN
 		until := 'infinity';
 	ELSIF steps > 0 THEN
-		until := until + greatest(s.retry_delay, make_interval(secs => ruststream_internal.backoff(s, steps)));
+		until := until + make_interval(
+			secs => greatest(ruststream_internal.seconds(s.retry_delay), ruststream_internal.backoff(s, steps)));
 	END IF;
 	IF is_full THEN
 		cursor.lower_bound := ROW(d.id, d.priority, d.due, until);

@@ -212,7 +212,8 @@ BEGIN
 		THEN greatest(p.since + interval '1 us', '0001-01-01 00:00+00') ELSE step.last END;
 	IF p.since IS NULL THEN
 		p.due_at := clock_timestamp() + least('1 h', greatest(make_interval(secs => p.overhead * 20), '1 s',
-			CASE WHEN p.has_failed OR NOT p.has_deleted THEN least(nullif(queue.retention, '0'), '1 min') END));
+			CASE WHEN p.has_failed OR NOT p.has_deleted THEN
+				ruststream_internal.duration('retention', least(nullif(queue.retention, '0'), '1 min')) END));
 	END IF;
 	IF step.problem IS NOT NULL AND (p.quiet_until > clock_timestamp()) IS NOT TRUE THEN
 		p.quiet_until := clock_timestamp() + interval '1 min';

@@ -126,13 +126,15 @@ CREATE OR REPLACE PROCEDURE ruststream_internal.wait_for_rows(
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
+	until pg_catalog.timestamptz;
 	must_check boolean := raises;
 	began pg_catalog.timestamptz;
 	next_due pg_catalog.timestamptz;
 BEGIN
 	CALL ruststream_internal.refuse_block('wait');
 	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
+	until := pg_catalog.clock_timestamp()
+		OPERATOR(pg_catalog.+) ruststream_internal.duration('timeout', LEAST(timeout, '36500 days'));
 	LOOP
 		CALL ruststream_internal.begin_poll();
 		began := pg_catalog.clock_timestamp();

@@ -399,7 +399,7 @@ AS $$
 DECLARE
 	half_time pg_catalog.timestamptz := pg_catalog.statement_timestamp()
 		OPERATOR(pg_catalog.+) (ruststream_internal.statement_timer() OPERATOR(pg_catalog./) 2);
-	until pg_catalog.timestamptz := LEAST(pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) duration, half_time);
+	until pg_catalog.timestamptz;
 	has_earlier_tasks boolean := false;
 	path pg_catalog.text := pg_catalog.current_setting('search_path');
 	version pg_catalog.text := ruststream.version();
@@ -416,6 +416,8 @@ BEGIN
 	CALL ruststream_internal.refuse_block('work');
 	PERFORM ruststream_internal.refuse_read_only('work');
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller(NULL);
+	until := LEAST(half_time, pg_catalog.clock_timestamp()
+		OPERATOR(pg_catalog.+) ruststream_internal.duration('duration', LEAST(duration, '36500 days')));
 	IF subscription IS NOT NULL THEN
 		PERFORM ruststream_internal.begin_drain(subscription, NULL, path);
 		names := ARRAY[subscription];
