@@ -27,6 +27,10 @@ CREATE VIEW last_run AS
 
 -- A schedule has either a handler or a command.
 SELECT ruststream.schedule('job', '@daily', command => ' ');
+SELECT ruststream.schedule('job', '@daily', command => '-- DELETE FROM log');
+SELECT ruststream.schedule('job', '@daily', command => E'/* DELETE /* all */ FROM log */; -- or /*\n;');
+CALL plan(E'/* a /* nested */ -- comment */ -- and /* another\nSELECT 1');
+CALL ruststream.drain('job');
 SELECT ruststream.schedule('job', '@daily');
 SELECT ruststream.schedule('job', '@daily', 'note', command => 'SELECT 1');
 
