@@ -116,6 +116,22 @@ SELECT (extract(epoch FROM next_time - :'first') / 2)::bigint - missed - (SELECT
 FROM ruststream.schedules WHERE name = 'often';
 SELECT ruststream.unschedule('often');
 
+-- A cron expression has missed 100 days of minutes.  The pauses cover 10 of its times, and 1,500 across midnight.
+SELECT plan('often', '* * * * *', 'note', 'Europe/Berlin');
+\c - :superuser
+SELECT date_trunc('minute', now()) - interval '2400 h' AS first \gset
+UPDATE ruststream.schedule SET run_at = :'first', due = :'first', pauses = tstzmultirange(
+	tstzrange(:'first'::timestamptz + '1 h', :'first'::timestamptz + '1 h 10 min', '(]'),
+	tstzrange(:'first'::timestamptz + '50 h', :'first'::timestamptz + '75 h', '(]')) WHERE id = 'often';
+\c - regress_rs_schedule
+SET search_path = rs_schedule;
+SET statement_timeout = '20 s';
+CALL ruststream.drain('often', 1);
+RESET statement_timeout;
+SELECT (extract(epoch FROM next_time - :'first') / 60)::bigint - missed - (SELECT count(*) FROM runs()) AS paused
+FROM ruststream.schedules WHERE name = 'often';
+SELECT ruststream.unschedule('often');
+
 -- A handler without arguments, and a procedure that commits.
 SELECT plan('yearly', '@yearly', 'note_nothing');
 SELECT ruststream.run_now('yearly');
