@@ -310,7 +310,9 @@ DECLARE
 	ordering_group_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change pg_catalog.text := format('UPDATE %s SET ', label);
 	this_row pg_catalog.text := format(' WHERE %I OPERATOR(pg_catalog.=) %L', queue.id_column, task.id);
-	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
+	-- In the caller's drain, a shorter statement_timeout would fail a task that stays within its own timeout.
+	drain pg_catalog.text := CASE WHEN (ruststream_internal.statement_timer() < s.timeout) IS NOT TRUE
+		THEN format('CALL ruststream.drain(%L)', s.name) END;
 	failure pg_catalog.text;
 	left_by_work pg_catalog.jsonb;
 	returned pg_catalog.jsonb;

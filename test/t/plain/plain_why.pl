@@ -261,6 +261,12 @@ wait_until_empty($node, 'shared_key');
 wait_until_empty($node, 'slow');
 $_->quit for @sessions[ -2, -1 ];    # wait until both drains have ended
 
+make('patient', undef, "timeout => '1 h'");
+my $suggests_drain = "SELECT remedy IS NOT NULL FROM ruststream.why('patient', '1')";
+is(sql("SET statement_timeout = '1 h'; $suggests_drain; SET statement_timeout = '59 min'; $suggests_drain"),
+	"t\nf", 'drain is no remedy if statement_timeout would interrupt the task before its timeout');
+sql("SELECT ruststream.unsubscribe('patient')");
+
 # Only a claim finds this problem, so work remembers it.
 make('refusing', "form => 'lease'");
 sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL); SET client_min_messages = error; CALL ruststream.work('0 s')}
