@@ -91,7 +91,8 @@ BEGIN
 		AND clock_timestamp() - transaction_timestamp() >= state.timer * 0.4
 	THEN
 		state.slow_claims := coalesce(state.slow_claims, 0) + 1;
-		state.error.message := format('a claim takes longer than %s, so raise that setting',
+		state.error.message := format('a claim takes longer than %s, so look for a lock that it waits for, '
+			'or raise that setting',
 			CASE WHEN state.stop_key IS NOT NULL AND s.timeout IS NOT NULL
 				THEN format('timeout (%s)', s.timeout) ELSE format('statement_timeout (%s)', state.timer) END);
 	ELSE

@@ -235,7 +235,10 @@ for my $case (
 		last if $messages =~ /a claim takes longer/;
 	}
 	like($messages, $report, "$queue: the worker learns of a claim that uses up the timer");
-	like(ask($status), qr/^broken\|a claim takes longer than $setting /, "$queue: status names the setting");
+	like(
+		ask($status),
+		qr/^broken\|a claim takes longer than $setting .* a lock /,
+		"$queue: status names the setting, and a lock as another cause");
 	ask($_) for 'DROP TRIGGER delay ON jobs', $drain;
 	like(result() . ask($status), qr/,completed\|external/, "$queue: the next claim clears that, and no task fails");
 }
