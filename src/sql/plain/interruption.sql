@@ -130,9 +130,12 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Return the deliveries of a handler that has exceeded its timeout, with that as their error.
+/*
+ * Return the deliveries of a handler that has exceeded its timeout, with that as their error.  Only a worker, which has
+ * a stop_key, sets the timer from that timeout.  In other sessions, the handler runs on until something else stops it.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.fail_overdue(
-	s ruststream_internal.subscription, deliveries ruststream_internal.delivery[])
+	state ruststream_internal.state, s ruststream_internal.subscription, deliveries ruststream_internal.delivery[])
 RETURNS ruststream_internal.delivery[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -144,13 +147,17 @@ BEGIN
 		d := deliveries[i];
 		CONTINUE WHEN d.is_overdue IS NOT TRUE;
 		d.error := ROW('57014',
-			format('the handler was cancelled after its timeout of %s ms',
+			format('the handler %s its timeout of %s ms',
+				CASE WHEN state.stop_key IS NULL THEN 'has exceeded' ELSE 'was cancelled after' END,
 				ceil(ruststream_internal.seconds(s.timeout) * 1000)),
 			CASE (d.error).code
-				WHEN '57014' THEN NULL
+				WHEN '57014' THEN
+					CASE WHEN state.stop_key IS NULL THEN 'The handler ran until this error: ' || (d.error).message END
 				WHEN 'RS000' THEN 'The handler has returned too late, so its writes were undone.'
 				ELSE 'The handler''s own error: ' || (d.error).message END,
-			format('Raise the timeout with ruststream.alter_subscription(%L, timeout => ..).', s.name),
+			format('Raise the timeout with ruststream.alter_subscription(%L, timeout => ..).', s.name)
+				|| CASE WHEN state.stop_key IS NULL AND state.timer IS NOT NULL
+					THEN format(' Keep statement_timeout (%s) above it.', state.timer) ELSE '' END,
 			(d.error).context);
 		deliveries[i] := d;
 	END LOOP;

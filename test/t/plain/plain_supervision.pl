@@ -180,6 +180,18 @@ unlike(try_script(q{SET statement_timeout = '6 s'; CALL ruststream.work('1 h')})
 is(result() . ask(q{SELECT to_regclass('effect')}),
 	'1|dead|1:57014', 'without a timer, a handler that exceeds its timeout fails when it returns');
 
+jobs($forms{row_lock}, q{max_attempts => 1, timeout => '10 ms'}, $hang);
+# On a busy machine, a short timer can expire before the handler starts.
+for my $seconds (1, 4, 16)
+{
+	try_script("SET statement_timeout = '$seconds s'; $drain");
+	last if result() =~ /dead/;
+}
+like(
+	ask(q{SELECT message, detail, hint FROM ruststream.failure WHERE subscription = 'jobs'}),
+	qr/^the handler has exceeded its timeout of 10 ms\|.*due to statement timeout\|.*statement_timeout/,
+	'if statement_timeout interrupts such a handler, the failure names both limits');
+
 jobs($forms{lease}, 'max_attempts => 1', $count);
 ask(<<'SQL');
 CREATE FUNCTION cancel() RETURNS trigger LANGUAGE plpgsql AS
