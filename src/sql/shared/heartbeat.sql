@@ -150,8 +150,11 @@ BEGIN
 		IF worker.free_slots = 0 THEN
 			cause := 'busy';
 			explanation := format('Task %s is due, but all workers in ruststream.external_workers that serve '
-				'subscription %s are full, such as worker %s on host %s. Start another worker, or add slots.',
-				id, worker.subscription, worker.pid, worker.host);
+				'subscription %s are full, such as worker %s on host %s. Start another worker, or raise %s.',
+				id, worker.subscription, worker.pid, worker.host,
+				CASE WHEN (SELECT s.is_claimed FROM ruststream_internal.visible_subscription AS s WHERE s.id = $1)
+					THEN 'the worker''s concurrency (--workers for a program)'
+					ELSE 'the subscription''s option workers, and --workers of ruststream work' END);
 		END IF;
 	END IF;
 	RETURN ARRAY[cause, explanation, remedy];

@@ -287,7 +287,10 @@ sub test_heartbeats
 		JOIN ruststream.stat_subscription AS s USING (subscription) WHERE subscription = 'starved'}),
 		'external|1|1',
 		'a worker that is full with another queue counts');
-	like($run->('app', $why), qr/^busy\|.*full, such as worker 7 on host web/, 'why says that it is full');
+	like(
+		$run->('app', $why),
+		qr/^busy\|.*full, such as worker 7 on host web.* concurrency/,
+		'why says that it is full, and names the setting');
 	like($run->('app', $beat->(8, qq({"starved": $idle})), $why, $beat->(8, '{"starved": null}')),
 		qr/^ready\|/m, 'unless another worker has a free slot');
 	like(

@@ -267,6 +267,11 @@ is(sql("SET statement_timeout = '1 h'; $suggests_drain; SET statement_timeout = 
 	"t\nf", 'drain is no remedy if statement_timeout would interrupt the task before its timeout');
 sql("SELECT ruststream.unsubscribe('patient')");
 
+make('crowded');
+sql(q{SELECT ruststream.heartbeat('web', 7, now(), '{"crowded": {"slots": 1, "free_slots": 0, "tasks": []}}')});
+remedy('crowded', 1, qr/^busy: .*option workers, and --workers/);
+sql("SELECT ruststream.unsubscribe('crowded')");
+
 # Only a claim finds this problem, so work remembers it.
 make('refusing', "form => 'lease'");
 sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL); SET client_min_messages = error; CALL ruststream.work('0 s')}
