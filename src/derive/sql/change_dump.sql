@@ -2,12 +2,18 @@
  * The part of definitions() that concerns on_change and derive.
  */
 
--- The calls that define each such subscription of the caller, and the statements before and after them.
+/*
+ * The parts of the SELECT that defines each such subscription of the caller.
+ *
+ * on_change and derive store settings of the session.  So the SELECT saves the session's values in its FROM clause,
+ * sets the stored values, makes the calls, and restores the saved values.  It saves NULL for a setting that the session
+ * has not set (see shared/dump.sql).  All its changes are local, so none outlasts an error or the transaction.
+ */
 CREATE OR REPLACE VIEW ruststream_internal.change_definition WITH (security_barrier) AS
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler)
 SELECT s.id AS subscription_id,
-	'SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text('
-		|| quote_literal(x.settings) || E');\n' AS set_settings,
+	E'(SELECT pg_catalog.count(pg_catalog.set_config(key, value, true))\n\t\tFROM pg_catalog.jsonb_each_text('
+		|| quote_literal(x.settings) || E')),\n\t' AS set_settings,
 	coalesce((
 		SELECT ruststream_internal.call('derive', json_build_object(
 			'target', n.name,
@@ -30,10 +36,13 @@ SELECT s.id AS subscription_id,
 			ELSE ', ' || ruststream_internal.call('alter_subscription',
 				json_build_object('name', n.name, 'poll_interval', s.poll_interval)) END
 		|| CASE WHEN s.paused THEN format(', ruststream.pause(%L)', n.name) ELSE '' END AS calls,
-	CASE WHEN x.settings IS NOT NULL THEN
-		E'\nSELECT pg_catalog.set_config(name, NULL, false) '
-		'FROM pg_catalog.unnest(' || quote_literal(ARRAY(SELECT jsonb_object_keys(x.settings)))
-		|| '::pg_catalog.text[]) AS name;' END AS reset_settings,
+	CASE WHEN x.settings IS NOT NULL THEN format($restore$,
+	(SELECT pg_catalog.count(pg_catalog.set_config(key, value, true)) FROM pg_catalog.jsonb_each_text(saved))
+FROM (SELECT pg_catalog.jsonb_object_agg(key, CASE WHEN coalesce(source OPERATOR(pg_catalog.=) 'session', true)
+		THEN pg_catalog.current_setting(key, true) END)
+	FROM pg_catalog.unnest(%L::pg_catalog.text[]) AS key
+		LEFT JOIN pg_catalog.pg_settings ON name OPERATOR(pg_catalog.=) key) AS session (saved)$restore$,
+		ARRAY(SELECT jsonb_object_keys(x.settings))) END AS restore_settings,
 	CASE WHEN t.dumped_name IS NOT NULL THEN s.id NOT IN (SELECT o.subscription_id FROM ruststream_internal.target AS o)
 		ELSE t.target IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = t.view) END AS lacks_view,
 	ruststream_internal.upstream(s.id) AS upstream

@@ -40,7 +40,7 @@ SELECT * FROM ruststream_internal.view_rows('orphan') AS r (subscription text, s
 -- For definitions: the calls that define each subscription.
 CREATE OR REPLACE VIEW ruststream_internal.view_definition WITH (security_barrier) AS
 SELECT * FROM ruststream_internal.view_rows('change_definition') AS r (subscription_id integer, set_settings text,
-	calls text, reset_settings text, lacks_view boolean, upstream integer[]);
+	calls text, restore_settings text, lacks_view boolean, upstream integer[]);
 
 -- For refuse_replacement: the sources and the target of each subscription.
 CREATE OR REPLACE VIEW ruststream_internal.view_table WITH (security_barrier) AS

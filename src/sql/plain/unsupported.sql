@@ -140,5 +140,5 @@ WHERE false;
 
 CREATE OR REPLACE VIEW ruststream_internal.view_definition AS
 SELECT NULL::integer AS subscription_id, NULL::text AS set_settings, NULL::text AS calls,
-	NULL::text AS reset_settings, NULL::boolean AS lacks_view, NULL::integer[] AS upstream
+	NULL::text AS restore_settings, NULL::boolean AS lacks_view, NULL::integer[] AS upstream
 WHERE false;

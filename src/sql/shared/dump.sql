@@ -11,6 +11,7 @@
  * subscribe and schedule store a search path that the session has set, such as the empty one of a dump.  So their
  * SELECT first sets the original path, or the default if that is NULL, and finally restores the session's path.  If
  * the session had set none, it restores NULL, or a later subscribe in that transaction would store the default path.
+ * ruststream_session.keeps_path tells the extension that this path does not come from a function's SET clause.
  */
 CREATE OR REPLACE VIEW ruststream_internal.definition WITH (security_barrier) AS
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler),
@@ -31,9 +32,10 @@ WHERE pg_has_role(c.relowner, 'USAGE')
 	AND c.relnamespace NOT IN (to_regnamespace('ruststream'), to_regnamespace('ruststream_internal'))
 UNION ALL
 SELECT s.id, concat(
-	x.set_settings, 'SELECT ',
+	'SELECT ', x.set_settings,
 	CASE WHEN x.subscription_id IS NULL THEN
 		format('pg_catalog.set_config(''search_path'', %L, true), ', s.search_path)
+			|| 'pg_catalog.set_config(''ruststream_session.keeps_path'', ''on'', true), '
 	END,
 	CASE
 		WHEN x.subscription_id IS NOT NULL THEN x.calls
@@ -49,11 +51,12 @@ SELECT s.id, concat(
 	END,
 	CASE WHEN s.paused AND x.subscription_id IS NULL THEN format(', ruststream.pause(%L)', s.name) END,
 	CASE WHEN x.subscription_id IS NULL THEN
+		', pg_catalog.set_config(''ruststream_session.keeps_path'', NULL, true)'
 		', pg_catalog.set_config(''search_path'', '
 		'CASE WHEN source OPERATOR(pg_catalog.=) ''session'' THEN setting END, true) '
 		'FROM pg_catalog.pg_settings WHERE name OPERATOR(pg_catalog.=) ''search_path'''
 	END,
-	';', x.reset_settings),
+	x.restore_settings, ';'),
 	CASE WHEN h.is_missing THEN format('the handler of subscription "%s"', s.name)
 		WHEN x.lacks_view THEN format('the view of subscription "%s"', s.name) END,
 	coalesce(x.upstream, '{}')

@@ -29,6 +29,22 @@ SELECT count(*) FROM ruststream.verify('rs_settings.local_shop');
 DO $$ BEGIN EXECUTE (SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'local_shop'); END $$;
 SELECT current_setting('app.region'), current_setting('work_mem') = '17MB', ruststream.run_pending('rs_settings.local_shop');
 
+-- It keeps the values that the session has set.
+SET search_path = pg_catalog;
+SET work_mem = '9MB';
+SET app.region = 'north';
+SELECT d AS calls FROM ruststream.definitions() AS d WHERE d ~ 'local_shop' \gset
+BEGIN;
+\o /dev/null
+:calls
+\o
+SELECT current_setting('search_path'), current_setting('work_mem'), current_setting('app.region');
+COMMIT;
+SELECT current_setting('search_path'), current_setting('work_mem'), current_setting('app.region');
+SELECT settings ->> 'search_path', settings ->> 'work_mem', settings ->> 'app.region'
+FROM ruststream_internal.subscription WHERE name = 'local_shop';
+RESET work_mem;
+
 -- Another work_mem causes no refresh, but another custom value does.
 SET search_path = rs_settings;
 SET app.region = 'west';

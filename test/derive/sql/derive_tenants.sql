@@ -36,7 +36,7 @@ SELECT name, retry_delay FROM ruststream.subscriptions WHERE name ~ 'sizes' ORDE
 
 -- Remedies and definitions work under any path.
 SELECT remedy FROM ruststream.why(subscription => 'rs_north.sizes', key => '1');
-SELECT substring(d FROM 'ruststream.pause[^;]*') FROM ruststream.definitions() AS d WHERE d ~ 'rs_north.sizes';
+SELECT substring(d FROM 'ruststream.pause[^,]*') FROM ruststream.definitions() AS d WHERE d ~ 'rs_north.sizes';
 \set VERBOSITY default
 \set SHOW_CONTEXT never
 CALL ruststream.wait_for('rs_north.sizes');

@@ -134,6 +134,14 @@ sub test_definitions_after_dump
 	is(rows('SELECT ruststream.definitions()'), $definitions, '.. and store the original paths');
 	rows("BEGIN; $definitions SELECT ruststream.schedule('yearly', '\@yearly', 'nothing'); COMMIT");
 	is(rows('SELECT ruststream.definitions()'), $definitions, 'a later call in their transaction stores no path');
+	rows(<<'SQL');
+CREATE FUNCTION redeploy() RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+BEGIN
+	EXECUTE (SELECT string_agg(d, ' ') FROM ruststream.definitions() AS d);
+END $$;
+SELECT redeploy();
+SQL
+	is(rows('SELECT ruststream.definitions()'), $definitions, 'they keep their paths in a function with its own path');
 	rows("$delete; DROP TABLE saved");
 	return;
 }
