@@ -15,6 +15,10 @@ COMMENT ON TABLE ruststream_internal.dumped_view IS 'carries the rows of ruststr
  * rows have been loaded.  So the dump has only the name of such a target, and leaves out such sources.  matview.sql
  * finds both.
  *
+ * A jsonb value has at most 256 MB, and a larger one would fail the dump of the whole database.  So a row has the short
+ * waiting keys of one page, or a single long key.  Work with more than 128 MB becomes a null, which restore_work turns
+ * into a loss.  Even with all its escapes, the text of a row then stays below the limit of 1 GB.
+ *
  * Of the pending rows, it has those for unwanted triggers.  resume_sources notices missing triggers by itself.
  */
 SELECT pg_extension_config_dump('ruststream_internal.dumped_view', $filter$
@@ -37,11 +41,24 @@ SELECT pg_extension_config_dump('ruststream_internal.dumped_view', $filter$
 		UNION ALL
 		SELECT 2, u.id, jsonb_build_object('work_of', jsonb_build_object('id', u.id, 'name', u.name), w.name, w.rows)
 		FROM ruststream_internal.subscription AS u JOIN (
-			SELECT c.subscription_id, 'change', jsonb_build_array(c) FROM ruststream_internal.change AS c
-			UNION ALL SELECT p.subscription_id, 'progress', jsonb_build_array(p) FROM ruststream_internal.progress AS p
-			UNION ALL SELECT l.subscription_id, 'loss', jsonb_build_array(l) FROM ruststream_internal.loss AS l
-			UNION ALL SELECT k.subscription_id, 'waiting', jsonb_agg(k) FROM ruststream_internal.waiting AS k
-				GROUP BY k.subscription_id, k.part, k.hash % 4096
+			SELECT c.subscription_id, 'change',
+				jsonb_build_array(CASE WHEN pg_column_size(c.vals) > 2 ^ 27 THEN NULL ELSE c END)
+			FROM ruststream_internal.change AS c
+			UNION ALL
+			SELECT p.subscription_id, 'progress',
+				jsonb_build_array(CASE WHEN octet_length(p.refresh_position) > 2 ^ 27 THEN NULL ELSE p END)
+			FROM ruststream_internal.progress AS p
+			UNION ALL
+			SELECT l.subscription_id, 'loss', jsonb_build_array(l) FROM ruststream_internal.loss AS l
+			UNION ALL
+			SELECT k.subscription_id, 'waiting', jsonb_agg(k) FROM ruststream_internal.waiting AS k
+			WHERE (SELECT coalesce(sum(octet_length(v)), 0) FROM unnest(k.vals) AS v) <= 2 ^ 16
+			GROUP BY k.subscription_id, k.part, split_part(k.ctid::text, ',', 1)
+			UNION ALL
+			SELECT k.subscription_id, 'waiting', jsonb_build_array(
+				CASE WHEN (SELECT sum(octet_length(v)) FROM unnest(k.vals) AS v) > 2 ^ 27 THEN NULL ELSE k END)
+			FROM ruststream_internal.waiting AS k
+			WHERE (SELECT sum(octet_length(v)) FROM unnest(k.vals) AS v) > 2 ^ 16
 		) AS w (id, name, rows) ON w.id = u.id
 		WHERE u.kind = 'change'
 		UNION ALL
@@ -68,6 +85,9 @@ BEGIN
 	END IF;
 	FOREACH relation IN ARRAY '{change, waiting, progress, loss}'::text[] LOOP
 		CONTINUE WHEN rows -> relation -> 0 IS NULL;
+		IF rows -> relation -> 0 = 'null' THEN
+			RAISE data_exception USING MESSAGE = 'a value was too large for the dump';
+		END IF;
 		EXECUTE format('INSERT INTO ruststream_internal.%1$I '
 			'SELECT * FROM jsonb_populate_recordset(NULL::ruststream_internal.%1$I, $1) '
 			'ON CONFLICT DO NOTHING', relation) -- an earlier restore may have stored the progress

@@ -312,4 +312,17 @@ like(
 	qr/some changes were not restored/,
 	'status reports the lost entry');
 
+# A huge key must not fail the dump, which cannot carry 256 MB in a row.
+ask_as($superuser, 'cloned', <<"SQL");
+DELETE FROM ruststream_internal.change WHERE kind = 'table';
+INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, origin_xid, vals)
+SELECT $id, 'bulk', now(), 0, '9', ARRAY[repeat(repeat('x', 1024), n)] FROM unnest('{100, 131073}'::int[]) AS n;
+SQL
+create_database('huge');
+restore('pg_dump cloned', 'huge');
+is( ask_as($superuser, 'huge', <<"SQL"), '5|some changes were not restored: a value was too large for the dump',
+SELECT count(*), ruststream_internal.first_loss($id) FROM ruststream_internal.waiting WHERE subscription_id = $id
+SQL
+	'a dump replaces only the huge key by a loss');
+
 done_testing();
