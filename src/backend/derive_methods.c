@@ -112,12 +112,6 @@ unambiguous_name(const char *name)
 	return name;
 }
 
-static bool
-is_target(Oid table)
-{
-	return false;
-}
-
 static void
 check_queue(const RsSubscription *subscription)
 {
@@ -143,7 +137,10 @@ reset_stats(struct RsDeriveStats *stats)
 {
 }
 
-/* The missing methods need a subscription that "load" has accepted. */
+/*
+ * rs_is_target replaces "is_target".  The other missing methods need a subscription that "load" has
+ * accepted.
+ */
 static const RsDeriveMethods absent = {
 	.load = load,
 	.stop = ignore_subscription,
@@ -152,7 +149,6 @@ static const RsDeriveMethods absent = {
 	.wait_for = wait_for,
 	.resolve_name = resolve_name,
 	.unambiguous_name = unambiguous_name,
-	.is_target = is_target,
 	.check_queue = check_queue,
 	.refuse_reentry = refuse_reentry,
 	.supervise = supervise,

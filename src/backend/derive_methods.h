@@ -69,7 +69,7 @@ typedef struct RsDeriveMethods
 	/* Return a name that means this subscription under any search path. */
 	const char *(*unambiguous_name)(const char *name);
 
-	/* Return true if runs write this table, one of its partitions or one of its ancestors. */
+	/* See rs_is_target.  This is NULL if the library is absent. */
 	bool (*is_target)(Oid table);
 
 	/* Raise an error if the deliveries of this subscription to a queue would damage a target. */

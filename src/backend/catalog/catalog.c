@@ -631,6 +631,19 @@ rs_subscription_literal(const char *name)
 	return quote_literal_cstr(rs_derive()->unambiguous_name(name));
 }
 
+bool
+rs_is_target(Oid table)
+{
+	const RsDeriveMethods *methods = rs_derive();
+
+	if (methods->is_target != NULL)
+		return methods->is_target(table);
+	/* Even if the library of the views is missing, pruning must not delete the rows of a target. */
+	return rs_has_derive_extension() &&
+		   rs_catalog_execute("SELECT WHERE ruststream_internal.has_target($1)", 1,
+							  (Oid[]){REGCLASSOID}, (Datum[]){ObjectIdGetDatum(table)}, NULL) > 0;
+}
+
 /* Write a row by an INSERT or UPDATE, in which $1, $2, .. are the values of the columns. */
 static void
 write_row(Oid catalog, const RsRow *row, bool update)

@@ -71,6 +71,10 @@ AS 'MODULE_PATHNAME', 'rs_sql_is_preloaded';
  * view, PostgreSQL also lets statements write it in place, and only the hooks of delta/access.c prevent that.  So if a
  * session may lack these hooks, each REFRESH asks for a fill.  The request commits together with the damage, so it does
  * not depend on a worker or on the library.
+ *
+ * The request replaces earlier ones, because no run may consume them for a long time.  But a server without workers
+ * lets sessions do runs, and a run fails if another transaction deletes its entries.  So such a server keeps them.
+ * So does a transaction with an old snapshot, because it could fail to lock them.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.distrust_partials()
 RETURNS event_trigger
@@ -87,8 +91,20 @@ BEGIN
 			PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM, 'could not load the library of the views');
 	END;
 	IF NOT is_guarded THEN
-		INSERT INTO ruststream_internal.change (subscription_id, kind)
-		SELECT d.subscription_id, 'refresh' FROM ruststream_internal.derived AS d WHERE d.has_deltas;
+		WITH gone AS (
+			DELETE FROM ruststream_internal.change AS c WHERE c.ctid = ANY (ARRAY(
+				SELECT o.ctid
+				FROM ruststream_internal.derived AS d JOIN ruststream_internal.change AS o USING (subscription_id)
+				WHERE d.has_deltas AND o.is_bulk AND o.kind = 'refresh' AND o.vals IS NULL
+					AND current_setting('transaction_isolation') LIKE 'read %'
+					AND ruststream_internal.no_workers(d.subscription_id) IS DISTINCT FROM 'not_preloaded'
+				FOR UPDATE OF o SKIP LOCKED))
+			RETURNING c.subscription_id, c.origin_xid, c.at)
+		INSERT INTO ruststream_internal.change (subscription_id, kind, origin_xid, at)
+		SELECT d.subscription_id, 'refresh', least(min(g.origin_xid), pg_current_xact_id()),
+			least(min(g.at), clock_timestamp())
+		FROM ruststream_internal.derived AS d LEFT JOIN gone AS g USING (subscription_id)
+		WHERE d.has_deltas GROUP BY d.subscription_id;
 	END IF;
 END $$;
 

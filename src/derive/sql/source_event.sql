@@ -168,6 +168,7 @@ DECLARE
 	views pg_catalog.oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c
 		WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
 	hint pg_catalog.text;
+	has_library boolean := false;
 	s pg_catalog.record;
 BEGIN
 	IF views = '{}' OR current_setting('transaction_isolation') NOT LIKE 'read %' THEN
@@ -177,10 +178,20 @@ BEGIN
 		WHERE v.kind IN ('change', 'view') AND v.is_own AND NOT v.copied ORDER BY v.id
 	LOOP
 		BEGIN
+			IF NOT has_library THEN
+				-- No subscription has the id 0, so this call only loads our library.
+				PERFORM ruststream_internal.redefine(0, views);
+				has_library := true;
+			END IF;
 			PERFORM ruststream_internal.redefine(s.id, views);
 		EXCEPTION
 			WHEN OTHERS THEN
 				GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+				IF NOT has_library THEN
+					RAISE WARNING 'subscriptions cannot follow their views: %', SQLERRM
+						USING ERRCODE = SQLSTATE, HINT = 'Look at their state in ruststream.status.';
+					RETURN;
+				END IF;
 				RAISE WARNING 'subscription "%" cannot follow its view: %', s.name, SQLERRM
 					USING ERRCODE = SQLSTATE,
 						HINT = coalesce(nullif(hint, ''), 'Look at its state in ruststream.status.');
@@ -188,7 +199,7 @@ BEGIN
 	END LOOP;
 EXCEPTION
 	WHEN OTHERS THEN
-		-- The role may not use our schema, or our library is missing.
+		-- The role may not use our schema, or the queue's library is missing.
 		RAISE LOG 'ruststream could not look for derived views after %: %', TG_TAG, SQLERRM USING ERRCODE = SQLSTATE;
 END $$;
 

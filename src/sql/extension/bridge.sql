@@ -62,3 +62,19 @@ BEGIN
 		RETURN QUERY TABLE ruststream_internal.target_name;
 	END IF;
 END $$;
+
+-- For rs_is_target, without the library of the views: return true if a table, a descendant or an ancestor is a target.
+CREATE OR REPLACE FUNCTION ruststream_internal.has_target(relation regclass)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	-- pg_partition_tree would wait for locks.
+	RETURN EXISTS (
+		WITH RECURSIVE tree (relid) AS (
+			SELECT $1::oid UNION SELECT i.inhrelid FROM pg_inherits AS i JOIN tree AS t ON i.inhparent = t.relid)
+		SELECT FROM ruststream_internal.derived AS d
+		WHERE d.target IN (TABLE tree) OR d.target IN (SELECT pg_partition_ancestors($1)));
+END $$;

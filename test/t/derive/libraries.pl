@@ -52,7 +52,7 @@ sub views_are_broken
 
 	like(
 		app(q{SELECT state, explanation FROM ruststream.status}),
-		qr/\Abroken\|.*$hint.*\nbroken\|.*$hint.*\z/,
+		qr/\Abroken\|.*$hint.*(?:\nbroken\|.*$hint.*)+\z/,
 		"$name: status shows the remedy");
 	like(messages($_), qr/ERROR:  (?:55000|.{5}: could not load library)/, "$name: $_ fails")
 	  for 'CALL ruststream.wait_for()', q{CALL ruststream.wait_for('see')}, q{SELECT ruststream.run_pending('see')},
@@ -162,6 +162,10 @@ app('INSERT INTO sale SELECT FROM generate_series(1, 3)');
 queue_works('not preloaded');
 views_are_broken('not preloaded', $line);
 is(attack_partial(), 0, 'not preloaded: a session can change the partial aggregate');
+my $requests = q{SELECT count(*), min(origin_xid) FROM ruststream_internal.change WHERE kind = 'refresh'};
+my $first_request = admin($requests);
+admin('REFRESH MATERIALIZED VIEW bait') for 1 .. 2;
+is(admin($requests), $first_request, 'further calls of REFRESH do not grow the log');
 is(messages('ALTER TABLE sale ADD note text'), '', 'a migration of the source works');
 like(
 	messages(
@@ -187,6 +191,13 @@ views_are_right('restored');
 $database = 'postgres';
 
 # --------------------------------------------- another build, or none at all
+
+app(<<'SQL');
+CREATE TABLE letter (id bigint PRIMARY KEY);
+CREATE VIEW wanted AS TABLE letter;
+CREATE TABLE outbox (id bigint PRIMARY KEY, processed_at timestamptz);
+SELECT ruststream.derive('outbox', 'wanted');
+SQL
 
 # Let the server and the extension's functions find only a copy of the library.
 my $search_path = admin('SHOW dynamic_library_path');
@@ -219,6 +230,15 @@ for (
 	queue_works($name);
 	views_are_broken($name, 'Install both libraries from the same build');
 	like(messages('INSERT INTO sale DEFAULT VALUES'), qr/ERROR/, "$name: a write to a source fails");
+	like(
+		messages(
+			q{SELECT ruststream.attach_queue('outbox', 'id', processed_at_column => 'processed_at', retention => '1 day')}
+		),
+		qr/ERROR:  22023: derived table \S+ cannot have a retention/,
+		"$name: a target is still protected from pruning");
+
+	my @warnings = messages('BEGIN; SET ROLE app; CREATE VIEW unrelated AS SELECT 1; ROLLBACK') =~ /WARNING: (.*)/g;
+	like(join("\n", @warnings), qr/\A.*library.*ruststream_derive.*\z/, "$name: CREATE VIEW warns once");
 }
 
 install_copy($other, 'ruststream, ruststream_derive');
@@ -232,7 +252,7 @@ views_are_right('the same build again');
 # ---------------------------------------------------- removing the subscriptions
 
 restart_with('ruststream');
-app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see')});
+app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see'), ruststream.unsubscribe('outbox')});
 is(admin('SELECT count(*) FROM partial'), 0, 'unsubscribe needs no preloading');
 wait_for($node, q{SELECT count(*) = 0 FROM pg_trigger WHERE tgrelid = 'sale'::regclass}, 'it drops the triggers');
 
