@@ -669,9 +669,13 @@ write_row(Oid catalog, const RsRow *row, bool update)
 		types[i] = attribute->atttypid;
 		values[i] = row->values[i];
 		nulls[i] = row->nulls[i] ? 'n' : ' ';
-		appendStringInfo(&columns, "%s%s", i > 0 ? ", " : "",
+		/* These keys never change.  An UPDATE that names one would wait for the lock of run_now. */
+		if (update && catalog == rs_objects()->subscription &&
+			(attribute->attnum == RS_SUBSCRIPTION_ID || attribute->attnum == RS_SUBSCRIPTION_NAME))
+			continue;
+		appendStringInfo(&columns, "%s%s", columns.len > 0 ? ", " : "",
 						 quote_identifier(NameStr(attribute->attname)));
-		appendStringInfo(&parameters, "%s$%d", i > 0 ? ", " : "", i + 1);
+		appendStringInfo(&parameters, "%s$%d", parameters.len > 0 ? ", " : "", i + 1);
 	}
 	if (update)
 		sql =

@@ -397,6 +397,15 @@ sub test_schedules
 			$expected,
 			"the zone of a run, and the hour of the next one$argument");
 	}
+
+	$open->do("BEGIN; SELECT ruststream.run_now('tick')");
+	for my $call ("schedule('tick', '\@yearly', 'note', time_zone => 'UTC')",
+		"alter_subscription('tick', timeout => '1 h')")
+	{
+		is( messages("SET LOCAL lock_timeout = '1 s'; SET LOCAL client_min_messages = error; SELECT ruststream.$call"),
+			'', "$call does not wait for a transaction that has called run_now");
+	}
+	$open->do('ROLLBACK');
 	return;
 }
 
