@@ -136,6 +136,24 @@ SELECT ruststream.publish('rs_tenant.plain', '{}');
 INSERT INTO rs_tenant.tree VALUES (1, NULL);
 COMMIT;
 
+-- A claim with row locks writes too, if it coalesces.  The handler's constraints are then still deferred.
+\c - regress_rs_tenant
+SET client_min_messages = error;
+DO $$ BEGIN
+	PERFORM ruststream.subscribe('keyed', ruststream.create_queue('rs_tenant.keyed', partition_key => true), NULL,
+		coalescing => true);
+	PERFORM ruststream.publish('rs_tenant.keyed', to_jsonb(n), partition_key => 'a') FROM generate_series(1, 3) AS n;
+END $$;
+CREATE CONSTRAINT TRIGGER deferred AFTER UPDATE ON rs_tenant.keyed INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION rs_tenant.spy();
+\c - regress_rs_operator
+DO $$ BEGIN
+	PERFORM ruststream.claim('keyed');
+	INSERT INTO rs_tenant.tree VALUES (4, 3);
+	INSERT INTO rs_tenant.tree VALUES (3, NULL);
+	PERFORM ruststream.settle('keyed', '3');
+END $$;
+SELECT id, outcome FROM rs_tenant.keyed ORDER BY id;
+
 -- A session of the owner itself is not restricted.
 \c - regress_rs_tenant
 SELECT ruststream.publish('rs_tenant.plain', '{}');

@@ -15,6 +15,7 @@
 typedef struct RsClaimCall
 {
 	RsIdentity caller;
+	bool defers_again; /* constraints were made immediate, and a handler may follow */
 
 	/*
 	 * We read rows by the columns that the engine has loaded.  Our lock does not keep a cast or a
@@ -25,9 +26,6 @@ typedef struct RsClaimCall
 
 /* Errors: 42704 no such subscription, 42501 not a member of its owner, 55000 it is copied. */
 extern RsRow *rs_claim_find_subscription(const char *name);
-
-/* Return true if the write of a lease may defer a trigger.  A row lock is no write. */
-extern bool rs_lease_may_defer(const RsEngine *engine);
 
 /* Lock the queue, and return the session's loaded engine.  Call rs_claimed_leave after its use. */
 extern RsEngine *rs_claim_enter_engine(const RsRow *row);
