@@ -74,7 +74,10 @@ traceback_of(const ErrorData *error)
 	return error->detail != NULL ? error->detail : error->context;
 }
 
-/* Add the delivery's error, or else the reason that its handler gave, if there is one. */
+/*
+ * Add the delivery's error, or else the reason that its handler gave.  If a task is dead because of
+ * max_attempts and has neither, name the handler's outcome, as its failure does.
+ */
 static void
 add_reason(StringInfo object, const RsDelivery *delivery)
 {
@@ -92,6 +95,8 @@ add_reason(StringInfo object, const RsDelivery *delivery)
 		add_detail(object, line_break + 1);
 		reason = pnstrdup(reason, line_break - reason);
 	}
+	if (delivery->settlement.capped && error == NULL && (reason == NULL || reason[0] == '\0'))
+		reason = psprintf("the handler returned %s", rs_outcome_word(delivery->answer.outcome));
 	if (reason != NULL)
 		add(object, "ruststream-reason", clipped(reason));
 	if (error != NULL && error->sqlerrcode != 0)
