@@ -393,7 +393,8 @@ BEGIN
 	END IF;
 END $$;
 
--- Return the OIDs of the defaults that processed_at has in a queue's table and its partitions.
+-- Return the OIDs of the defaults that processed_at has in a queue's table and its partitions.  NULL stands for the
+-- default of a domain, which a partition gets if it has none of its own.
 CREATE OR REPLACE FUNCTION ruststream_internal.processed_defaults(queue ruststream_internal.queue)
 RETURNS oid[]
 LANGUAGE plpgsql STABLE
@@ -405,7 +406,9 @@ BEGIN
 	RETURN ARRAY(
 		SELECT (SELECT d.oid FROM pg_attrdef AS d WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum)
 		FROM pg_attribute AS a
-		WHERE a.attrelid = ANY (tree) AND a.attname = queue.processed_at_column AND a.atthasdef ORDER BY 1);
+		WHERE a.attrelid = ANY (tree) AND a.attname = queue.processed_at_column
+			AND (a.atthasdef OR (SELECT t.typdefaultbin IS NOT NULL FROM pg_type AS t WHERE t.oid = a.atttypid))
+		ORDER BY 1);
 END $$;
 
 -- Refuse a column that cannot have its role.  "types" are those of roles().

@@ -349,6 +349,20 @@ SQL
 	is(rows("SELECT state, explanation FROM ruststream.status WHERE subscription = 'born'"),
 		"broken|$problem", '.. and status shows a later default');
 	rows("SELECT ruststream.unsubscribe('born'); DROP TABLE born");
+
+	rows(<<"SQL");
+CREATE TABLE born (id serial PRIMARY KEY, done stamp DEFAULT NULL) PARTITION BY RANGE (id);
+CREATE INDEX ON born (id) WHERE done IS NULL;
+CREATE TABLE branch PARTITION OF born FOR VALUES FROM (1) TO (10);
+$attach_born; SELECT ruststream.subscribe('born', 'born', NULL); $publish
+SQL
+	is(rows($claim), '1|t', 'a partitioned queue can override the default of a domain');
+	rows('CREATE TABLE leaf (LIKE born); ALTER TABLE born ATTACH PARTITION leaf DEFAULT');
+	is(rows("SELECT state, explanation FROM ruststream.status WHERE subscription = 'born'"),
+		"broken|$problem", '.. and status shows a new partition that does not');
+	rows("$remedy; $publish");
+	is(rows($claim), '2|t', '.. until the remedy is applied');
+	rows("SELECT ruststream.unsubscribe('born'); DROP TABLE born");
 	return;
 }
 
