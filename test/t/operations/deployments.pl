@@ -470,8 +470,26 @@ SQL
 	start_blocked($deployment, 'BEGIN; ALTER TABLE rate ADD note text');
 	$application->do('SELECT pg_advisory_unlock(1)');
 	$_->pg_result for $deployment, $open;
-	rows("SELECT ruststream.unschedule('slow'); COMMIT");
+	is(messages("SELECT ruststream.unschedule('slow'); COMMIT"), '', 'unschedule is silent if no run is in progress');
 	is(rows('SELECT value FROM rate'), '1.2345', 'a migration that alters a table before unschedule keeps the run');
+
+	for my $case ([ 'an extra', "'\@yearly'", "ruststream.run_now('slow')" ], [ 'a regular', "'1 s'", 'NULL' ])
+	{
+		my ($kind, $times, $start) = @$case;
+
+		rows("SELECT ruststream.schedule('slow', $times, 'store_slowly'), $start");
+		wait_until($node, "SELECT bool_or(due <= now()) FROM ruststream.schedule WHERE name = 'slow'", 't', $database);
+		$application->do('SELECT pg_advisory_lock(1)');
+		start_blocked($open, "CALL ruststream.drain('slow', 1)");
+		rows('BEGIN');
+		like(
+			messages("SELECT ruststream.unschedule('slow')"),
+			qr/\AWARNING: +a run of schedule "slow" cannot commit/,
+			"unschedule in a transaction warns of $kind run");
+		rows('COMMIT');
+		$application->do('SELECT pg_advisory_unlock(1)');
+		$open->pg_result;
+	}
 	return;
 }
 
