@@ -316,6 +316,18 @@ for my $route ([ directly => $url ], [ 'through PgBouncer' => $pooled ])
 	}
 }
 
+app(q{CREATE FUNCTION nap(jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(2.1)'});
+for my $options ([], ['--drain'])
+{
+	fresh();
+	app("SELECT ruststream.subscribe('a', ruststream.create_queue('a'), 'nap', timeout => '1 h', max_attempts => 1)");
+	publish('a', 0);
+	$worker = start({ PGOPTIONS => '-c statement_timeout=2s' }, 'work', $url, @$options);
+	eventually { app('SELECT count(outcome) FROM a') };
+	is(app('SELECT outcome FROM a'), 'completed', "a longer timeout replaces statement_timeout in work @$options");
+	@$options ? finish($worker) : stop($worker);
+}
+
 app('CREATE TABLE bare (id bigint PRIMARY KEY, payload jsonb)',
 	q{SELECT ruststream.attach_queue('bare', 'id', payload_column => 'payload', delete_finished => true)},
 	q{SELECT ruststream.subscribe('bare', 'bare', 'handle', timeout => '200 ms', retry_delay => '1 h')},

@@ -17,6 +17,7 @@
 #include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
+#include "utils/timeout.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_drain_slice);
 PG_FUNCTION_INFO_V1(rs_sql_serve);
@@ -37,6 +38,19 @@ check_arguments(FunctionCallInfo fcinfo, bool needs_stop_key, TupleDesc *descrip
 	return rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
 }
 
+/*
+ * Stop the timer of statement_timeout if the subscription has a timeout, which then limits the
+ * handler.  The plain edition gives the same result by setting that timer to the timeout.
+ */
+static void
+prefer_own_timeout(int32 id)
+{
+	const RsRow *row = rs_subscription_row_by_id(id);
+
+	if (row != NULL && rs_option_is_set(row, "timeout"))
+		disable_timeout(STATEMENT_TIMEOUT, /* keep_indicator */ false);
+}
+
 /* Return the result of a procedure that has one INOUT parameter. */
 static Datum
 make_result(TupleDesc descriptor, Datum value, bool isnull)
@@ -55,6 +69,7 @@ rs_sql_serve(PG_FUNCTION_ARGS)
 	rs_drain_check_call(fcinfo, "work");
 	PreventCommandIfReadOnly("ruststream.work()");
 	id = check_arguments(fcinfo, /* needs_stop_key */ false, &descriptor);
+	prefer_own_timeout(id);
 	wait_ms = rs_work_slice(id, text_to_cstring(PG_GETARG_TEXT_PP(0)), fcinfo->args[1]);
 	return make_result(descriptor, Int32GetDatum(wait_ms), /* isnull */ false);
 }
@@ -70,6 +85,7 @@ rs_sql_drain_slice(PG_FUNCTION_ARGS)
 
 	rs_drain_check_call(fcinfo, "drain");
 	id = check_arguments(fcinfo, /* needs_stop_key */ true, &descriptor);
+	prefer_own_timeout(id);
 	is_finished = rs_drain_slice(id, PG_GETARG_INT64(1), &needs_session);
 	return make_result(descriptor, CStringGetTextDatum(needs_session ? RS_DRAIN_IN_SESSION : "{}"),
 					   /* isnull */ is_finished);
