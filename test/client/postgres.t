@@ -341,6 +341,29 @@ like($reported, qr/lease of row 1 is lost/, 'a settlement connects again, and re
 unlike($statements, qr/ruststream\.settle.*ruststream\.settle/s, '.. which is no failure of the task');
 is(app('SELECT count(*) FROM jobs'), 1, '.. and the row stays');
 
+fresh('lease', 'NULL', "lease => '1 s'");
+publish(1);
+$worker = start({}, 'work', $url, qw(s --drain --exec), "trap ': >$place/ended; exit 1' TERM; $WAITS");
+appears("$place/1");
+app("SELECT ruststream.cancel('jobs', 1)");
+ok(appears("$place/ended"), 'cancel stops the program of a leased task');
+is((finish($worker))[0] . failures(), 0, '.. which is no failure');
+
+# A renewal of the second task follows the failed renewal of the first one.  So after two, the worker has seen the loss.
+fresh('lease', 'NULL', "lease => '1 s'");
+publish(1, 2);
+$worker = start({}, 'work', $url, qw(s --drain --batch-size 2 --exec), "RUSTSTREAM_ID=1; $WAITS");
+appears("$place/1");
+app("SELECT ruststream.cancel('jobs', 1)");
+for (1 .. 2)
+{
+	my $lease = app('SELECT locked_until FROM jobs');
+	eventually { app('SELECT locked_until FROM jobs') ne $lease };
+}
+let_finish();
+finish($worker);
+is(app('SELECT count(*) FROM jobs') . failures(), 0, 'cancel does not stop a batch');
+
 fresh('row_lock', 'NULL');
 publish(1, 2);
 $worker = start(

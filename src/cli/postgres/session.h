@@ -45,7 +45,7 @@ typedef struct task
 	bool is_ordered;   /* it has a partition key or a FIFO group */
 	bool is_spent;     /* it must not start, because its last attempt was lost */
 	int failed_tries;  /* URL: the settlements that have not reached the server */
-	bool is_lost;      /* URL: it was cancelled, or its lease was lost */
+	bool is_lost;      /* it was cancelled, or its lease was lost */
 } task;
 
 typedef struct worker

@@ -17,7 +17,7 @@
 
 /* --------------------------------------------------------------- programs */
 
-/* Extend the leases of tasks[first] and later tasks if needed.  A settlement reports a loss. */
+/* Extend the leases of tasks[first] and later tasks if needed.  The settlement reports a loss. */
 static void
 extend_leases(worker *me, int first)
 {
@@ -34,6 +34,8 @@ extend_leases(worker *me, int first)
 						 " FROM pg_catalog.set_config('lock_timeout', '1s', true)) AS extended",
 						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
 			read_lease(me, one, 0, 0);
+		else if (has_state(me, RS_STATE_LEASE_LOST))
+			one->is_lost = true;
 		else if (me->error.code == RUSTSTREAM_UNAVAILABLE)
 			break;
 	}
@@ -58,6 +60,9 @@ watch_handler(void *arg)
 	/* Read the clock first, because the program may end in time while we wait for the server. */
 	me->is_overdue = me->timeout > 0 && rs_monotonic() - me->claimed_at >= me->timeout;
 	extend_leases(me, 0);
+	/* A cancel revokes the lease.  A batch continues, because its other tasks are not affected. */
+	if (me->batch_size == 0 && me->tasks[0].is_lost)
+		return true;
 	return stage == STAGE_INTERRUPTED || me->is_overdue;
 }
 
