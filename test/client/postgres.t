@@ -324,7 +324,8 @@ for my $form (qw(row_lock lease))
 }
 
 fresh('lease', 'NULL');
-$worker = start({}, 'work', $url, qw(s --trace --exec true));
+# A wait that exceeded statement_timeout would close the session, so other statements would follow it.
+$worker = start({ PGOPTIONS => '-c statement_timeout=900ms' }, 'work', $url, qw(s --trace --exec true));
 ok((eventually { `cat $worker->{files}.out` =~ /^(CALL ruststream\.wait.*\n){2}/m }), 'an idle worker only waits');
 publish(1);
 shows('SELECT count(*) FROM jobs', 0, '.. until a task is due');

@@ -417,6 +417,21 @@ def test_stale_connections_do_not_delay_a_queue_with_row_locks(db, work, url, ca
     assert "cannot serve q" not in caplog.text
 
 
+def test_a_wait_returns_before_statement_timeout(db, work, monkeypatch):
+    completed = []
+
+    def execute(connection, query, values):
+        rows = pg_ruststream.database.adapters.execute(connection, query, values)
+        completed.append(query)
+        return rows
+
+    monkeypatch.setattr("pg_ruststream.worker.sessions.execute", execute)
+    monkeypatch.setenv("PGOPTIONS", "-c statement_timeout=3s")
+    pg_ruststream.queue("idle")
+    work()
+    db.until(lambda: any("ruststream.wait(" in each for each in completed))
+
+
 def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
     statements = []
 

@@ -249,10 +249,13 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 	}
 }
 
-// wait returns the subscriptions that may have a due task, or none after a second.
+// wait returns the subscriptions that may have a due task, or none after at most a second.
 func (w *Worker) wait(names []string) (due []string) {
 	time.Sleep(10 * time.Millisecond) // prevents a busy loop if wait reports a task that claim skips
-	if err := w.control.QueryRow(own, "CALL ruststream.wait($1::text[], '1 s', NULL)", names).Scan(&due); err != nil {
+	// The call must return before statement_timeout.
+	const call = `CALL ruststream.wait($1::text[],
+		least('1 s', nullif(current_setting('statement_timeout'), '0')::interval / 2), NULL)`
+	if err := w.control.QueryRow(own, call, names).Scan(&due); err != nil {
 		w.pauseAfter(err)
 	}
 	return due

@@ -62,7 +62,9 @@ const OUTCOME = "settle($1, $2, ROW($4, $5, $6, NULL, $7, $8, $9, NULL), $3)";
 const FAILED = "settle($1, $2, ruststream.failed($4, $5, $6, worker => $7, duration => $8), $3)";
 // This SQLSTATE tells the server that a claim has recorded the failure already.
 const LOST = "settle($1, $2, ROW('dead_letter', NULL, $4, '55R01', NULL, NULL, NULL, NULL), $3)";
-const WAIT = "CALL ruststream.wait($1::text[], '1 s', NULL)";
+// The call must return before statement_timeout.
+const WAIT = `CALL ruststream.wait($1::text[],
+  least('1 s', nullif(current_setting('statement_timeout'), '0')::interval / 2), NULL)`;
 const HEARTBEAT = "SELECT ruststream.heartbeat($1, $2, $3, $4)";
 
 const STOPPED = new Error("the worker was stopped");

@@ -15,7 +15,7 @@
 /* With a rate limit, a claim takes only the tasks that may begin within this time. */
 #define MAX_BURST (10 * RS_MILLISECOND)
 
-#define WAIT "CALL ruststream.wait($1, '1 s')"
+#define WAIT "CALL ruststream.wait($1, " WAIT_TIME ")"
 
 /* The tasks that run_for_slots passes in $2, as the rows of "held". */
 #define HELD                                                                                       \

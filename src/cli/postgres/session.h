@@ -27,6 +27,11 @@
 #define RAISE_EXCEPTION "P0001"
 #define QUERY_CANCELED "57014"
 
+/* The duration of one call of ruststream.wait, which must return before statement_timeout. */
+#define WAIT_TIME                                                                                  \
+	"LEAST('1 s', NULLIF(pg_catalog.current_setting('statement_timeout'), '0')::interval"          \
+	" OPERATOR(pg_catalog./) 2)"
+
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
 typedef struct statement

@@ -48,7 +48,7 @@ await_task(worker *me, const char *name)
 	do
 	{
 		rs_log_omitted(me->log_limit, &notices);
-		if (!run_sql(me, "CALL ruststream.wait(ARRAY[$1], '1 s')", PARAMETERS(name)))
+		if (!run_sql(me, "CALL ruststream.wait(ARRAY[$1], " WAIT_TIME ")", PARAMETERS(name)))
 			return false;
 		me->thread->problem[0] = '\0';
 	} while (stage == STAGE_RUNNING && !me->drains &&

@@ -144,6 +144,19 @@ sub test_worker
 	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}),
 		'1', "$language, $edition: no other month was inserted twice");
 
+	# The server logs the duration of a statement only if the statement succeeds.
+	$sql->('TRUNCATE reports');
+	my $settings = "ALTER ROLE app IN DATABASE $database";
+	$node->safe_psql('postgres',
+		"$settings SET statement_timeout = '900 ms'; $settings SET log_min_duration_statement = 100");
+	my $logged = -s $node->logfile;
+	$worker = $start->();
+	ok($node->wait_for_log(qr/duration: .* execute .*: CALL ruststream\.wait/, $logged),
+		"$language, $edition: a wait returns before statement_timeout");
+	$worker->signal('TERM');
+	$worker->finish;
+	$node->safe_psql('postgres', "$settings RESET statement_timeout; $settings RESET log_min_duration_statement");
+
 	# Two workers with seven connections each share the pooler's connections.
 	$sql->('TRUNCATE reports, report');
 	$shut->(50);

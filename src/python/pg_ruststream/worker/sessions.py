@@ -27,6 +27,12 @@ UNREACHABLE = "waiting for the database"
 # A locked row must not keep the dispatcher from extending the other leases.
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
 
+# A wait must return before statement_timeout, or the server logs an error each time.
+_LONGEST_WAIT = (
+    "NULLIF(pg_catalog.current_setting('statement_timeout'), '0')::interval"
+    " OPERATOR(pg_catalog./) 2"
+)
+
 
 class Session(Adapter):
     """A connection in autocommit mode, which opens again after it has broken."""
@@ -106,7 +112,8 @@ class Session(Adapter):
 
     def wait(self, names: list[str], seconds: float) -> list[str]:
         """Return the subscriptions that have a due task, or none after the time."""
-        call = f"CALL ruststream.wait({quote(names)}::text[], '{seconds} s', NULL)"
+        duration = f"LEAST('{seconds} s', {_LONGEST_WAIT})"
+        call = f"CALL ruststream.wait({quote(names)}::text[], {duration}, NULL)"
         return self.run(call)[0][0]
 
     def close(self) -> None:
