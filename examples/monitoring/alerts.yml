@@ -56,15 +56,18 @@ groups:
           description: "Check that its workers are running, and that it is not paused."
 
       - alert: QueueHasNoSubscription
-        expr: sum without (state) (ruststream_unsubscribed_tasks) > 0
+        expr: sum without (state) (ruststream_unsubscribed_tasks) > 0 or ruststream_uncounted_queue == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.queue }} has {{ $value }} tasks, but no subscription"
-          description: "Subscribe to the queue, or cancel its tasks."
+          summary: "{{ $labels.queue }} has no subscription"
+          description: "It has tasks, or they cannot be counted. Subscribe to the queue, or cancel its tasks."
 
       - alert: GroupHasNoSubscription
-        expr: ruststream_unsubscribed_group == 1 unless ignoring (group, state) ruststream_unsubscribed_tasks
+        expr: >
+          ruststream_unsubscribed_group == 1
+          unless ignoring (group, state) ruststream_unsubscribed_tasks
+          unless ignoring (group) ruststream_uncounted_queue
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -126,6 +126,11 @@ is_deeply(
 	[ (ask('GET', "${place}metrics"))[1] =~ /^ruststream_unsubscribed_tasks(.*)/mg ],
 	[ '{queue="app.forgotten",state="ready"} 1', '{queue="app.forgotten",state="waiting"} 0' ],
 	'.. and the queues without one');
+app('ALTER TABLE forgotten RENAME retry_after TO due');
+is_deeply(
+	[ (ask('GET', "${place}metrics"))[1] =~ /^ruststream_uncounted_queue(.*)/mg ],
+	['{queue="app.forgotten"} 1'],
+	'.. also if their tasks cannot be counted');
 app('DROP TABLE forgotten');
 
 # Return the answer for the tasks of a Python function in a state.

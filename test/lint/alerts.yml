@@ -156,6 +156,16 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: '{alertname="QueueHasNoSubscription", severity="warning"}', value: 2}]
 
+  - name: a queue without a subscription also warns once if its tasks cannot be counted
+    interval: 1m
+    input_series:
+      - {series: 'ruststream_uncounted_queue{queue="job"}', values: '1x30'}
+      - {series: 'ruststream_unsubscribed_group{queue="job", group="mail"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="QueueHasNoSubscription", severity="warning"}', value: 1}]
+
   - name: a console that does not answer warns
     interval: 1m
     input_series:

@@ -275,6 +275,27 @@ print_unsubscribed_groups(FILE *out, const json_t *queues)
 	}
 }
 
+/* Print a sample for each queue without a subscription whose tasks cannot be counted. */
+static void
+print_uncounted_queues(FILE *out, const json_t *queues)
+{
+	static const char name[] = "ruststream_uncounted_queue";
+
+	fprintf(out, "# TYPE %s gauge\n", name);
+	fprintf(out, "# HELP %s A queue without a subscription whose tasks cannot be counted.\n", name);
+	for (size_t i = 0; i < json_array_size(queues); i++)
+	{
+		const json_t *queue = json_array_get(queues, i);
+
+		/* A queue that has subscriptions is listed only for its groups, and lacks this key. */
+		if (!json_is_null(json_object_get(queue, "ready")))
+			continue;
+		fprintf(out, "%s{", name);
+		print_label(out, "queue", text_of(queue, "queue"));
+		fputs("} 1\n", out);
+	}
+}
+
 char *
 metrics_text(const json_t *overview)
 {
@@ -289,6 +310,7 @@ metrics_text(const json_t *overview)
 	print_metric(out, &function_tasks, json_object_get(overview, "functions"));
 	print_metric(out, &unsubscribed_tasks, json_object_get(overview, "unsubscribed"));
 	print_unsubscribed_groups(out, json_object_get(overview, "unsubscribed"));
+	print_uncounted_queues(out, json_object_get(overview, "unsubscribed"));
 	for (size_t i = 0; i < sizeof(view_metrics) / sizeof(view_metrics[0]); i++)
 		print_metric(out, &view_metrics[i], json_object_get(overview, "views"));
 	fputs("# EOF\n", out);
