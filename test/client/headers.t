@@ -55,7 +55,7 @@ sub check_narrow_columns
 		);
 		$sql->('DELETE FROM ruststream_subscription');
 		must('subscribe', $url, qw(s jobs), @settings, '--exec',
-			q{printf 'dead_letter bad \360\237\230\200 %0900d' >$RUSTSTREAM_OUTCOME});
+			q{printf 'dead_letter bad \360\237\230\200 %0900d' | tee $RUSTSTREAM_OUTCOME});
 		$sql->(
 			"INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))"
 		);
@@ -161,6 +161,24 @@ for my $name (sort keys %ENGINE)
 			"$name: a message that is not UTF-8 is repaired");
 		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'),
 			'jobs', '.. and recorded with the name of the queue');
+
+		my %has_output = (discard => 0, dead_letter => 1, 'dead_letter --dead-letter graveyard' => 1);
+		$sql->('UPDATE ruststream_queue SET retention_ms = NULL');
+		for my $policy (sort keys %has_output)
+		{
+			must(
+				'subscribe', $url,
+				qw(s jobs --group jobs --on-error),
+				split(' ', $policy),
+				'--exec', q{printf 'caf\351\nlast\n' >&2; exit 3});
+			$sql->("DELETE FROM jobs; INSERT INTO jobs (id, kind) VALUES (9, 'jobs')");
+			must('work', $url, '--drain');
+			is($sql->(q{SELECT COUNT(*) FROM jobs WHERE headers LIKE '%"ruststream-detail":%"caf?%last%'}),
+				$has_output{$policy}, "$name: only a dead task keeps its program's output ($policy)");
+			next if !$has_output{$policy};
+			must('cancel', $url, 'jobs', 9);
+			is($sql->(q{SELECT COUNT(*) FROM jobs WHERE headers LIKE '%ruststream-detail%'}), 0, '.. until cancel');
+		}
 		check_narrow_columns($url, $sql) if $server;
 		$server->stop if $server;
 	}

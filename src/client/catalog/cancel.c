@@ -64,8 +64,9 @@ write_end(rs_binding *with, char *reason)
 {
 	do
 	{
-		json_t *headers = json_pack("{ss?, sn}", "ruststream-reason",
-									reason[0] != '\0' ? reason : NULL, "ruststream-sqlstate");
+		json_t *headers =
+			json_pack("{ss?, sn, sn}", "ruststream-reason", reason[0] != '\0' ? reason : NULL,
+					  "ruststream-sqlstate", "ruststream-detail");
 
 		if (!rs_bind_headers(with, &with->plan->arena, headers))
 			return false;

@@ -87,6 +87,7 @@ extern bool rs_pause_as_worker(rs_session *session, const char *name, const char
 
 /* task.c: the functions are described there. */
 extern bool rs_bind_task(rs_binding *with, const char *id);
+extern bool rs_may_simplify_headers(const rs_session *session);
 extern bool rs_simplify_reason(const rs_session *session, char *reason);
 struct json_t;
 extern bool rs_bind_headers(rs_binding *with, rs_arena *arena, struct json_t *headers);

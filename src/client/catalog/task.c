@@ -65,17 +65,25 @@ rs_bind_headers(rs_binding *with, rs_arena *arena, json_t *headers)
 }
 
 /*
+ * Return true if a statement that has failed to write headers may succeed with simpler ones.
+ *
+ * A column of MySQL may lack the characters or the room for them, and the errors for that depend
+ * on the server.  An ordinary error undoes only its statement there.
+ */
+bool
+rs_may_simplify_headers(const rs_session *session)
+{
+	return session->driver->dialect == RS_DIALECT_MYSQL && session->error->kind == RS_FAILED;
+}
+
+/*
  * Return true if a statement that has failed to write a reason into the headers is worth repeating,
  * and make the reason easier to store: first ASCII, then half as long.
- *
- * A column of MySQL may lack the characters or the room for the reason, and the errors for that
- * depend on the server.  An ordinary error undoes only its statement there.
  */
 bool
 rs_simplify_reason(const rs_session *session, char *reason)
 {
-	if (session->driver->dialect != RS_DIALECT_MYSQL || session->error->kind != RS_FAILED ||
-		reason[0] == '\0')
+	if (!rs_may_simplify_headers(session) || reason[0] == '\0')
 		return false;
 	if (!rs_make_ascii(reason))
 		reason[strlen(reason) / 2] = '\0';
