@@ -85,8 +85,8 @@ for my $more (
 	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --delete-finished --create-index), @$more);
 	is($code, 0, "attached and indexed: @$more") or diag($err);
 	is((run('subscribe', $url, 'twice', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
+	run('unsubscribe', $url, 'twice');
 }
-run('unsubscribe', $url, 'twice');
 sql('CREATE INDEX wrong_way ON jobs (group_name, priority DESC, retry_after, id); CREATE INDEX too_short ON jobs (group_name, priority)'
 ) if sql('SELECT VERSION() NOT LIKE "10.6%"');
 is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 4, '.. unsuitable indexes do not count');

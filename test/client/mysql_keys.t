@@ -276,6 +276,10 @@ for my $case ([qw(advisory_lock row_lock)], [qw(advisory_lock lease)], [qw(lease
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
 	my @both = start_worker();
 	wait_for($waiting, 1);
+	# attach would refuse this, but a user can unsubscribe, attach and subscribe while the handler is still running.
+	sql(    'UPDATE ruststream_queue SET'
+		  . " locked_until_column = IF('$after' = 'lease', 'locked_until', NULL),"
+		  . " lock_key = IF('$after' = 'advisory_lock', 'key-{id}', NULL)");
 	must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --delete-finished), @{ $FORM{$after} });
 	push @both, start_worker();
 	wait_for($waiting, 2);

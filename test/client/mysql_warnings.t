@@ -86,7 +86,8 @@ subtest 'a program on row locks' => sub {
 	my $warning = $subscribe->(qw(--exec true));
 	like($warning, qr/^0.*warning: .*a dump or a migration .* blocks the application/, 'a program does');
 	like($warning, qr/cannot write its own row/, '.. which also names the locked row');
-	my ($column) = $warning =~ /add the column (.*?), .*--form lease/;
+	my ($column) = $warning =~ /unsubscribe, add the column (.*?), .*--form lease/;
+	must('unsubscribe', $url, 'report');
 	sql("ALTER TABLE report ADD $column");
 	must('create-queue', $url, qw(report --form lease));
 	is($subscribe->(qw(--exec true)), 0, '.. until the user has followed the advice');

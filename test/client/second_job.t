@@ -75,6 +75,25 @@ on_each_engine
 		'another column cannot replace a renamed group');
 	like($attach->(qw(--processed-at invoiced --group job)), qr/^0 /, 'attach follows a renamed group');
 
+	$sql->(
+		'CREATE TABLE mail (id INT NOT NULL PRIMARY KEY, code INT NOT NULL UNIQUE, a DATETIME, b DATETIME, account INT)'
+	);
+	my $protect = sub { join ' ', run('attach', $url, qw(mail --delete-finished --create-index), split ' ', $_[0]) };
+	for my $case (
+		[ '--locked-until a', 'a TO c', '--locked-until c', '--id id --locked-until b', '--id code --locked-until a' ],
+		[ '--lock-key {account}', 'account TO owner', '--lock-key {owner}', '--id id --lock-key {id}' ])
+	{
+		my ($old, $rename, $renamed, @refused) = @$case;
+
+		like($protect->("--id id $old"), qr/^0 /, "a queue without subscriptions can change to $old");
+		$subscribe->(qw(mail mail parcel));
+		like($protect->($_), qr/^4 .*cannot change the form.*unsubscribe first/s, ".. but a subscription prevents $_")
+		  for @refused;
+		$sql->("ALTER TABLE mail RENAME COLUMN $rename");
+		like($protect->("--id id $renamed"), qr/^0 /, '.. and attach follows a renamed column');
+		must('unsubscribe', $url, 'mail');
+	}
+
 	$sql->('ALTER TABLE to_ship ADD done DATETIME; INSERT INTO to_ship (id) VALUES (7)');
 	must('attach', $url, qw(to_ship --id id --locked-until locked_until --processed-at done --create-index));
 	must('work', $url, qw(ship --drain));

@@ -108,7 +108,53 @@ check_same_column(ruststream *handle, const rs_plan *plan, rs_role role, rs_valu
 					 rs_role_word(role), plan->table.name);
 }
 
-/* Keep a new description from changing which rows the subscriptions get, or which ones are dead. */
+/* Return true if two descriptions of a table keep other workers from a row in the same way. */
+static bool
+has_same_protection(const rs_plan *plan, const ruststream_queue *old)
+{
+	const rs_rows *columns = &plan->columns;
+	const ruststream_queue *new = &plan->queue;
+	rs_value old_key = rs_text(old->lock_key);
+	rs_value new_key = rs_text(new->lock_key);
+
+	return rs_value_equal(&old_key, &new_key) &&
+		   rs_find_column(columns, old->id_column) == rs_find_column(columns, new->id_column) &&
+		   rs_find_column(columns, old->locked_until_column) ==
+			   rs_find_column(columns, new->locked_until_column);
+}
+
+/*
+ * Refuse another form, lease column, lock key or id, because workers with the old and the new
+ * description would ignore each other's claims.  Allow the change if the old description no longer
+ * fits the table, as after a column was renamed, because no worker can deliver with it then.
+ */
+static bool
+check_same_protection(rs_session *session, const rs_plan *plan)
+{
+	rs_plan old = {0};
+	bool is_allowed;
+
+	if (!rs_load_queue(session, &old, plan->table.name))
+		is_allowed = false;
+	else if (has_same_protection(plan, &old.queue))
+		is_allowed = true;
+	else if (!rs_bind_queue(session, &old))
+		is_allowed = session->error->code == RUSTSTREAM_REFUSED;
+	else
+		is_allowed = rs_refuse(
+			session,
+			"Stop the workers and unsubscribe first, because two workers could deliver one row.",
+			"cannot change the form, lease column, lock key or id while queue \"%s\" has "
+			"subscriptions",
+			plan->table.name);
+	rs_arena_free(&old.arena);
+	return is_allowed;
+}
+
+/*
+ * Keep a new description from changing which rows the subscriptions get, which ones are dead, or
+ * how workers protect them.
+ */
 static bool
 check_same_job(ruststream *handle, rs_plan *plan)
 {
@@ -123,7 +169,8 @@ check_same_job(ruststream *handle, rs_plan *plan)
 		return true;
 	return check_same_column(handle, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
 		   check_same_column(handle, plan, RS_ROLE_GROUP, old.row[0][1]) &&
-		   check_same_column(handle, plan, RS_ROLE_OUTCOME, old.row[0][2]);
+		   check_same_column(handle, plan, RS_ROLE_OUTCOME, old.row[0][2]) &&
+		   check_same_protection(handle->session, plan);
 }
 
 /* Say so if this description turns existing rows into tasks. */
@@ -334,8 +381,8 @@ warn_about_row_locks(ruststream *handle, const rs_plan *plan)
 		&handle->notices,
 		"warning: queue \"%s\" has row locks, so a dump or a migration waits for the running "
 		"program, and blocks the application meanwhile; the program also cannot write its "
-		"own row; add the column locked_until "
-		"DATETIME(6), and repeat create-queue with --form lease, or attach with --locked-until",
+		"own row; unsubscribe, add the column locked_until DATETIME(6), and repeat create-queue "
+		"with --form lease, or attach with --locked-until; then subscribe again",
 		plan->table.name);
 }
 
