@@ -1,4 +1,4 @@
-# The command line and the view ruststream_status show the same states.  Each subscription is named after its state.
+# The command line and the view ruststream_status show the same states.  Most subscriptions are named after theirs.
 use strict;
 use warnings;
 use FindBin;
@@ -49,7 +49,16 @@ on_each_engine
 		'INSERT INTO jobs (id, kind, due) VALUES ' . join ', ',
 		map { '(' . ++$id . ", '$_', $PAST)" } qw(grave behind behind stalled stalled failing failing failing broken));
 
-	my $worker = start({}, 'work', $url, @served);
+	# Without leases, a running task counts as ready.
+	$sql->( "CREATE TABLE slow (id INTEGER PRIMARY KEY, due DATETIME(6) NOT NULL DEFAULT ($now));"
+		  . "INSERT INTO slow VALUES (1, $PAST)");
+	must(
+		'attach', $url,
+		qw(slow --id id --retry-after due --delete-finished --create-index),
+		$server ? () : qw(--lock-key {id}));
+	must('subscribe', $url, qw(slow slow --exec), $HANG);
+
+	my $worker = start({}, 'work', $url, @served, 'slow');
 	eventually { $view->('failing', 'failed') == 3 };
 	eventually { $sql->(q{SELECT COUNT(task) FROM ruststream_worker WHERE subscription IN ('stalled', 'broken')}) == 2 };
 	$sql->('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
@@ -63,7 +72,10 @@ on_each_engine
 	is($counts->($_), '- - - -', ".. but not of \"$_\"") for qw(paused broken no_workers);
 	cmp_ok(abs($view->('stalled', 'oldest') - (time() - $PAST_IN_SECONDS)), '<', 3600, 'oldest is in seconds');
 	is($view->('failing', 'oldest'), '', '.. and NULL if no task is ready');
-	is($alerts->(), 'behind broken degraded failing no_workers stalled', "the guide's alert finds the problems");
+	eventually { $view->('slow', 'oldest') };
+	is( $alerts->(),
+		'behind broken degraded failing no_workers stalled',
+		"the guide's alert finds the problems, but no slow task");
 
 	$sql->(q{INSERT INTO jobs (id, kind, due) VALUES (99, 'running', '2999-01-01 00:00:00')});
 	must('resume', $url, 'failing');
