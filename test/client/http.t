@@ -645,6 +645,56 @@ sub refusals
 	return;
 }
 
+# Return the messages for a URL on a new queue.  The arguments are the type of the id, and further roles.
+sub messages_for
+{
+	my ($id, @roles) = @_;
+	my $is_kept = grep { $_ eq 'processed_at' } @roles;
+	my @url = ('--url', $target);
+
+	unshift @roles, qw(id retry_after locked_until);
+	ask(    "DROP TABLE IF EXISTS hook; CREATE TABLE hook (id $id, attempt INTEGER, locked_until $engine->{time},"
+		  . " retry_after $engine->{time} NOT NULL DEFAULT '2000-01-01', processed_at $engine->{time}, outcome VARCHAR(9))"
+	);
+	if ($name eq 'postgres')
+	{
+		ask('CREATE INDEX ON hook (retry_after, id)',
+			"SELECT ruststream.attach_queue('hook', delete_finished => true, "
+			  . join(', ', map { "${_}_column => '$_'" } @roles) . ')',
+			"SELECT ruststream.subscribe('hook', 'hook', NULL)");
+		return join '', run('work', $engine->{url}, qw(hook --drain), @url);
+	}
+	must(
+		'attach', $engine->{url},
+		qw(hook --create-index),
+		$is_kept ? () : '--delete-finished',
+		map { ('--' . tr/_/-/r, $_) } @roles);
+	my $messages = join '', run('subscribe', $engine->{url}, qw(hook hook), @url);
+	must('unsubscribe', $engine->{url}, 'hook');
+	return $messages;
+}
+
+sub warnings
+{
+	my $id = 'INTEGER PRIMARY KEY';
+
+	if ($name eq 'postgres')
+	{
+		like(messages_for($id), qr/^0.*warning: .* does not count attempts/, 'a URL without attempts gets a warning');
+		like(messages_for($id, 'attempt'), qr/^0(?!.*warning)/s, '.. and otherwise none');
+		return;
+	}
+	like(
+		messages_for($id, 'processed_at'),
+		qr/^0.*warning: .*only a worker's oldest request/,
+		"$name: a URL without an outcome column gets a warning");
+	is(messages_for($id, qw(processed_at outcome)), 0, '.. and otherwise none');
+	return if $name ne 'sqlite';
+	like(messages_for($id), qr/^0.*warning: SQLite reuses the ids/, 'reused ids get a warning');
+	is(messages_for($_), 0, ".. but not $_") for "$id autoincrement", 'TEXT NOT NULL PRIMARY KEY';
+	return;
+}
+
 for (sort keys %ENGINE)
 {
 	($name, $engine) = ($_, $ENGINE{$_});
@@ -683,6 +733,7 @@ for (sort keys %ENGINE)
 		history();
 		cancel();
 	}
+	warnings();
 	refusals();
 }
 $mysql->stop;

@@ -77,6 +77,7 @@ typedef struct worker
 	const char *locked_until_column; /* empty without leases */
 	const char *ordering_column;     /* of the FIFO group or the partition key; empty without */
 	bool has_payload_column;
+	bool has_attempt_column;
 	rs_outcome on_error; /* as on a queue with retry_after, which a URL needs */
 	rs_outcome on_decode_error;
 	int64_t max_attempts;

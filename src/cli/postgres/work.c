@@ -260,6 +260,17 @@ open_first_session(worker *me)
 	return true;
 }
 
+/* Warn if each delivery to a URL reports attempt 1, because delay_of needs the real number. */
+static void
+warn_about_attempts(const worker *me)
+{
+	if (rs_is_http(me->program) && !me->has_attempt_column)
+		rs_notice(&notices,
+				  "warning: queue %s does not count attempts, so the delay after a response with "
+				  "Retry-After does not grow; attach the queue with an attempt_column",
+				  me->queue);
+}
+
 /* Deliver the tasks of a subscription to a program or a URL. */
 static bool
 serve(worker *me, const char *name)
@@ -286,6 +297,8 @@ work_postgres(work_thread *thread, const char *name, bool only_checks)
 		is_done = only_checks ? open_first_session(&me) : open_session(&me);
 	if (is_done && name != NULL)
 		is_done = load_settings(&me, name);
+	if (is_done && only_checks)
+		warn_about_attempts(&me);
 	if (is_done && !only_checks)
 		is_done = serve(&me, name);
 	thread->is_serving = false;

@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
+#include "client/handler/handler.h"
 
 /* ------------------------------------------------------------- installing */
 
@@ -386,6 +387,52 @@ warn_about_row_locks(ruststream *handle, const rs_plan *plan)
 		plan->table.name);
 }
 
+/* Warn if cancel cannot stop each request to a URL.  A worker lists only its oldest request. */
+static void
+warn_about_cancel(ruststream *handle, const rs_plan *plan)
+{
+	const ruststream_subscription *given = &plan->subscription;
+
+	if (!rs_is_http(given->program) || given->concurrency == 1 || given->schedule != NULL)
+		return;
+	if (rs_table_keeps_ended(&plan->table) && plan->queue.outcome_column == NULL)
+		rs_notice(&handle->notices,
+				  "warning: queue \"%s\" has no outcome column, so cancel can stop only a worker's "
+				  "oldest request, and the task remains; add such a column, and repeat attach with "
+				  "--outcome COLUMN --create-index",
+				  plan->table.name);
+}
+
+/*
+ * Warn if SQLite may give a deleted row's id to a new task of a URL.  The receiver would take the
+ * new request for a repetition.  Do not refuse, because the application may choose the ids.
+ */
+static bool
+warn_about_reused_ids(ruststream *handle, const rs_plan *plan)
+{
+	/* A primary key without an index of its own is the rowid. */
+	static const char query[] =
+		"SELECT 1 FROM sqlite_schema AS t, pragma_table_xinfo(?1) AS c"
+		" WHERE t.type = 'table' AND t.name = ?1 AND instr(upper(t.sql), 'AUTOINCREMENT') = 0"
+		" AND c.name = ?2 COLLATE NOCASE AND c.pk"
+		" AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk')";
+	bool deletes_rows = plan->queue.processed_at_column == NULL || plan->queue.has_retention;
+
+	if (handle->driver->dialect != RS_DIALECT_SQLITE || !rs_is_http(plan->subscription.program) ||
+		!deletes_rows)
+		return true;
+	if (!rs_query(handle->session, NULL, query,
+				  RS_VALUES(rs_text(plan->table.name), rs_text(plan->queue.id_column))))
+		return false;
+	if (handle->session->found > 0)
+		rs_notice(&handle->notices,
+				  "warning: SQLite reuses the ids of deleted rows of \"%s\", so a new task can get "
+				  "the Idempotency-Key of an old one; declare \"%s\" as INTEGER PRIMARY KEY "
+				  "AUTOINCREMENT, or give each row a new id yourself",
+				  plan->table.name, plan->queue.id_column);
+	return true;
+}
+
 /*
  * Warn if "work" would refuse to start with a stored schedule.  Do not refuse the schedule, because
  * work may use another account or serve only some subscriptions.  Ignore other errors, because the
@@ -432,9 +479,10 @@ subscribe(ruststream *handle, rs_plan *plan)
 	}
 	if (!rs_bind_subscription(session, plan) || !rs_require_indexes(session, plan))
 		return false;
-	if (!warn_about_shared_rows(handle, plan))
+	if (!warn_about_shared_rows(handle, plan) || !warn_about_reused_ids(handle, plan))
 		return false;
 	warn_about_row_locks(handle, plan);
+	warn_about_cancel(handle, plan);
 	if (!rs_transact(session, RS_TRIES, write_subscription, plan))
 		return false;
 	if (given->schedule != NULL)
