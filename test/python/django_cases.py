@@ -309,6 +309,15 @@ class Tasks(TestCase):
             with self.assertRaisesRegex(ValueError, "has a table per tenant"):
                 on_change(Product, fields=["price"])(print)
 
+    def test_an_unmanaged_model_of_a_tenant_application_is_accepted(self):
+        with (
+            self.settings(TENANT_APPS=["shop"]),
+            patch.object(Product._meta, "managed", False),
+            patch.object(tasks, "register", side_effect=LookupError("accepted")),
+            self.assertRaisesRegex(LookupError, "accepted"),
+        ):
+            on_change(Product, fields=["price"])(print)
+
 
 class Imports(TestCase):
     def setUp(self):

@@ -206,7 +206,10 @@ def _field(model: type[models.Model], name: str) -> Any:
 
 def _is_of_tenants(model: type[models.Model]) -> bool:
     """Return true if django-tenants creates a model's table in each tenant's schema."""
-    app = model._meta.concrete_model._meta.app_config
+    options = model._meta.concrete_model._meta
+    if not options.managed:  # Its table may exist only once, in a shared schema.
+        return False
+    app = options.app_config
     listed = getattr(settings, "TENANT_APPS", [])
     # The setting names either an application's package or its AppConfig.
     config = f"{type(app).__module__}.{type(app).__name__}"
