@@ -7,9 +7,11 @@ import socket
 import subprocess
 import sys
 import textwrap
+import time
 import urllib.error
 import urllib.request
 from contextlib import ExitStack, contextmanager, suppress
+from unittest.mock import Mock
 
 import psutil
 import psycopg
@@ -17,6 +19,7 @@ import pytest
 from conftest import PATIENCE, apply_app
 
 import pg_ruststream
+from pg_ruststream.worker.dispatcher import Dispatcher
 
 long = pytest.mark.long
 # For rules in which the editions take no part.
@@ -652,6 +655,23 @@ def test_a_suspect_holds_up_others_for_only_one_lease(db, app):
     db.execute("UPDATE ruststream_tasks.task SET attempt = 2, locked_until = now()")
     app.work()
     assert app.until_notes(2) == ["1", "2"]
+
+
+@pytest.mark.parametrize(
+    "minutes, starts", [([40], False), ([100, 20], False), ([100, 40], True)]
+)
+def test_an_earlier_suspect_halves_the_wait_for_the_newest(
+    monkeypatch, minutes, starts
+):
+    def suspect(age):
+        claimed_at = time.monotonic() - age * 60
+        return Mock(is_suspect=True, seconds=3600, claimed_at=claimed_at)
+
+    monkeypatch.setattr("pg_ruststream.worker.dispatcher.release", Mock())
+    dispatcher, claimed = Mock(), [suspect(0), suspect(0)]
+    dispatcher.leases.running = {age: suspect(age) for age in minutes}
+    expected = claimed[:1] if starts else []
+    assert Dispatcher.defer_suspects(dispatcher, claimed) == expected
 
 
 @long

@@ -236,10 +236,10 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 			runningOf[name]++
 			delivered := make(chan bool)
 			go func(task *Task) { w.deliver(aborting, task); ended <- name; close(delivered) }(task)
-			if task.suspect { // claim nothing meanwhile, but for at most one lease, because the task may run for hours
+			if task.suspect { // claim nothing meanwhile
 				select {
 				case <-delivered:
-				case <-time.After(time.Duration(task.seconds.Load()) * time.Second):
+				case <-time.After(w.timeAlone(task)):
 				}
 			}
 		}
@@ -247,6 +247,19 @@ func (w *Worker) dispatch(stopping, aborting context.Context) {
 	for ; running > 0; running-- {
 		<-ended
 	}
+}
+
+// timeAlone returns how long a suspect may hold up the claims: one lease, because the task may run for hours.
+// Each other running suspect halves that time, so many long ones together take less than two leases.
+func (w *Worker) timeAlone(suspect *Task) time.Duration {
+	limit := time.Duration(suspect.seconds.Load()) * time.Second
+	w.running.Range(func(key, _ any) bool {
+		if task := key.(*Task); task.suspect && task != suspect {
+			limit /= 2
+		}
+		return true
+	})
+	return limit
 }
 
 // wait returns the subscriptions that may have a due task, or none after at most a second.

@@ -208,8 +208,11 @@ export class Worker {
             wake();
           });
         this.running.set(delivery, ended);
-        // Claim nothing meanwhile, but for at most one lease, because the task may run for hours.
-        if (delivery.suspect) await atMost(delivery.seconds * 1000, ended);
+        if (!delivery.suspect) continue;
+        // Claim nothing meanwhile, but for at most one lease, because the task may run for hours. Each other
+        // running suspect halves that time, so many long ones together take less than two leases.
+        const others = [...this.running.keys()].filter((each) => each.suspect).length - 1;
+        await atMost((delivery.seconds * 1000) / 2 ** others, ended);
       }
     }
     await Promise.all([...this.running.values(), waiting]);

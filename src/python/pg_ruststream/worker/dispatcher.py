@@ -364,20 +364,21 @@ class Dispatcher:
         lease, so it stays a suspect, keeps its place, and holds up only its own key.
 
         A suspect holds up the others for at most one lease, because it may run for hours.
+        Each earlier suspect that still runs halves that time, so many long ones together
+        hold up the others for less than two leases.
         """
         suspects = [lease for lease in claimed if lease.is_suspect]
         if not suspects:
             return claimed
-        now = time.monotonic()
-        running = [
-            lease
-            for lease in self.leases.running.values()
-            if lease.is_suspect and now < lease.claimed_at + lease.seconds
-        ]
-        first, *deferred = running[:1] + suspects
-        age = now - first.claimed_at
-        delay = min(age, first.seconds - age, _MAX_SUSPECT_DELAY)
-        delay = max(delay, _MIN_SUSPECT_DELAY)
+        running = [lease for lease in self.leases.running.values() if lease.is_suspect]
+        deferred, delay = suspects[1:], _MIN_SUSPECT_DELAY
+        if running:
+            *earlier, newest = running
+            age = time.monotonic() - newest.claimed_at
+            left = newest.seconds * 0.5 ** len(earlier) - age
+            if left > 0:
+                deferred = suspects
+                delay = max(min(age, left, _MAX_SUSPECT_DELAY), _MIN_SUSPECT_DELAY)
         if deferred:
             reason = "after a crash, last attempts run one at a time"
             self.session.run(
