@@ -285,6 +285,14 @@ SELECT pg_current_wal_flush_lsn() > :'lsn';
 SELECT ruststream.extend('external', :'id', :'lease'), pg_current_wal_insert_lsn() AS lsn \gset
 SELECT pg_current_wal_flush_lsn() > :'lsn';
 SQL
+is(sql(<<'SQL'), 't', '.. also if the transaction turns synchronous_commit off after the claim');
+INSERT INTO external (payload) VALUES ('{}');
+BEGIN;
+SELECT id, pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('external') \gset
+SET LOCAL synchronous_commit = off;
+COMMIT;
+SELECT pg_current_wal_flush_lsn() > :'lsn';
+SQL
 my $wal_end = $node->lsn('flush');
 my @wal_files = map { $node->data_dir . '/pg_wal/' . sql("SELECT pg_walfile_name('$_')") } $wal_start, $wal_end;
 my ($commits) = run_command([ qw(pg_waldump -r Transaction -s), $wal_start, '-e', $wal_end, @wal_files ]);

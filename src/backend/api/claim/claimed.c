@@ -14,6 +14,7 @@
 
 #include "backend/derive_methods.h"
 #include "backend/api/claim/claimed.h"
+#include "backend/catalog/catalog.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/shmem.h"
 
@@ -29,6 +30,9 @@ static List *claimed = NIL;
 
 /* The subtransaction that uses an engine right now, if any. */
 static SubTransactionId entered_by = InvalidSubTransactionId;
+
+/* True if this transaction has taken or renewed a lease. */
+static bool must_flush = false;
 
 RsClaimed *
 rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by)
@@ -279,6 +283,13 @@ end_all(bool is_rolled_back)
 	foreach (cell, claimed)
 		hide(lfirst(cell), is_rolled_back);
 	claimed = NIL;
+	must_flush = false;
+}
+
+void
+rs_claimed_flush_commit(void)
+{
+	must_flush = true;
 }
 
 static void
@@ -292,6 +303,12 @@ end_transaction(XactEvent event, void *arg)
 			advance_cursor();
 			if (event == XACT_EVENT_PRE_COMMIT)
 				review_all();
+			/*
+			 * Raise the level only now, because the caller's SET LOCAL or SET clause could undo it.
+			 * ForceSyncCommit would make a standby flush its control file for each commit.
+			 */
+			if (must_flush)
+				rs_raise_commit_level(SYNCHRONOUS_COMMIT_LOCAL_FLUSH);
 			break;
 		case XACT_EVENT_COMMIT:
 			count_all();

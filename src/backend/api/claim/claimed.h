@@ -38,6 +38,12 @@ typedef struct RsClaimed
 extern void rs_claimed_enter(void);
 extern void rs_claimed_leave(void);
 
+/*
+ * Let the commit wait for the disk.  An external worker survives a crash of the server, so its
+ * lease must survive, too.  This session must have called rs_claimed_enter.
+ */
+extern void rs_claimed_flush_commit(void);
+
 /* Add a row to the list of this transaction, and return its entry.  settled_by is as above. */
 extern RsClaimed *rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by);
 extern int rs_claimed_count(const RsEngine *engine);
