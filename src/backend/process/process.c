@@ -28,16 +28,17 @@
 
 #include "backend/compat.h"
 #include "backend/process/process.h"
+#include "backend/shmem/databases.h"
 #include "backend/shmem/shmem.h"
 
-/* ------------------------------------------------------------------ sslinfo */
+/* ----------------------------------------------------------- function hooks */
 
 static needs_fmgr_hook_type previous_needs_fmgr_hook;
 static fmgr_hook_type previous_fmgr_hook;
 
-/* Return true if a function is in the library of the extension sslinfo. */
+/* Return true if a function is in a library whose path has this suffix. */
 static bool
-is_in_sslinfo(Oid function)
+is_in_library(Oid function, const char *suffix)
 {
 	HeapTuple tuple = SearchSysCache1(PROCOID, ObjectIdGetDatum(function));
 	bool isnull;
@@ -51,17 +52,34 @@ is_in_sslinfo(Oid function)
 	{
 		char *library = TextDatumGetCString(value);
 
-		result = pg_str_endswith(library, "/sslinfo");
+		result = pg_str_endswith(library, suffix);
 		pfree(library);
 	}
 	ReleaseSysCache(tuple);
 	return result;
 }
 
-static bool
-needs_port(Oid function)
+/* Record that this process may connect to its own database.  database.c needs to know that. */
+static void
+report_connections(void)
 {
-	return is_in_sslinfo(function) ||
+	RsDatabase *database;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	database = rs_database_find(MyDatabaseId);
+	if (database != NULL)
+		database->opens_connections = true;
+	LWLockRelease(rs_shared->lock);
+}
+
+/* Return true if a function needs fmgr_hook.  The server asks this before it calls the function. */
+static bool
+inspect_function(Oid function)
+{
+	if (rs_shared != NULL &&
+		(is_in_library(function, "/dblink") || is_in_library(function, "/postgres_fdw")))
+		report_connections();
+	return is_in_library(function, "/sslinfo") ||
 		   (previous_needs_fmgr_hook != NULL && previous_needs_fmgr_hook(function));
 }
 
@@ -83,7 +101,7 @@ lend_port(FmgrHookEventType event, FmgrInfo *function, Datum *private_data)
 		MyProcPort = NULL;
 	if (previous_fmgr_hook != NULL)
 		previous_fmgr_hook(event, function, private_data);
-	if (event == FHET_START && MyProcPort == NULL && is_in_sslinfo(function->fn_oid))
+	if (event == FHET_START && MyProcPort == NULL && is_in_library(function->fn_oid, "/sslinfo"))
 		MyProcPort = (struct Port *) &no_client;
 }
 
@@ -134,7 +152,7 @@ rs_complete_session(void)
 	process_session_preload_libraries();
 
 	previous_needs_fmgr_hook = needs_fmgr_hook;
-	needs_fmgr_hook = needs_port;
+	needs_fmgr_hook = inspect_function;
 	previous_fmgr_hook = fmgr_hook;
 	fmgr_hook = lend_port;
 }

@@ -74,6 +74,7 @@ rs_database_get(Oid dboid)
 	database->closing = 0;
 	database->has_subs = false;
 	database->lacks_subs = false;
+	database->opens_connections = false;
 	database->started_at = 0;
 	database->cookie = 0;
 	database->pid = 0;

@@ -80,6 +80,9 @@ typedef struct RsDatabase
 	bool has_subs;
 	bool lacks_subs; /* some of its subscriptions got no RsSharedSub */
 
+	/* One of our processes there has used dblink or postgres_fdw, so it may be a client, too. */
+	bool opens_connections;
+
 	uint64 cookie;
 	pid_t pid;
 	Latch *latch;

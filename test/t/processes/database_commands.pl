@@ -176,6 +176,25 @@ my ($status) = $node->psql('postgres', 'CREATE DATABASE copy TEMPLATE one CONNEC
 isnt($status, 0, 'copying a database with an invalid option fails');
 wait_for($node, workers_in('one', 1), 'after a failed copy, the workers start again');
 
+# A connection that a handler keeps to its own database closes when the worker exits, so it prevents no command.
+my $server = sprintf("host '%s', port '%d', dbname 'linked'", $node->host, $node->port);
+my %uses = (dblink => "PERFORM dblink_connect('self')", postgres_fdw => 'PERFORM FROM remote');
+for my $library (sort keys %uses)
+{
+	$node->safe_psql('postgres', 'CREATE DATABASE linked');
+	$node->safe_psql('linked', $setup . <<"SQL");
+CREATE EXTENSION dblink;
+CREATE EXTENSION postgres_fdw;
+CREATE SERVER self FOREIGN DATA WRAPPER postgres_fdw OPTIONS ($server);
+CREATE USER MAPPING FOR CURRENT_USER SERVER self;
+CREATE FOREIGN TABLE remote (id bigint) SERVER self OPTIONS (table_name 'done');
+CREATE OR REPLACE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS \$\$ BEGIN $uses{$library}; END \$\$;
+INSERT INTO jobs (payload) VALUES ('{}');
+CALL ruststream.wait_for('jobs', '3 min');
+SQL
+	is(($node->psql('postgres', 'DROP DATABASE linked'))[2], '', "a handler's connection with $library is closed");
+}
+
 # --------------------------------------------------------------------- DROP DATABASE
 
 $node->safe_psql('postgres', 'DROP DATABASE deux');
