@@ -208,6 +208,24 @@ wait_for($node, workers_in('postgres', 1), 'the workers of the other database co
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'jobs', 'the other database still delivers');
 
+# An idle supervisor exits unless it is the server's last one.  A client must still keep its workers running.
+$node->safe_psql('postgres', 'CREATE DATABASE four');
+$node->safe_psql('four', $setup . q(INSERT INTO jobs (payload) VALUES ('{"sleep": 1}')));
+$node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"sleep": 1}')));
+my $sleeping = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'PgSleep'";
+wait_until($node, "SELECT count(*) = 2 $sleeping");
+$node->safe_psql('postgres', "ALTER SYSTEM SET ruststream.idle_timeout = '100 ms'; SELECT pg_reload_conf()");
+$node->safe_psql($_, "SELECT ruststream.resume('jobs')") for qw(postgres four);
+my $supervised = "SELECT datname FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'";
+wait_until($node, "SELECT count(*) <= 1 FROM ($supervised) AS s");
+my ($database, $worker) =
+  split /\|/, $node->safe_psql('postgres', "SELECT datname, pid $sleeping AND datname NOT IN ($supervised) LIMIT 1");
+my $client = $node->open_session($database);
+$node->psql('template1', "SET statement_timeout = '1 s'; CREATE DATABASE copy TEMPLATE $database");
+is($node->safe_psql('postgres', "SELECT count(*) $sleeping AND pid = $worker"),
+	'1', 'a command that waits for a client stops no worker of a database without a supervisor');
+$client->disconnect;
+
 my $log = slurp_file($node->logfile);
 unlike($log, qr/FATAL: .*database ".*" does not exist/, 'no process was started in a dropped database');
 $node->stop;
