@@ -87,7 +87,7 @@ sub check_answers
 	must('subscribe', $url, qw(inside inside --lease 1h --handler), statement('inside', ':id'));
 	must('publish', $url, qw(inside 1));
 	run('work', $url, qw(inside --drain));
-	is(counters('inside'), '0 1 1', "a handler inside the worker's transaction loses its lease");
+	is(counters('inside'), '0 1 0', "a handler inside the worker's transaction fails");
 	is(ask('SELECT COUNT(processed_at) FROM inside'), 0, '.. and rolls back');
 	return;
 }
