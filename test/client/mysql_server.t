@@ -120,6 +120,9 @@ for my $guard ([ sql_select_limit => 1 ], [ max_join_size => 1 ], [ sql_safe_upd
 	like(join(' ', run('status', $url)), qr/^0 (.*running){2}/s, '.. and status shows the workers');
 	kill 'TERM', $worker->{pid};
 	finish($worker);
+	sql('CREATE PROCEDURE no_arguments() DO 1');
+	is(join(' ', (run('subscribe', $url, qw(s jobs --handler), 'CALL no_arguments()'))[ 0, 2 ]),
+		'0 ', '.. and subscribe can check a procedure');
 	sql("SET GLOBAL $name = DEFAULT, GLOBAL sql_big_selects = 1");
 }
 

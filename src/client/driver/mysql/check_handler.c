@@ -128,8 +128,10 @@ probe_of(rs_arena *arena, const call *of)
 static bool
 check_no_parameters(rs_session *base, const call *of)
 {
+	/* The session has the handler's settings, so lift max_join_size in each server's syntax. */
 	static const char query[] =
-		"SELECT COUNT(*) FROM information_schema.PARAMETERS WHERE ROUTINE_TYPE = 'PROCEDURE'"
+		"/*M! SET STATEMENT sql_big_selects = 1 FOR */ SELECT /*+ SET_VAR(sql_big_selects = 1) */"
+		" COUNT(*) FROM information_schema.PARAMETERS WHERE ROUTINE_TYPE = 'PROCEDURE'"
 		" AND SPECIFIC_SCHEMA = ? AND SPECIFIC_NAME = ? LIMIT 1";
 	const char *database = rs_mysql_of(base)->database;
 	char schema[RS_NAME_SIZE];
