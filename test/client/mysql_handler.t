@@ -458,6 +458,17 @@ for (@engines)
 		is((run(@late, qw(--transactional off)))[0], 0, '.. but only in a transaction');
 	}
 	is((run(@handler, 'SELECT 1; PRAGMA wal_checkpoint; SELECT 1 FROM bare'))[0], 0, 'an earlier one is accepted');
+	like(
+		join(' ', run(@handler, 'SELECT 1 FROM bare; PRAGMA main.wal_checkpoint')),
+		qr/^4 .*wal_checkpoint/s,
+		'a late checkpoint of main is refused');
+	is((run(@handler, 'CREATE TEMP TABLE other (n); PRAGMA main.wal_checkpoint'))[0],
+		0, '.. but not after the use of another database');
+	must('attach', $place, 'bare', @lease, qw(--mode immediate));
+	like(
+		join(' ', run(@handler, 'PRAGMA wal_checkpoint')),
+		qr/^4 .*wal_checkpoint/s,
+		'the mode immediate allows no checkpoint');
 }
 
 done_testing();

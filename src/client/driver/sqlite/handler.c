@@ -151,14 +151,16 @@ check_statements(rs_session *base, const char *handler)
 
 /*
  * Refuse a statement that cannot run in our transaction, even if it cannot be prepared yet.  A
- * checkpoint works as long as that transaction has not used a table.
+ * checkpoint works as long as that transaction has no lock on its database.  The first use of a
+ * table takes one, unless the queue's mode has taken it at the start.
  */
 static bool
 check_fits_transaction(rs_session *base, const rs_plan *plan)
 {
 	const char *cursor = plan->subscription.handler;
 	bool in_trigger = false; /* its body has semicolons, and is closed by END */
-	bool has_used_table = false;
+	bool has_lock = plan->table.mode == RS_MODE_IMMEDIATE || plan->table.mode == RS_MODE_EXCLUSIVE;
+	bool has_other_database = false; /* then we cannot tell whether a table belongs to main */
 	rs_token first;
 
 	while ((first = rs_scan(RS_DIALECT_SQLITE, &cursor)).kind != RS_TOKEN_END)
@@ -177,10 +179,19 @@ check_fits_transaction(rs_session *base, const rs_plan *plan)
 			if (rs_is_keyword(first, "rollback") && rs_is_keyword(next, "to"))
 				is_refused = false;
 			if (rs_is_keyword(token, "from into update create drop alter analyze reindex"))
-				has_used_table = true;
-			if (has_used_table && rs_is_keyword(token, "pragma") &&
-				rs_is_keyword(next, "wal_checkpoint"))
-				return rs_refuse_in_transaction(base, plan, next);
+				has_lock = true;
+			if (rs_is_keyword(token, "attach temp temporary"))
+				has_other_database = true;
+			if (has_lock && rs_is_keyword(token, "pragma"))
+			{
+				if (!has_other_database && rs_is_keyword(next, "main") && *cursor == '.')
+				{
+					cursor++;
+					next = rs_scan(RS_DIALECT_SQLITE, &cursor);
+				}
+				if (rs_is_keyword(next, "wal_checkpoint"))
+					return rs_refuse_in_transaction(base, plan, next);
+			}
 			token = next;
 		}
 		if (is_refused)
