@@ -196,6 +196,18 @@ sub responses
 			'a request has its headers in ASCII, with exact numbers');
 		answer($odd, 200);
 		finish($worker);
+
+		my $detail = q{"ruststream-detail": "a \\"secret\\", \\\\"};
+		my %sent = ("{$detail}" => '{}', qq({$detail, "a": 1}) => '{"a":1}', qq({"a": 1, $detail}) => '{"a":1}');
+		for my $headers (sort keys %sent)
+		{
+			ask("DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('dead', '$headers')");
+			$worker = start({}, 'work', $engine->{url}, qw(s --drain));
+			my $dead = receive();
+			is($dead->{'Ruststream-Headers'}, $sent{$headers}, "a request omits the detail of $headers");
+			answer($dead, 200);
+			finish($worker);
+		}
 	}
 
 	finish(

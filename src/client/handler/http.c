@@ -202,6 +202,33 @@ sign(rs_arena *arena, const char *id, const char *now, const char *body, size_t 
 	return rs_print(arena, "v1,%s", (char *) encoded);
 }
 
+/*
+ * Remove the header ruststream-detail from a result of ascii_json.  A task in a dead-letter group
+ * has a program's output there, which may contain secrets, and may exceed the 8 kB that many
+ * servers allow for a header.
+ */
+static const char *
+without_detail(rs_arena *arena, const char *json)
+{
+	static const char key[] = "\"ruststream-detail\":\"";
+	const char *start = json != NULL ? strstr(json, key) : NULL;
+	const char *end;
+
+	/* After any other character, the match is only the end of a longer key. */
+	if (start == NULL || (start[-1] != '{' && start[-1] != ','))
+		return json;
+	end = start + strlen(key);
+	while (*end != '"')
+		end += *end == '\\' ? 2 : 1;
+	end++;
+	/* Remove one of the adjacent commas too. */
+	if (*end == ',')
+		end++;
+	else if (start[-1] == ',')
+		start--;
+	return rs_print(arena, "%.*s%s", (int) (start - json), json, end);
+}
+
 static void
 add_headers(const rs_receiver *receiver, transfer *one, const ruststream_delivery *task,
 			const char *body)
@@ -223,7 +250,8 @@ add_headers(const rs_receiver *receiver, transfer *one, const ruststream_deliver
 	add_header(one, &arena, "Ruststream-Subscription", escape(one, &arena, task->subscription));
 	add_header(one, &arena, "Ruststream-Attempt",
 			   rs_print(&arena, "%lld", (long long) task->attempt));
-	add_header(one, &arena, "Ruststream-Headers", ascii_json(&arena, task->headers));
+	add_header(one, &arena, "Ruststream-Headers",
+			   without_detail(&arena, ascii_json(&arena, task->headers)));
 	add_header(one, &arena, "Webhook-Id", id);
 	add_header(one, &arena, "Webhook-Timestamp", now);
 	add_header(one, &arena, "Webhook-Signature", sign(&arena, id, now, body, task->payload_length));
