@@ -348,7 +348,9 @@ $worker = start({}, 'work', $url, qw(s --drain --exec), "trap ': >$place/ended; 
 appears("$place/1");
 app("SELECT ruststream.cancel('jobs', 1)");
 ok(appears("$place/ended"), 'cancel stops the program of a leased task');
-is((finish($worker))[0] . failures(), 0, '.. which is no failure');
+my ($cancelled_status, undef, $cancelled_log) = finish($worker);
+is($cancelled_status . failures(), 0, '.. which is no failure');
+like($cancelled_log, qr/row 1 was abandoned.*of which 0 failed/s, '.. not even in the log');
 
 # A renewal of the second task follows the failed renewal of the first one.  So after two, the worker has seen the loss.
 fresh('lease', 'NULL', "lease => '1 s'");

@@ -17,7 +17,7 @@
 
 /* --------------------------------------------------------------- programs */
 
-/* Extend the leases of tasks[first] and later tasks if needed.  The settlement reports a loss. */
+/* Extend the leases of tasks[first] and later tasks if needed, and note each lost lease. */
 static void
 extend_leases(worker *me, int first)
 {
@@ -135,7 +135,9 @@ deliver(worker *me)
 		extend_leases(me, i);
 		give_up_if_interrupted(me, one);
 		must_undo |= one->answer.is_cancelled;
-		if (one->answer.is_cancelled)
+		if (one->is_lost)
+			report_task(me, one, "was abandoned", "it was cancelled, or its lease was lost");
+		else if (one->answer.is_cancelled)
 			release_task(me, one);
 		else if (!conclude_task(me, one, write_answer(me, one)))
 			return false;
