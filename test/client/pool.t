@@ -328,6 +328,16 @@ for my $options ([], ['--drain'])
 	@$options ? finish($worker) : stop($worker);
 }
 
+fresh();
+app(q{CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'},
+	"SELECT ruststream.subscribe('a', ruststream.create_queue('a'), 'handle', timeout => '1 s', max_attempts => 1)",
+	q{CREATE TRIGGER hang BEFORE UPDATE ON a FOR EACH ROW WHEN (NEW.outcome = 'completed') EXECUTE FUNCTION hang()});
+publish('a', 0);
+$worker = start({ PGOPTIONS => '-c statement_timeout=1s' }, 'work', $url);
+ok((eventually { app(q{SELECT count(*) FROM ruststream.failure WHERE subscription = 'a'}) }),
+	'.. but a settlement cannot hang for ever');
+stop($worker);
+
 app('CREATE TABLE bare (id bigint PRIMARY KEY, payload jsonb)',
 	q{SELECT ruststream.attach_queue('bare', 'id', payload_column => 'payload', delete_finished => true)},
 	q{SELECT ruststream.subscribe('bare', 'bare', 'handle', timeout => '200 ms', retry_delay => '1 h')},

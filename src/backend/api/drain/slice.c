@@ -39,16 +39,22 @@ check_arguments(FunctionCallInfo fcinfo, bool needs_stop_key, TupleDesc *descrip
 }
 
 /*
- * Stop the timer of statement_timeout if the subscription has a timeout, which then limits the
- * handler.  The plain edition gives the same result by setting that timer to the timeout.
+ * Postpone statement_timeout if the subscription has a timeout, so that even the last handler of
+ * the time slice gets its full time.  Do not stop the timer, because nothing else limits a claim or
+ * a settlement that waits for a lock.  The plain edition sets that timer to the timeout.
  */
 static void
 prefer_own_timeout(int32 id)
 {
 	const RsRow *row = rs_subscription_row_by_id(id);
+	int64 extra;
 
-	if (row != NULL && rs_option_is_set(row, "timeout"))
-		disable_timeout(STATEMENT_TIMEOUT, /* keep_indicator */ false);
+	if (row == NULL || !rs_option_is_set(row, "timeout") || !get_timeout_active(STATEMENT_TIMEOUT))
+		return;
+	/* A shared commit that begins within the slice starts handlers for up to max_commit_wait. */
+	extra = RS_DRAIN_SLICE + rs_option_interval(row, "max_commit_wait") +
+			rs_option_interval(row, "timeout");
+	enable_timeout_at(STATEMENT_TIMEOUT, get_timeout_finish_time(STATEMENT_TIMEOUT) + extra);
 }
 
 /* Return the result of a procedure that has one INOUT parameter. */
