@@ -420,6 +420,12 @@ sub test_schedules
 			'', "$call does not wait for a transaction that has called run_now");
 	}
 	$open->do('ROLLBACK');
+
+	rows("SELECT ruststream.schedule('brief', '\@yearly', 'note')");
+	$open->do("BEGIN; SELECT ruststream.run_now('brief')");
+	start_blocked($deployment, "SELECT ruststream.unschedule('brief')");
+	ok( eval { $open->do("SELECT ruststream.pause('brief'); COMMIT"); $deployment->pg_result },
+		'that transaction can change the schedule while unschedule waits for it') or diag $@;
 	return;
 }
 
