@@ -83,8 +83,12 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	is_guarded boolean := false;
+	may_replace boolean := false;
 BEGIN
 	BEGIN
+		-- This call needs the queue's library, which may be missing too.  No subscription has the id 0.
+		may_replace := current_setting('transaction_isolation') LIKE 'read %'
+			AND ruststream_internal.no_workers(0) IS DISTINCT FROM 'not_preloaded';
 		is_guarded := ruststream_internal.is_preloaded();
 	EXCEPTION
 		WHEN OTHERS THEN
@@ -95,9 +99,7 @@ BEGIN
 			DELETE FROM ruststream_internal.change AS c WHERE c.ctid = ANY (ARRAY(
 				SELECT o.ctid
 				FROM ruststream_internal.derived AS d JOIN ruststream_internal.change AS o USING (subscription_id)
-				WHERE d.has_deltas AND o.is_bulk AND o.kind = 'refresh' AND o.vals IS NULL
-					AND current_setting('transaction_isolation') LIKE 'read %'
-					AND ruststream_internal.no_workers(d.subscription_id) IS DISTINCT FROM 'not_preloaded'
+				WHERE may_replace AND d.has_deltas AND o.is_bulk AND o.kind = 'refresh' AND o.vals IS NULL
 				FOR UPDATE OF o SKIP LOCKED))
 			RETURNING c.subscription_id, c.origin_xid, c.at)
 		INSERT INTO ruststream_internal.change (subscription_id, kind, origin_xid, at)

@@ -166,6 +166,12 @@ my $requests = q{SELECT count(*), min(origin_xid) FROM ruststream_internal.chang
 my $first_request = admin($requests);
 admin('REFRESH MATERIALIZED VIEW bait') for 1 .. 2;
 is(admin($requests), $first_request, 'further calls of REFRESH do not grow the log');
+is(messages(<<'SQL'), '', "REFRESH works without the queue's library too");
+BEGIN;
+UPDATE pg_proc SET probin = 'missing' WHERE probin ~ 'ruststream';
+REFRESH MATERIALIZED VIEW bait;
+ROLLBACK;
+SQL
 is(messages('ALTER TABLE sale ADD note text'), '', 'a migration of the source works');
 like(
 	messages(
