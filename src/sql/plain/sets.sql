@@ -99,7 +99,7 @@ BEGIN
 	{use_path}
 	WITH taken (place, version) AS MATERIALIZED (
 			SELECT t.place, (SELECT q.ctid FROM {table} AS q WHERE q.{id} = t.id::{id_type}
-				AND ({is_own} AND q.{locked_until} = (
+				AND ({is_named} {unprocessed} AND q.{locked_until} = (
 						'epoch'::timestamptz + (t.lease::int8 OPERATOR(pg_catalog.*) interval '1 us'))
 					[[partition_key: AND (q.{partition_key} IS NULL OR q.{locked_until} > clock_timestamp())]]) IS TRUE
 				{lock_rows})
