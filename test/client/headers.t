@@ -70,6 +70,23 @@ sub check_narrow_columns
 	return;
 }
 
+# Check that a row becomes a dead letter although a constraint of SQLite refuses its program's output.
+sub check_length_constraint
+{
+	my ($url, $sql) = @_;
+
+	$sql->('DELETE FROM jobs; DELETE FROM ruststream_subscription');
+	$sql->('ALTER TABLE jobs ADD COLUMN unused INTEGER CHECK (length(headers) < 500)');
+	must('subscribe', $url, qw(s jobs --on-error dead_letter --exec), 'seq 400 >&2; exit 3');
+	$sql->("INSERT INTO jobs (id, kind) VALUES (1, 's')");
+	must('work', $url, '--drain');
+	like(
+		$sql->(q{SELECT outcome, json_extract(headers, '$."ruststream-reason"') FROM jobs}),
+		qr/^dead\b.*status 3$/,
+		'sqlite: a dead task keeps its reason if a constraint refuses its output');
+	return;
+}
+
 for my $name (sort keys %ENGINE)
 {
 	my $engine = $ENGINE{$name};
@@ -179,6 +196,7 @@ for my $name (sort keys %ENGINE)
 			must('cancel', $url, 'jobs', 9);
 			is($sql->(q{SELECT COUNT(*) FROM jobs WHERE headers LIKE '%ruststream-detail%'}), 0, '.. until cancel');
 		}
+		check_length_constraint($url, $sql) if !$server;
 		check_narrow_columns($url, $sql) if $server;
 		$server->stop if $server;
 	}
