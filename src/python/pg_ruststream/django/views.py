@@ -117,12 +117,18 @@ def readers(name: str, column: str | None = None) -> list[str]:
 
 @contextmanager
 def _keeping_settings() -> Iterator[None]:
-    """Undo changes of the settings, such as the time zone that Django has chosen."""
-    settings = "SELECT name, setting FROM pg_settings WHERE context = 'user'"
+    """Undo the effects of SET LOCAL.
+
+    A setting that the session had not set must not count as set afterwards, or later
+    subscriptions would store the default search path as their own.  So restore NULL
+    for it, and do so locally.
+    """
+    settings = "SELECT name, CASE source WHEN 'session' THEN setting END"
+    settings += " FROM pg_settings WHERE context = 'user'"
     before = query(settings)
     yield
     for name, value in set(before) - set(query(settings)):
-        query("SELECT set_config(%(name)s, %(value)s, false)", name=name, value=value)
+        query("SELECT set_config(%(name)s, %(value)s, true)", name=name, value=value)
 
 
 def _save(name: str, calls: list[tuple[str, str, str]], saved: dict[str, View]) -> None:
@@ -169,8 +175,8 @@ def dropped(columns: list[tuple[int, str]]) -> Iterator[None]:
     saved: dict[str, View] = {}
     with _keeping_settings():
         # The server then qualifies all names and writes intervals as definitions does.
-        query("SET search_path = pg_catalog, pg_temp")
-        query("SET IntervalStyle = postgres")
+        query("SET LOCAL search_path = pg_catalog, pg_temp")
+        query("SET LOCAL IntervalStyle = postgres")
         [(has_views,)] = query(HAS_VIEWS)
         calls = query(DERIVED) if has_views else []
         for oid, column in columns:
@@ -181,5 +187,4 @@ def dropped(columns: list[tuple[int, str]]) -> Iterator[None]:
             query(f"DROP {view.kind} {view.name}")
     yield
     for view in reversed(saved.values()):
-        with _keeping_settings():
-            _restore(view)
+        _restore(view)
