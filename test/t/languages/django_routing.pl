@@ -21,7 +21,7 @@ my $project = PostgreSQL::Test::Utils::tempdir();
 mkdir "$project/shop" or die $!;
 append_to_file("$project/shop/__init__.py", '');
 append_to_file("$project/settings.py", <<'PYTHON');
-TENANT_APPS = ["shop"]
+TENANT_APPS = ["django.contrib.contenttypes"]
 INSTALLED_APPS = SHARED_APPS = ["django_tenants", "django.contrib.contenttypes", "shop", "pg_ruststream.django"]
 TENANT_MODEL, TENANT_DOMAIN_MODEL = "shop.Customer", "shop.Domain"
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
