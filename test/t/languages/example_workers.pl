@@ -40,7 +40,7 @@ my %languages = (
 my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $script = plain_script();
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT SET ON PARAMETER log_min_duration_statement TO app');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
 # A pooler in transaction mode, with three connections to each database.
@@ -147,15 +147,14 @@ sub test_worker
 	# The server logs the duration of a statement only if the statement succeeds.
 	$sql->('TRUNCATE reports');
 	my $settings = "ALTER ROLE app IN DATABASE $database";
-	$node->safe_psql('postgres',
-		"$settings SET statement_timeout = '900 ms'; $settings SET log_min_duration_statement = 100");
+	$sql->("$settings SET statement_timeout = '900 ms'; $settings SET log_min_duration_statement = 100");
 	my $logged = -s $node->logfile;
 	$worker = $start->();
 	ok($node->wait_for_log(qr/duration: .* execute .*: CALL ruststream\.wait/, $logged),
 		"$language, $edition: a wait returns before statement_timeout");
 	$worker->signal('TERM');
 	$worker->finish;
-	$node->safe_psql('postgres', "$settings RESET statement_timeout; $settings RESET log_min_duration_statement");
+	$sql->("$settings RESET statement_timeout; $settings RESET log_min_duration_statement");
 
 	# Two workers with seven connections each share the pooler's connections.
 	$sql->('TRUNCATE reports, report');
