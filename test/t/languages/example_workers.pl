@@ -40,7 +40,8 @@ my %languages = (
 my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $script = plain_script();
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT SET ON PARAMETER log_min_duration_statement TO app');
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; GRANT SET ON PARAMETER log_min_duration_statement, log_statement TO app');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
 # A pooler in transaction mode, with three connections to each database.
@@ -144,17 +145,19 @@ sub test_worker
 	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}),
 		'1', "$language, $edition: no other month was inserted twice");
 
-	# The server logs the duration of a statement only if the statement succeeds.
+	# The server logs the duration of a statement only if the statement succeeds.  It adds the statement's text only
+	# if log_statement has not logged it.
 	$sql->('TRUNCATE reports');
 	my $settings = "ALTER ROLE app IN DATABASE $database";
 	$sql->("$settings SET statement_timeout = '900 ms'; $settings SET log_min_duration_statement = 100");
+	$sql->("$settings SET log_statement = none");
 	my $logged = -s $node->logfile;
 	$worker = $start->();
 	ok($node->wait_for_log(qr/duration: .* execute .*: CALL ruststream\.wait/, $logged),
 		"$language, $edition: a wait returns before statement_timeout");
 	$worker->signal('TERM');
 	$worker->finish;
-	$sql->("$settings RESET statement_timeout; $settings RESET log_min_duration_statement");
+	$sql->("$settings RESET $_") for qw(statement_timeout log_min_duration_statement log_statement);
 
 	# Two workers with seven connections each share the pooler's connections.
 	$sql->('TRUNCATE reports, report');
