@@ -197,13 +197,19 @@ sql("DELETE FROM jobs; DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a
 subscribe('CALL spoils(:id)');
 work();
 is(left(), '02', 'a handler that changes the settings of its session does not affect the next delivery');
-for my $limit ('sql_select_limit = 0', $server->is_mariadb ? 'max_statement_time = 0.000001' : 'max_execution_time = 1')
-{
-	sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
-	subscribe("$EFFECT; SET \@ruststream_outcome = 'discard', SESSION $limit");
-	work();
-	is(left(), '00', ".. and its outcome is read even after it sets $limit");
-}
+
+# A limit that is short enough to interrupt our statements can also interrupt the SET that lifts it.  So the handler
+# sets a long one, and a trigger shows the limit under which the task is settled.
+my $time_limit = $server->is_mariadb ? 'max_statement_time' : 'max_execution_time';
+sql(    "DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b');"
+	  . "CREATE TRIGGER note_limit AFTER DELETE ON jobs FOR EACH ROW INSERT INTO effect (attempt) VALUES (\@\@$time_limit)"
+);
+subscribe("$EFFECT; SET \@ruststream_outcome = 'discard', SESSION sql_select_limit = 0, SESSION $time_limit = 100000");
+work();
+is(sql('SELECT (SELECT COUNT(*) FROM jobs), COUNT(id) FROM effect') =~ s/\D//gr,
+	'00', '.. and its outcome is read even after it sets sql_select_limit = 0');
+is(sql('SELECT GROUP_CONCAT(attempt) FROM effect'), '0,0', ".. and its $time_limit does not apply to our statements");
+sql('DROP TRIGGER note_limit');
 
 my $ANSWERS = 'CALL answers(:payload, @ruststream_outcome, @ruststream_delay, @ruststream_reason)';
 for my $case (
