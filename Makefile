@@ -25,8 +25,10 @@ listed = $(SQL)/$(1).list $(addprefix $(SQL)/,$(shell cat $(SQL)/$(1).list))
 EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 DERIVE_SCRIPT = ruststream_derive--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
+BASE64_SCRIPT = ruststream-base64.sql
 DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT)
-EXTRA_CLEAN = $(PLAIN_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_LIBRARY) test/precompiled/postgres.h.gch
+EXTRA_CLEAN = $(PLAIN_SCRIPT) $(BASE64_SCRIPT) $(ALL_OBJS) $(ALL_OBJS:.o=.d) $(DERIVE_LIBRARY) \
+	test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
 DATA = $(call files,src/sql/extension/ruststream--*.sql src/derive/sql/ruststream_derive--*.sql)
 
@@ -136,7 +138,7 @@ PROVE_TESTS = $(filter-out test/t/languages/%, \
 prove_installcheck: export PG_CONFIG := $(PG_CONFIG)
 prove_installcheck: export RUSTSTREAM_BUILD = $(CURDIR)
 prove_installcheck: export RUSTSTREAM_TEMPLATES = $(CURDIR)/tmp_check
-prove_installcheck: refuse-root $(PLAIN_SCRIPT)
+prove_installcheck: refuse-root plain
 	$(prove_installcheck)
 
 make_client = $(MAKE) -C $(top)/src/client $(if $(filter .,$(top)),,BUILD=$(CURDIR)/src/client/build)
@@ -144,20 +146,36 @@ make_client = $(MAKE) -C $(top)/src/client $(if $(filter .,$(top)),,BUILD=$(CURD
 client:
 	+$(make_client) all
 
-# The edition in plain SQL: one file for servers that cannot load an extension.
-plain: $(PLAIN_SCRIPT)
+# The edition in plain SQL: one file for servers that cannot load an extension, and its form for migration tools.
+plain: $(PLAIN_SCRIPT) $(BASE64_SCRIPT)
 
 $(PLAIN_SCRIPT) print-plain: $(call listed,plain)
 $(EXTENSION_SCRIPT): $(call listed,extension)
 $(DERIVE_SCRIPT): $(call listed,derive)
 concatenate = sed 's/@VERSION@/$(EXTVERSION)/; s/@EXTENSION@/$(firstword $(subst --, ,$@))/' $(filter %.sql,$^)
-$(PLAIN_SCRIPT) $(DATA_built): $(top)/ruststream.control
+$(DATA_built): $(top)/ruststream.control
 	$(concatenate) >$@.new
+	mv $@.new $@
+
+# plain/end.sql compares the body of install() with this checksum, which ignores white space.  macOS has only shasum.
+install_body = { $(concatenate) | sed '1,/^AS \$$install\$$/d; /^END \$$install\$$/,$$d'; echo END; }
+sha256 = { sha256sum 2>/dev/null || shasum -a 256; }
+print_plain = sum=$$($(install_body) | tr -d ' \t\r\n' | $(sha256)) && \
+	$(concatenate) | sed "s/@CHECKSUM@/$${sum%% *}/"
+$(PLAIN_SCRIPT): $(top)/ruststream.control
+	@$(print_plain) >$@.new
+	mv $@.new $@
+
+# The programs named base64 differ in where they break lines.
+$(BASE64_SCRIPT): $(SQL)/base64.sql.in $(PLAIN_SCRIPT)
+	sed 's/@VERSION@/$(EXTVERSION)/; /@BASE64@/,$$d' $< >$@.new
+	text=$$(base64 <$(PLAIN_SCRIPT)) && echo "$$text" | fold -w 76 >>$@.new
+	sed '1,/@BASE64@/d' $< >>$@.new
 	mv $@.new $@
 
 # For the copy in the command line.
 print-plain:
-	@$(concatenate)
+	@$(print_plain)
 
 install-client uninstall-client clean-client:
 	+$(make_client) $(@:-client=)

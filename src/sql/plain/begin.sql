@@ -3,6 +3,7 @@
  * server (15 or later) that cannot load a C extension.
  *
  * Install or upgrade it as a role that may create a schema: psql -v ON_ERROR_STOP=1 -f ruststream.sql
+ * With a migration tool, use ruststream-base64.sql instead.
  *
  * The file is a single statement, so it is atomic, and it can be part of a larger transaction.  The function
  * install() does the work, because it runs as the schema's owner, and its settings end with it.

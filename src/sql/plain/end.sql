@@ -34,6 +34,19 @@ LOOP
 END LOOP;
 END $install$;
 
+	-- A tool that replaces placeholders also changes our strings, and the result may still be valid SQL.  Line ends and
+	-- indentation may differ.  The message includes the remedy, because Knex does not print hints.
+	IF pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(pg_catalog.translate(
+			(SELECT p.prosrc FROM pg_catalog.pg_proc AS p
+				WHERE p.oid OPERATOR(pg_catalog.=) 'ruststream_internal.install(boolean)'::pg_catalog.regprocedure),
+			pg_catalog.concat(' ', pg_catalog.chr(9), pg_catalog.chr(10), pg_catalog.chr(13)), ''), 'UTF8')), 'hex')
+		OPERATOR(pg_catalog.<>) '@CHECKSUM@'
+	THEN
+		RAISE data_exception USING
+			MESSAGE = 'ruststream.sql was rewritten, so use ruststream-base64.sql instead',
+			DETAIL = 'Some migration tools replace question marks and other placeholders, even inside strings.',
+			HINT = 'Run "make plain", and give ruststream-base64.sql to your migration tool.';
+	END IF;
 	IF owner IS NOT NULL THEN
 		EXECUTE pg_catalog.format('ALTER FUNCTION ruststream_internal.install(boolean) OWNER TO %s', owner);
 	END IF;

@@ -94,7 +94,7 @@ like(slurp_file("$source/$first_page"), qr/^\| setting \| default \|/m, 'their p
 my ($declaration, $new_column) = $steps =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
 $node->safe_psql('postgres', 'CREATE DATABASE trial');
 $node->safe_psql('trial',
-	$install{plain} =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r =~
+	editable_script() =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r =~
 	  s/(?=-- The options, in any order)/$new_column, /r);
 my (undef, $shown, $refused) = $node->psql('trial', <<'SQL');
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';

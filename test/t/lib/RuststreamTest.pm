@@ -18,7 +18,7 @@ use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty work_until
   plain_script poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle
-  age_plain_score need_failpoints plant_traps);
+  age_plain_score need_failpoints plant_traps base64_script editable_script plain_routines);
 
 # Return the top directory of the source tree.
 sub source_dir
@@ -30,6 +30,29 @@ sub source_dir
 sub plain_script
 {
 	return ($ENV{RUSTSTREAM_BUILD} // source_dir()) . '/ruststream.sql';
+}
+
+# Return the path of the plain SQL edition's form for migration tools.
+sub base64_script
+{
+	return plain_script() =~ s/\.sql$/-base64.sql/r;
+}
+
+# Return the text of the plain SQL edition without its checksum, so that a test can edit it.
+sub editable_script
+{
+	return PostgreSQL::Test::Utils::slurp_file(plain_script()) =~ s/'[0-9a-f]{64}'/NULL/r;
+}
+
+# Return a line for each routine of the plain SQL edition in a database, with a checksum of the definition.
+sub plain_routines
+{
+	my ($node, $database) = @_;
+
+	return $node->safe_psql($database, <<'SQL');
+SELECT oid::regprocedure::text, proowner::regrole, proacl, md5(concat(pg_get_functiondef(oid), obj_description(oid, 'pg_proc')))
+FROM pg_proc WHERE pronamespace::regnamespace::text ~ '^ruststream' AND prokind <> 'a' ORDER BY 1
+SQL
 }
 
 # Return the SQL that lets a minute pass for the scores of the plain edition.

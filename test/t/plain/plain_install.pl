@@ -11,7 +11,7 @@ use Test::More;
 
 my $node = new_node('plain_install', preload => 0, extension => 0);
 my $directory = PostgreSQL::Test::Utils::tempdir();
-my $script = slurp_file(plain_script());
+my $script = editable_script();
 my ($version) = slurp_file(source_dir() . '/ruststream.control') =~ /^default_version = '(.*)'/m;
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 my $database = 'shop';
