@@ -39,7 +39,7 @@ gives(5, $NO_VIEWS, 'explain');
 gives(2, qr/does not take --wal/, 'install', '--wal');
 like(
 	(run('install', $url =~ s/app@/stranger@/r))[2],
-	qr/permission denied/,
+	qr/may not create schemas.*\nhint: .*CREATE SCHEMA ruststream AUTHORIZATION stranger/,
 	'install needs the privilege to create a schema');
 is((run('status', server()->url('none')))[0], 5, 'a failed connection has its exit code');
 
@@ -53,6 +53,45 @@ server()->sql('fresh', 'DROP EVENT TRIGGER refuse');
 
 gives(0, qr/\Ainstalled the plain SQL edition \Q$version\E\n\z/, 'install');
 gives(0, qr/\A\{"action":"current","version":"\Q$version\E"\}\n\z/, 'install', '--json');
+
+# ---------------------------------------------------------------------- roles
+
+server()->sql('postgres', 'CREATE DATABASE prepared');
+use_database('prepared');
+server()->sql(
+	'prepared',
+	map({ "CREATE SCHEMA $_ AUTHORIZATION app" } qw(ruststream ruststream_internal app)),
+	"CREATE FUNCTION ruststream.version() RETURNS text LANGUAGE sql AS \$\$SELECT '$version'\$\$",
+	'ALTER FUNCTION ruststream.version OWNER TO stranger');
+gives(4, qr/schema "ruststream" exists, but is not empty/, 'install');
+sql('DROP FUNCTION ruststream.version');
+gives(0, qr/\Ainstalled the plain SQL edition/, 'install');
+
+# Check that a worker of the role stranger exits, and names the role app.
+sub test_stranger
+{
+	my ($when, @arguments) = @_;
+	my ($code, undef, $error) = run('work', $url =~ s/app@/stranger@/r, @arguments);
+	return like("$code $error", qr/\A[1-5] .*\nhint: .* app\b/, "$database, $when: work @arguments names its role");
+}
+
+for (has_extension() ? 'postgres' : (), 'prepared')
+{
+	use_database($_);
+	sql(q{SELECT ruststream.subscribe('foreign', ruststream.create_queue('app.foreign_jobs', 'lease'), NULL)});
+	my @modes = ([qw(foreign --exec true)], [qw(foreign --url http://127.0.0.1:1/)], [qw(foreign --drain)]);
+
+	# With the extension, a worker without names serves its own role's subscriptions.
+	push @modes, [], ['--drain'] if $_ eq 'prepared';
+	test_stranger('without grants', @$_) for @modes;
+	if ($_ eq 'prepared')
+	{
+		sql(map { "GRANT ALL ON $_ ruststream, ruststream_internal, app TO stranger" } 'SCHEMA',
+			map { "ALL $_ IN SCHEMA" } qw(TABLES ROUTINES SEQUENCES));
+		test_stranger('with all grants', @$_) for @modes;
+	}
+	sql(q{SELECT ruststream.unsubscribe('foreign')}, 'DROP TABLE app.foreign_jobs CASCADE');
+}
 
 # ------------------------------------------------------------------- commands
 

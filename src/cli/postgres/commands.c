@@ -449,7 +449,8 @@ run_on_postgres(const request *asked)
 		"SET LOCAL search_path = pg_catalog, pg_temp;"
 		" SELECT (SELECT split_part(p.prosrc, '''', 2) FROM pg_proc AS p"
 		"  JOIN pg_namespace AS n ON n.oid = p.pronamespace"
-		"  WHERE n.nspname = 'ruststream' AND p.proname = 'version' AND p.pronargs = 0) AS schema,"
+		"  WHERE n.nspname = 'ruststream' AND p.proname = 'version' AND p.pronargs = 0"
+		"  AND pg_has_role(p.proowner, n.nspowner, 'MEMBER')) AS schema,"
 		" (SELECT extversion FROM pg_extension WHERE extname = 'ruststream') AS extension,"
 		" (SELECT extversion FROM pg_extension WHERE extname = 'ruststream_derive') AS derive";
 	bool installs = strcmp(asked->command->name, "install") == 0;

@@ -252,13 +252,41 @@ reconnect_session(worker *me)
 	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 }
 
+/*
+ * Return false if the database has the plain SQL edition, and our role lacks the privileges of its
+ * owner.  No grant can replace them.  The query itself needs no privilege.
+ */
+static bool
+check_role(worker *me)
+{
+	char hint[sizeof(me->error.hint)];
+
+	if (!run_sql(me,
+				 "SELECT current_user, n.nspowner::pg_catalog.regrole"
+				 " FROM pg_catalog.pg_namespace AS n JOIN pg_catalog.pg_class AS c"
+				 " ON c.relnamespace OPERATOR(pg_catalog.=) n.oid"
+				 " WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream_internal'"
+				 " AND c.relname OPERATOR(pg_catalog.=) 'memo'"
+				 " AND NOT pg_catalog.pg_has_role(n.nspowner, 'USAGE')",
+				 NULL))
+		return false;
+	if (PQntuples(me->result) == 0)
+		return true;
+	(void) snprintf(hint, sizeof(hint),
+					"Connect as %s, the owner of ruststream, or as a member that inherits its "
+					"privileges.",
+					PQgetvalue(me->result, 0, 1));
+	return rs_error_set(&me->error, RUSTSTREAM_DATABASE, INSUFFICIENT_PRIVILEGE, hint,
+						"role \"%s\" may not run a worker", PQgetvalue(me->result, 0, 0));
+}
+
 bool
 open_session(worker *me)
 {
 	reconnect_session(me);
 	if (PQstatus(me->connection) != CONNECTION_OK)
 		return store_error(me);
-	if (run_sql(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
+	if (check_role(me) && run_sql(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
 		return true;
 	if (has_state(me, UNDEFINED_TABLE))
 		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "", NOT_INSTALLED_HINT, NOT_INSTALLED);
@@ -299,6 +327,24 @@ time_setting(const worker *me, int column)
 	return (int64_t) (strtod(PQgetvalue(me->settings, 0, column), NULL) * (double) RS_SECOND);
 }
 
+/*
+ * Store the error for a subscription that our role does not see, and return false.  The extension
+ * hides other roles' subscriptions, but the error of a claim names the owner.
+ */
+static bool
+explain_missing(worker *me, const char *name)
+{
+	if (!run_sql(me, "SELECT FROM ruststream.claim($1, 0)", PARAMETERS(name)) &&
+		has_state(me, INSUFFICIENT_PRIVILEGE))
+	{
+		me->error.code = RUSTSTREAM_NOT_FOUND;
+		return false;
+	}
+	return rs_error_set(&me->error, RUSTSTREAM_NOT_FOUND, "",
+						"Connect as its owner, or create it with ruststream.subscribe.",
+						"there is no subscription \"%s\"", name);
+}
+
 /* Read the settings of a subscription, and check that it has exactly one handler. */
 bool
 load_settings(worker *me, const char *name)
@@ -324,9 +370,7 @@ load_settings(worker *me, const char *name)
 				 PARAMETERS(name)))
 		return false;
 	if (PQntuples(me->result) == 0)
-		return rs_error_set(&me->error, RUSTSTREAM_NOT_FOUND, "",
-							"Connect as its owner, or create it with ruststream.subscribe.",
-							"there is no subscription \"%s\"", name);
+		return explain_missing(me, name);
 	/* A view has no handler either, but it has no queue from which to claim. */
 	is_claimed = PQgetisnull(me->result, 0, HANDLER) && !PQgetisnull(me->result, 0, QUEUE);
 	if (is_claimed == (me->program == NULL))

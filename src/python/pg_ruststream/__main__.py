@@ -8,7 +8,7 @@ from argparse import ArgumentParser, Namespace
 from typing import Any
 
 import psycopg
-from psycopg.errors import InsufficientPrivilege
+from psycopg.errors import DuplicateSchema, InsufficientPrivilege
 
 from . import MissingExtension, apply, operating
 from .worker.command import LOG_FORMAT, Command, add_arguments
@@ -35,7 +35,8 @@ def _apply(options: Namespace) -> None:
         raise SystemExit(error) from None
     except Exception as error:
         cause = getattr(error, "orig", error)  # SQLAlchemy wraps psycopg's errors.
-        if not isinstance(cause, psycopg.OperationalError | InsufficientPrivilege):
+        expected = psycopg.OperationalError, InsufficientPrivilege, DuplicateSchema
+        if not isinstance(cause, expected):
             raise
         raise SystemExit(f"cannot apply the definitions: {cause}") from None
 

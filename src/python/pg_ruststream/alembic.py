@@ -58,7 +58,7 @@ def filters(connection: Any) -> dict[str, Any]:
     def objects() -> set[tuple[str | None, str, str, str | None]]:
         found: set[tuple[str | None, str, str, str | None]] = set()
         query = connection.exec_driver_sql
-        if query("SELECT to_regnamespace('ruststream')").scalar():
+        if query("SELECT to_regclass('ruststream.subscriptions')").scalar():
             for schema, is_visible, table, kind, name in query(_OBJECTS):
                 found.add((schema, table, kind, name))
                 if is_visible:

@@ -4,8 +4,9 @@
  */
 
 -- Revoke the privileges that new objects have got by default.  Older objects keep the grants of the user.
+-- In a new installation, the schemas count as new even if an administrator has created them.
 FOR command IN
-	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s',
+	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s CASCADE',
 		o.object, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))
 	FROM (
 		SELECT n.oid, 'SCHEMA ' || n.nspname, n.nspowner, n.nspacl FROM pg_namespace AS n WHERE n.oid = ANY (schemas)
@@ -50,6 +51,6 @@ END $install$;
 	IF owner IS NOT NULL THEN
 		EXECUTE pg_catalog.format('ALTER FUNCTION ruststream_internal.install(boolean) OWNER TO %s', owner);
 	END IF;
-	PERFORM ruststream_internal.install(is_new => owner IS NULL);
+	PERFORM ruststream_internal.install(is_new);
 	DROP FUNCTION ruststream_internal.install(boolean);
 END $file$;

@@ -18,7 +18,11 @@ BEGIN
 	IF NOT FOUND THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('only its owner can write table %s', TG_RELID::regclass),
-			HINT = 'Use the functions of ruststream.';
+			-- Only the plain SQL edition has a table "memo", and only its functions write as their caller.
+			HINT = coalesce((
+				SELECT format('Connect as %s, the owner of ruststream, and use its functions.', n.nspowner::regrole)
+				FROM pg_namespace AS n JOIN pg_class AS c ON c.relnamespace = n.oid
+				WHERE n.nspname = 'ruststream_internal' AND c.relname = 'memo'), 'Use the functions of ruststream.');
 	END IF;
 	RETURN NULL;
 END $$;

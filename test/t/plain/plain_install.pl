@@ -124,7 +124,8 @@ is(run_as('stranger', $script), 'ERROR:  must be owner of schema ruststream', 'i
 is(run_as($_, q{INSERT INTO leased (payload) VALUES ('"inserted"')}), '', "$_ can write to a queue")
   for 'stranger', $superuser;
 
-my @grants = slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^(GRANT [^;]*);/mg;
+my @grants = slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~
+  /^(GRANT (?!SELECT \(unique_key)[^;]* (?:publisher|monitor));/mg;
 is(run_as('app', map { s/\bemails\b/jobs/r } @grants), '', 'the owner gives the documented grants');
 
 sub test_grants

@@ -27,6 +27,18 @@ _ADD_FIRST_DUE = f"ALTER TABLE {TABLE} ADD first_due_at timestamptz"
 _ROLES = """id partition_key priority retry_after attempt locked_until processed_at
     outcome unique_key published_at headers payload""".split()
 
+# Our schema, if it exists: whether apply has filled it, and whether it is an empty one
+# in which only the current role may create objects.
+_SCHEMA_STATE = f"""
+    SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.relnamespace = n.oid
+            AND c.relname = 'queue' AND pg_has_role(c.relowner, n.nspowner, 'MEMBER')),
+        pg_get_userbyid(n.nspowner) = current_user
+            AND NOT EXISTS (SELECT FROM pg_depend AS d
+                WHERE d.refclassid = n.tableoid AND d.refobjid = n.oid AND d.deptype = 'n')
+            AND NOT EXISTS (SELECT FROM aclexplode(n.nspacl) AS g
+                WHERE g.privilege_type = 'CREATE' AND g.grantee <> n.nspowner)
+    FROM pg_namespace AS n WHERE n.nspname = '{SCHEMA}'"""
+
 
 def call(connection: Any, function: str, /, *values: Any, **named: Any) -> None:
     """Call a function of the schema ruststream."""
@@ -42,10 +54,14 @@ def call(connection: Any, function: str, /, *values: Any, **named: Any) -> None:
 
 def install(connection: Any) -> None:
     """Install or upgrade the plain SQL edition, unless the database has the extension."""
+    # Do not call a function that another role has put into the schema.  The script
+    # refuses such a schema.
     [(has_extension, is_installed)] = execute(
         connection,
-        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream'),"
-        " to_regprocedure('ruststream.version()') IS NOT NULL",
+        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream'), EXISTS ("
+        " SELECT FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace"
+        " WHERE n.nspname = 'ruststream' AND p.proname = 'version' AND p.pronargs = 0"
+        " AND pg_has_role(p.proowner, n.nspowner, 'MEMBER'))",
     )
     if has_extension:
         return
@@ -61,6 +77,39 @@ def install(connection: Any) -> None:
 
 def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def _create_schema(connection: Any) -> None:
+    """Create the schema and the list of queues, unless an earlier call has done that.
+
+    Accept an empty schema that an administrator has created for the current role.
+    Raise InsufficientPrivilege for any other schema, or if the role cannot create one.
+    """
+    [(role, may_create)] = execute(
+        connection,
+        "SELECT quote_ident(current_user),"
+        " has_database_privilege(current_database(), 'CREATE')",
+    )
+    match execute(connection, _SCHEMA_STATE):
+        case [(True, _)]:
+            return
+        case [(_, False)]:
+            raise psycopg.errors.InsufficientPrivilege(
+                f"schema {SCHEMA} exists, but cannot be used: empty it, give it to role"
+                f" {role}, and revoke CREATE on it from all other roles"
+            )
+        case [] if may_create:
+            execute(connection, f"CREATE SCHEMA {SCHEMA}")
+        case []:
+            raise psycopg.errors.InsufficientPrivilege(
+                f"role {role} may not create schemas: let an administrator run"
+                f" CREATE SCHEMA {SCHEMA} AUTHORIZATION {role}"
+            )
+    execute(
+        connection,
+        f"CREATE TABLE {QUEUES} (name text PRIMARY KEY, coalescing boolean NOT NULL);"
+        f" GRANT SELECT ON {QUEUES} TO PUBLIC",
+    )
 
 
 def _create_table(connection: Any) -> None:
@@ -209,13 +258,7 @@ def apply(
             name = extension if isinstance(extension, str) else "ruststream"
             create_extension(connection, name, template)
         install(connection)
-        if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
-            execute(
-                connection,
-                f"CREATE SCHEMA {SCHEMA}; CREATE TABLE {QUEUES}"
-                " (name text PRIMARY KEY, coalescing boolean NOT NULL);"
-                f" GRANT SELECT ON {QUEUES} TO PUBLIC",
-            )
+        _create_schema(connection)
         _create_table(connection)
         _refuse_takeover(connection)
         schedules.install(connection)

@@ -270,7 +270,7 @@ async def load(
     adapter: AsyncAdapter, connection: Any, names: Iterable[str] | None = None
 ) -> list[Subscription]:
     """Read and check these subscriptions, by default all that the code defines."""
-    query = "SELECT to_regnamespace('ruststream') IS NOT NULL"
+    query = "SELECT to_regclass('ruststream.subscriptions') IS NOT NULL"
     [(is_installed,)] = await adapter.run(connection, query)
     worker = f"{socket.gethostname()}:{os.getpid()}"
     found = []

@@ -11,7 +11,10 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from typing import Any, Self
 
-from ..api import definitions
+from psycopg.errors import InsufficientPrivilege, ProgrammingError
+from psycopg.sql import quote
+
+from ..api import definitions, tasks
 from ..database import network
 from ..database.adapters import Blocking, run_blocking
 from ..database.pool import Pooled
@@ -46,6 +49,16 @@ _FREE_CONNECTIONS = """
     WHERE r.rolname = session_user AND d.datname = current_database()
         AND a.datid IS NOT NULL AND (a.backend_type <> 'client backend') IS NOT TRUE
     GROUP BY r.rolconnlimit, d.datconnlimit"""
+
+# The current role and the owner of the plain SQL edition, if the role lacks the owner's
+# privileges.  No grant can replace them.  The query itself needs no privilege.
+_NEEDED_ROLE = """
+    SELECT current_user, n.nspowner::pg_catalog.regrole::pg_catalog.text
+    FROM pg_catalog.pg_namespace AS n
+        JOIN pg_catalog.pg_class AS c ON c.relnamespace OPERATOR(pg_catalog.=) n.oid
+    WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream_internal'
+        AND c.relname OPERATOR(pg_catalog.=) 'memo'
+        AND NOT pg_catalog.pg_has_role(n.nspowner, 'USAGE')"""
 
 
 class Worker:
@@ -144,6 +157,7 @@ class Worker:
         """Call _load until it succeeds.  Return false if the worker is stopped before."""
         while True:
             try:
+                self._check_role()
                 self._load()
                 return True
             except BaseException as error:
@@ -155,6 +169,25 @@ class Worker:
             self.mailbox.pause(RETRY_DELAY)
             if self.mailbox.is_stopping:
                 return False
+
+    def _check_role(self) -> None:
+        """Raise InsufficientPrivilege with the needed role, if ours cannot claim."""
+        for role, owner in self.session.run(_NEEDED_ROLE):
+            raise InsufficientPrivilege(
+                f"role {role} may not run a worker: connect as role {owner}, the owner"
+                " of ruststream, or as a member that inherits its privileges"
+            )
+        # The extension hides other roles' subscriptions, but the error of a claim names
+        # the owner.
+        try:
+            visible = self.session.run("SELECT name FROM ruststream.subscriptions")
+            for name in self.queues or [*definitions.queues, *tasks.handlers]:
+                if (name,) not in visible:
+                    self.session.run(f"SELECT FROM ruststream.claim({quote(name)}, 0)")
+        except InsufficientPrivilege:
+            raise
+        except ProgrammingError:
+            pass  # _load reports a missing installation or subscription.
 
     def _load(self) -> None:
         """Read the subscriptions, or raise an error if the worker cannot serve them."""
