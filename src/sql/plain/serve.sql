@@ -1,15 +1,31 @@
 /*
  * The calls of "ruststream work" and of the Python worker.  Such a worker has one poller, which calls due_handlers, and
- * a pool of sessions, each of which calls serve for one time slice of one subscription.
+ * a pool of sessions, each of which calls serve for one time slice of one subscription.  For tasks that it claims
+ * itself, the worker calls poll_claims.
  */
+
+-- Return the milliseconds until a time, which may be NULL or infinite, but at most "longest".
+CREATE OR REPLACE FUNCTION ruststream_internal.pause_ms(until timestamptz, longest interval)
+RETURNS integer
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN ceil(1000 * greatest(least(
+		extract(epoch FROM until) - extract(epoch FROM clock_timestamp()), extract(epoch FROM longest)), 0));
+END $$;
 
 /*
  * Return the subscriptions and schedules whose SQL handlers the caller should run: those in "names", or if that is NULL
  * all that want workers.  "workers" is the most sessions that one may have.  is_due is true if a time slice may find
  * work.  Errors: 25006 on a read-only server.
+ *
+ * The least poll_interval_ms is the longest pause before the next poll.  Schedules have no poll_interval that a user
+ * could set, so they follow the worker's queues.  If the worker also claims tasks, it passes the interval_ms of
+ * poll_claims.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.due_handlers(
-	names text[], path text DEFAULT pg_catalog.current_setting('search_path'))
+CREATE OR REPLACE FUNCTION ruststream_internal.due_handlers(names text[],
+	path text DEFAULT pg_catalog.current_setting('search_path'), claimed_interval_ms integer DEFAULT NULL)
 RETURNS TABLE (name text, workers integer, is_due boolean, has_timeout boolean, poll_interval_ms integer)
 LANGUAGE plpgsql ROWS 10
 SET search_path = pg_catalog, pg_temp
@@ -20,9 +36,34 @@ BEGIN
 	LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 	RETURN QUERY
 	SELECT s.name, greatest(s.workers, 1), s.id = ANY (p.due), s.timeout IS NOT NULL,
-		ceil(ruststream_internal.seconds(least(s.poll_interval, '1 s')) * 1000)::integer
+		ruststream_internal.pause_ms(p.next_due, least(
+			CASE WHEN k.is_queue THEN s.poll_interval ELSE coalesce(
+				least(min(s.poll_interval) FILTER (WHERE k.is_queue) OVER (), claimed_interval_ms * interval '1 ms'),
+				'1 s') END,
+			-- A row that looks due may be locked, and nothing announces its release.
+			CASE WHEN s.id = ANY (p.due) THEN interval '1 s' END))
 	FROM ruststream_internal.poll(path, names, NULL) AS p
-		JOIN ruststream_internal.subscription AS s ON s.id = ANY (p.served);
+		JOIN ruststream_internal.subscription AS s ON s.id = ANY (p.served)
+		CROSS JOIN LATERAL (SELECT s.queue <> 'ruststream.schedule'::regclass) AS k (is_queue);
+END $$;
+
+/*
+ * Poll once for a worker that claims the tasks of these subscriptions, and that rests between its polls.  "due" is as
+ * in ruststream.wait.  limit_ms is the longest pause before the next poll, and interval_ms the shortest poll_interval.
+ */
+CREATE OR REPLACE PROCEDURE ruststream_internal.poll_claims(
+	names text[], INOUT due text[], INOUT limit_ms integer, INOUT interval_ms integer)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	poll pg_catalog.record;
+BEGIN
+	CALL ruststream_internal.begin_poll();
+	poll := ruststream_internal.find_due(
+		pg_catalog.current_setting('search_path'), names, raises => false, must_check => false);
+	due := poll.due;
+	limit_ms := ruststream_internal.pause_ms(poll.next_due, COALESCE(poll.poll_interval, '1 s'));
+	interval_ms := ruststream_internal.pause_ms(NULL, COALESCE(poll.poll_interval, '1 s'));
 END $$;
 
 /*

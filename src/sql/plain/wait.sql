@@ -7,9 +7,10 @@
  */
 
 -- Raise the errors that a claim would raise, and take a step of pruning if one is due.
+-- Return true if the pass of pruning goes on.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_and_prune(
 	path text, s ruststream_internal.subscription, seconds_to_next integer)
-RETURNS void
+RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -25,6 +26,7 @@ BEGIN
 		END IF;
 	END IF;
 	PERFORM set_config('ruststream_session.check_after_' || s.id, check_after::text, false);
+	RETURN check_after = 0;
 END $$;
 
 -- Return -infinity if a row of the subscription is due.  Otherwise return the time at which one may be due, or NULL.
@@ -62,15 +64,17 @@ BEGIN
 	ELSIF EXISTS (SELECT FROM ruststream_internal.claim_for_caller(path, s.name, 1, only_peeks => true)) THEN
 		RETURN '-infinity';
 	END IF;
-	RETURN ruststream_internal.poll_within_limit(s, began);
+	-- The row looks due, and nothing announces when a claim can take it.
+	RETURN least(ruststream_internal.poll_within_limit(s, began), began + interval '1 s');
 END $$;
 
 /*
- * Return the due subscriptions, and the time at which another one may be due.  Without "raises", an error makes its
- * subscription due.  A locked table has no due row, so that it delays neither the other subscriptions nor the timeout.
+ * Return the due subscriptions, the time at which another one may have work, and the shortest poll_interval.  Without
+ * "raises", an error makes its subscription due.  A locked table has no due row, so that it delays neither the other
+ * subscriptions nor the timeout.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.find_due(path text, names text[], raises boolean, must_check boolean,
-	OUT due text[], OUT next_due timestamptz)
+	OUT due text[], OUT next_due timestamptz, OUT poll_interval interval)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -96,9 +100,12 @@ BEGIN
 		END IF;
 		BEGIN
 			s := ruststream_internal.subscription_found(name);
+			poll_interval := least(poll_interval, s.poll_interval);
 			check_after := nullif(current_setting('ruststream_session.check_after_' || s.id, true), '');
 			IF must_check OR coalesce(check_after, 0) <= extract(epoch FROM clock_timestamp()) THEN
-				PERFORM ruststream_internal.check_and_prune(path, s, seconds_between_checks);
+				IF ruststream_internal.check_and_prune(path, s, seconds_between_checks) THEN
+					next_due := least(next_due, clock_timestamp() + interval '100 ms');
+				END IF;
 			ELSIF is_superuser THEN
 				PERFORM ruststream_internal.check_caller(s.queue);
 			END IF;
@@ -106,7 +113,7 @@ BEGIN
 			due_at := ruststream_internal.due_at(path, s);
 		EXCEPTION
 			WHEN lock_not_available THEN
-				CONTINUE;
+				due_at := clock_timestamp() + interval '1 s';
 			WHEN OTHERS OR assert_failure THEN
 				IF raises THEN
 					RAISE;
@@ -138,8 +145,8 @@ BEGIN
 	LOOP
 		CALL ruststream_internal.begin_poll();
 		began := pg_catalog.clock_timestamp();
-		SELECT * INTO due, next_due
-		FROM ruststream_internal.find_due(pg_catalog.current_setting('search_path'), names, raises, must_check);
+		SELECT f.due, f.next_due INTO due, next_due
+		FROM ruststream_internal.find_due(pg_catalog.current_setting('search_path'), names, raises, must_check) AS f;
 		COMMIT;
 		EXIT WHEN due[1] IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		must_check := false;

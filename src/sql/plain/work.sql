@@ -299,9 +299,11 @@ END $$;
  * Return the subscriptions that a worker serves, and their shortest poll_interval.  If "names" is NULL, these are all
  * that want workers.  "due" has those for which it should claim now, unless their table is locked.  A subscription that
  * has failed before comes last, so that it cannot use up each CALL.
+ *
+ * next_due is the earliest time at which one of the others may have work, or NULL if none is known.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.poll(path text, names text[], schedules boolean,
-	OUT served integer[], OUT due integer[], OUT poll_interval interval)
+	OUT served integer[], OUT due integer[], OUT poll_interval interval, OUT next_due timestamptz)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -312,6 +314,7 @@ DECLARE
 		coalesce(pg_get_userbyid(ruststream_internal.login()), current_user));
 	s pg_catalog.record;
 	is_due boolean;
+	due_at pg_catalog.timestamptz;
 BEGIN
 	due := '{}';
 	FOR s IN
@@ -335,13 +338,12 @@ BEGIN
 			IF is_superuser THEN
 				PERFORM ruststream_internal.check_caller(s.queue);
 			END IF;
-			IF s.is_current THEN
-				EXECUTE 'SELECT ruststream_internal.poll_' || s.id || '($1)' INTO is_due USING s.path;
-			END IF;
 			-- Rows that wait for their time, or that are leased, need no time slice.
-			IF s.is_current AND is_due THEN
-				EXECUTE 'SELECT (p.due_at <= clock_timestamp()) IS TRUE FROM ruststream_internal.peek_' || s.id
-					|| '($1) AS p' INTO is_due USING s.path;
+			IF s.is_current THEN
+				EXECUTE 'SELECT p.due_at FROM ruststream_internal.peek_' || s.id || '($1) AS p'
+					INTO due_at USING s.path;
+				is_due := (due_at <= clock_timestamp()) IS TRUE;
+				next_due := least(next_due, CASE WHEN NOT is_due THEN due_at END);
 			END IF;
 			-- An upgrade may have locked the table of queues, so read it inside this block.
 			IF NOT is_due THEN
@@ -351,6 +353,7 @@ BEGIN
 		EXCEPTION
 			WHEN lock_not_available THEN
 				is_due := false;
+				next_due := least(next_due, clock_timestamp() + interval '1 s');
 			WHEN OTHERS OR assert_failure THEN
 				-- The subscription's time slice finds and reports the cause.  A dropped table needs no report.
 				is_due := EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue);

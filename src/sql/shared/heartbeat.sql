@@ -4,6 +4,9 @@
  *
  * While an old snapshot exists, each heartbeat leaves a row version.  So statements find a worker's row by its time, in
  * the table's only index.  The table looks tiny to the planner, so the functions forbid sequential scans.
+ *
+ * An idle worker announces its rest, during which it sends nothing.  Its row has the time at which that rest is over,
+ * so all rules about the age of a heartbeat count from then.
  */
 
 -- Raise an error unless the arguments of ruststream.heartbeat are valid.
@@ -25,7 +28,7 @@ BEGIN
 	IF jsonb_typeof(subscriptions) = 'object' THEN
 		PERFORM FROM jsonb_each(subscriptions) AS e
 		WHERE e.value <> 'null' AND (e.value ->> 'slots' ~ '^[0-9]{1,9}$' AND e.value ->> 'free_slots' ~ '^[0-9]{1,9}$'
-			AND jsonb_typeof(e.value -> 'tasks') = 'array'
+			AND jsonb_typeof(e.value -> 'tasks') = 'array' AND coalesce(e.value ->> 'rest_ms', '0') ~ '^[0-9]{1,8}$'
 			AND jsonb_typeof(coalesce(e.value -> 'sessions', '{}')) = 'object'
 			AND jsonb_typeof(coalesce(e.value -> 'missing_functions', '[]')) = 'array') IS NOT TRUE;
 		IF NOT FOUND THEN
@@ -57,7 +60,7 @@ DECLARE
 BEGIN
 	PERFORM ruststream_internal.check_heartbeat(host, pid, started_at, subscriptions);
 	FOR one IN
-		SELECT s.id, e.value AS report
+		SELECT s.id, e.value AS report, coalesce((e.value ->> 'rest_ms')::integer, 0) * interval '1 ms' AS rest
 		FROM jsonb_each(subscriptions) AS e JOIN ruststream_internal.subscription AS s ON s.name = e.key
 		WHERE caller IS NULL OR pg_has_role(caller, s.owner, 'USAGE')
 	LOOP
@@ -69,12 +72,12 @@ BEGIN
 		is_new := is_new OR NOT FOUND;
 		INSERT INTO ruststream_internal.external_worker (
 			subscription_id, seen_at, host, pid, started_at, slots, free_slots, running, tasks,
-			session_pids, session_tasks, missing_functions)
-		SELECT one.id, now, host, pid, started_at, (one.report ->> 'slots')::integer,
+			session_pids, session_tasks, missing_functions, rest)
+		SELECT one.id, now + one.rest, host, pid, started_at, (one.report ->> 'slots')::integer,
 			(one.report ->> 'free_slots')::integer, jsonb_array_length(one.report -> 'tasks'),
 			ARRAY(SELECT jsonb_array_elements_text(one.report -> 'tasks') LIMIT 1000),
 			array_agg(t.value::integer), array_agg(t.key),
-			ARRAY(SELECT DISTINCT jsonb_array_elements_text(one.report -> 'missing_functions') LIMIT 100)
+			ARRAY(SELECT DISTINCT jsonb_array_elements_text(one.report -> 'missing_functions') LIMIT 100), one.rest
 		-- A pooler invents process ids, which can be any number.
 		FROM (SELECT * FROM jsonb_each_text(one.report -> 'sessions') AS e WHERE e.value ~ '^[0-9]{1,9}$' LIMIT 1000)
 			AS t;
@@ -92,10 +95,10 @@ END $$;
 -- The heartbeats of the last minute that the caller may see.  Read them through heartbeats(), for its settings.
 CREATE OR REPLACE VIEW ruststream_internal.visible_heartbeat WITH (security_barrier) AS
 SELECT w.subscription_id, s.name AS subscription, w.host, w.pid, w.slots, w.free_slots, w.running,
-	CASE WHEN s.is_member THEN w.tasks END AS tasks, w.started_at, w.seen_at,
+	CASE WHEN s.is_member THEN w.tasks END AS tasks, w.started_at, w.seen_at - w.rest AS seen_at,
 	w.seen_at > statement_timestamp() - interval '30 s' AS is_alive,
 	w.session_pids, CASE WHEN s.is_member THEN w.session_tasks END AS session_tasks,
-	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions
+	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions, w.rest
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL (
 		SELECT * FROM ruststream_internal.external_worker AS o

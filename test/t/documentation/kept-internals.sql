@@ -31,6 +31,9 @@ SELECT 'ruststream_internal.serve(text, bigint, integer)'::regprocedure,
 \else
 SELECT ruststream_internal.set_timer('name') WHERE false;
 SELECT 'ruststream_internal.after_conflict(text, boolean)'::regprocedure;
+-- They rest with these.
+SELECT FROM ruststream_internal.due_handlers('{}', claimed_interval_ms => 1000) WHERE false;
+SELECT 'ruststream_internal.poll_claims(text[], text[], integer, integer)'::regprocedure;
 \endif
 
 -- Clients recognize ruststream_derive and the plain SQL edition by the existence of these tables.

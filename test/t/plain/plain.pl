@@ -345,9 +345,9 @@ SQL
 run_as('postgres', 'GRANT SET ON PARAMETER track_functions TO app');
 is( run_as(
 		'app', $pause_all, queue('idle'), q{CALL ruststream.drain('idle')},
-		@work, 'SET track_functions = pl', $work, <<'SQL'), 'poll_',
+		@work, 'SET track_functions = pl', $work, <<'SQL'), 'peek_',
 SELECT pg_stat_force_next_flush() \gset
-SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname ~ '^(poll_[0-9]+|fingerprint|generate|fill|run)$'
+SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname ~ '^(peek_[0-9]+|fingerprint|generate|fill|run)$'
 SQL
 	'an idle work only looks at a queue');
 is( run_as('app', q{SELECT ruststream_internal.next_poll(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}),
