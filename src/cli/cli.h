@@ -219,8 +219,6 @@ extern bool has_same_postgres_target(const char *old_url, const char *new_url);
 /* postgres/heartbeat.c: report the threads, if they run a program or a URL on PostgreSQL. */
 extern void start_heartbeats(work_thread *threads);
 extern void end_heartbeats(void); /* after all threads have ended */
-/* Report this process with the given subscriptions, and free them. */
-extern void send_heartbeat(struct pg_conn *connection, struct json_t *subscriptions);
 /* The first delay lets the workers connect, and spares a short drain any heartbeat. */
 #define FIRST_HEARTBEAT_SECONDS 1
 #define HEARTBEAT_SECONDS 10

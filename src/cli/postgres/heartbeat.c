@@ -10,10 +10,8 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/cli.h"
+#include "cli/postgres/session.h"
 
-#include <jansson.h>
-#include <libpq-fe.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -81,9 +79,12 @@ describe(const work_thread *threads, const char *name)
 	return json_null();
 }
 
-/* Send one heartbeat.  The workers report an unreachable server, and the server logs its errors. */
+/*
+ * Report this process with the given subscriptions, and free them.  The caller reports a missing
+ * answer.  The workers report an unreachable server, and the server logs its errors.
+ */
 void
-send_heartbeat(PGconn *connection, json_t *subscriptions)
+send_heartbeat(worker *me, json_t *subscriptions)
 {
 	char host[256] = "";
 	char pid[24];
@@ -93,28 +94,33 @@ send_heartbeat(PGconn *connection, json_t *subscriptions)
 	(void) gethostname(host, sizeof(host) - 1);
 	(void) snprintf(pid, sizeof(pid), "%d", (int) getpid());
 	(void) snprintf(start, sizeof(start), "%lld", (long long) started_at);
-	PQclear(PQexec(connection, "BEGIN ISOLATION LEVEL READ COMMITTED;"
-							   " SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = 50"));
-	PQclear(PQexecParams(connection,
-						 "SELECT ruststream.heartbeat($1, $2, pg_catalog.to_timestamp($3), $4)", 4,
-						 NULL, (const char *const[]){host, pid, start, report}, NULL, NULL, 0));
-	PQclear(PQexec(connection, "COMMIT"));
+	if (report != NULL &&
+		run_sql(me,
+				"BEGIN ISOLATION LEVEL READ COMMITTED;"
+				" SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = 50",
+				NULL))
+		(void) run_sql(me, "SELECT ruststream.heartbeat($1, $2, pg_catalog.to_timestamp($3), $4)",
+					   PARAMETERS(host, pid, start, report));
+	(void) run_sql(me, "COMMIT", NULL);
 	free(report);
 	json_decref(subscriptions);
 }
 
 static void
-report_threads(const work_thread *threads)
+report_threads(work_thread *threads)
 {
 	const request *asked = threads->asked;
-	PGconn *connection = connect_postgres(asked);
+	worker me = {.thread = threads, .defers_cancel = true};
 	json_t *subscriptions = json_object();
 
+	reconnect_session(&me);
 	for (int i = 0; i < asked->word_count; i++)
 		(void) json_object_set_new(subscriptions, asked->words[i],
 								   describe(threads, asked->words[i]));
-	send_heartbeat(connection, subscriptions);
-	PQfinish(connection);
+	send_heartbeat(&me, subscriptions);
+	if (me.is_unanswered)
+		(void) report_error(&me, (char[PROBLEM_SIZE]){0});
+	close_session(&me);
 }
 
 static void *

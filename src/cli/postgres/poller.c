@@ -109,21 +109,26 @@ try_to_poll(poller *me)
 	return me->listed >= listed_before || check_names(session);
 }
 
+/* Report the last error, and plan a poll in a new session.  Running handlers continue. */
 static void
-poll_subscriptions(poller *me)
+start_again(poller *me)
 {
-	char *problem = me->worker.thread->problem;
-
-	if (try_to_poll(me))
-	{
-		me->code = EXIT_DONE;
-		problem[0] = '\0';
-		return;
-	}
-	me->code = report_error(&me->worker, problem);
+	me->code = report_error(&me->worker, me->worker.thread->problem);
 	me->poll_at = rs_monotonic() + RETRY_TIME;
 	close_session(&me->worker);
 	renew_sessions();
+}
+
+static void
+poll_subscriptions(poller *me)
+{
+	if (!try_to_poll(me))
+	{
+		start_again(me);
+		return;
+	}
+	me->code = EXIT_DONE;
+	me->worker.thread->problem[0] = '\0';
 }
 
 /* Return true if there will be further polls. */
@@ -148,7 +153,12 @@ supervise_pool(poller *me)
 			poll_subscriptions(me);
 		if (me->worker.connection != NULL && rs_monotonic() >= me->heartbeat_at)
 		{
-			send_heartbeat(me->worker.connection, describe_pool(/* signs_off */ false));
+			send_heartbeat(&me->worker, describe_pool(/* signs_off */ false));
+			/* A drain polls no more, so its sessions must continue. */
+			if (me->worker.is_unanswered && keeps_polling(me))
+				start_again(me);
+			else if (me->worker.is_unanswered)
+				(void) report_error(&me->worker, me->worker.thread->problem);
 			me->heartbeat_at = rs_monotonic() + HEARTBEAT_SECONDS * RS_SECOND;
 			me->has_reported = true;
 		}
@@ -173,6 +183,8 @@ announce_shutdown(poller *me)
 		return;
 	/* The session may have been lost since the last poll. */
 	close_session(session);
+	/* Without the lock, the cancels would cost attempts.  The main thread limits this wait. */
+	session->is_patient = true;
 	if (!open_session(session) || !run_pipeline(session, statements))
 		me->code = report_error(session, session->thread->problem);
 }
@@ -198,10 +210,11 @@ run_poller(work_thread *thread)
 	if (is_pool_busy())
 		announce_shutdown(&me);
 	code = close_pool();
+	me.worker.is_patient = false;
 	if (PQtransactionStatus(me.worker.connection) == PQTRANS_INTRANS)
 		(void) run_sql(&me.worker, "COMMIT", NULL);
 	if (me.has_reported && me.worker.connection != NULL)
-		send_heartbeat(me.worker.connection, describe_pool(/* signs_off */ true));
+		send_heartbeat(&me.worker, describe_pool(/* signs_off */ true));
 	close_session(&me.worker);
 	PQclear(me.worker.settings);
 	free(me.names);

@@ -26,6 +26,7 @@ typedef struct sender
 	worker *worker;
 	PGconn *waiter;                                   /* the second session, or NULL */
 	bool is_waiting;                                  /* its call is running */
+	int64_t called_at;                                /* the start of that call */
 	bool must_wait;                                   /* the last claim has found nothing */
 	ruststream_delivery *running[RS_MAX_CONCURRENCY]; /* for the heartbeat */
 } sender;
@@ -183,8 +184,11 @@ is_due(void *arg, int *socket)
 	if (self->waiter == NULL)
 		self->waiter = connect_postgres(thread->asked);
 	if (!self->is_waiting)
+	{
 		self->is_waiting =
 			PQsendQueryParams(self->waiter, WAIT, 1, NULL, PARAMETERS(thread->name), NULL, NULL, 0);
+		self->called_at = rs_monotonic();
+	}
 	if (!self->is_waiting || !PQconsumeInput(self->waiter))
 		return close_waiter(self);
 	while (self->is_waiting && !PQisBusy(self->waiter))
@@ -196,6 +200,13 @@ is_due(void *arg, int *socket)
 		PQclear(result);
 		if (has_failed)
 			return close_waiter(self);
+	}
+	if (self->is_waiting && rs_monotonic() - self->called_at >= rs_answer_time())
+	{
+		print_error(thread->asked, EXIT_NO_DATABASE, RS_UNANSWERED, UNANSWERED_HINT,
+					QUERY_CANCELED);
+		give_up_connection(self->waiter);
+		return close_waiter(self);
 	}
 	*socket = PQsocket(self->waiter);
 	return !self->is_waiting;

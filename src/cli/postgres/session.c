@@ -3,12 +3,30 @@
  * session.c
  *	  Connect a worker to PostgreSQL, execute its statements, and load its subscription.
  *
+ * A pooler can lose an answer and keep the connection open, which TCP keepalives do not detect.  So
+ * each statement has a time limit, after which the worker gives up the connection.  That would
+ * undo the work of a handler, which may merely be slow.  So a session that runs a handler or holds
+ * a task's row lock is "patient", and has no limit.
+ *
  *-------------------------------------------------------------------------
  */
 #include "cli/postgres/session.h"
 
+#include <fcntl.h>
 #include <poll.h>
+#include <sys/socket.h>
 #include <unistd.h>
+
+/* A worker that is in a hurry still waits this long for an answer. */
+#define SHORT_ANSWER_TIME (5 * RS_SECOND)
+/* The longest wait until the server has accepted a request to cancel. */
+#define CANCEL_MS 2000
+
+typedef struct cancel_request
+{
+	PGcancel *cancel;
+	int done; /* the thread closes this end of a pipe when it has finished */
+} cancel_request;
 
 const rs_listener notices = {.callback = show_notice};
 
@@ -28,6 +46,9 @@ store_error(worker *me)
 	bool is_lost = PQstatus(me->connection) != CONNECTION_OK ||
 				   (state != NULL && strcmp(state, READ_ONLY) == 0);
 
+	if (me->is_unanswered)
+		return rs_error_set(&me->error, RUSTSTREAM_UNAVAILABLE, QUERY_CANCELED, UNANSWERED_HINT,
+							RS_UNANSWERED);
 	if (message == NULL)
 		message = PQerrorMessage(me->connection);
 	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE, state,
@@ -36,24 +57,104 @@ store_error(worker *me)
 	return false;
 }
 
-/* Wait for a result.  An interrupt cancels the statement, unless the worker has claimed tasks. */
+static void *
+send_cancel(void *arg)
+{
+	cancel_request *asked = arg;
+	char ignored[256];
+
+	(void) PQcancel(asked->cancel, ignored, sizeof(ignored));
+	PQfreeCancel(asked->cancel);
+	(void) close(asked->done);
+	free(asked);
+	return NULL;
+}
+
+/* Try to cancel the running statement.  PQcancel has no time limit, so it gets its own thread. */
+static void
+cancel_statement(PGconn *connection)
+{
+	cancel_request *asked = malloc(sizeof(cancel_request));
+	pthread_t thread;
+	int ends[2];
+
+	if (asked == NULL || pipe2(ends, O_CLOEXEC) != 0)
+	{
+		free(asked);
+		return;
+	}
+	*asked = (cancel_request){.cancel = PQgetCancel(connection), .done = ends[1]};
+	if (pthread_create(&thread, NULL, send_cancel, asked) == 0)
+		(void) pthread_detach(thread);
+	else
+		(void) send_cancel(asked);
+	(void) poll(&(struct pollfd){.fd = ends[0], .events = POLLIN}, 1, CANCEL_MS);
+	(void) close(ends[0]);
+}
+
+/*
+ * Give up a connection whose statement gets no answer.  Its status is then CONNECTION_BAD.
+ *
+ * Cancel the statement first, because a session that waits for a lock does not notice that its
+ * client has gone.  Otherwise each poll during a long upgrade would leave a session behind.
+ */
+void
+give_up_connection(PGconn *connection)
+{
+	cancel_statement(connection);
+	(void) shutdown(PQsocket(connection), SHUT_RDWR);
+	while (PQconsumeInput(connection))
+		continue;
+}
+
+static bool
+has_tasks(const worker *me)
+{
+	return me->count > 0 || me->slots.count > 0;
+}
+
+/* Return the time for which the server may stay silent, unless the session is patient. */
+static int64_t
+time_limit(const worker *me)
+{
+	int64_t limit = rs_answer_time();
+
+	if (!has_tasks(me))
+		return stage == STAGE_RUNNING ? limit : MIN(limit, SHORT_ANSWER_TIME);
+	/* Leave time to renew the leases of running handlers through a new connection. */
+	if (me->thread->task_count > 0)
+		return MIN(limit, MAX(me->lease / 3, SHORT_ANSWER_TIME));
+	return limit;
+}
+
+/*
+ * Wait for a result.  An interrupt cancels the statement, unless the worker has claimed tasks.
+ * After the time limit, set is_unanswered and return NULL.
+ */
 static PGresult *
-await_result(const worker *me)
+await_result(worker *me)
 {
 	struct pollfd server = {.fd = PQsocket(me->connection), .events = POLLIN};
-	bool may_cancel = me->count == 0 && me->slots.count == 0;
+	bool may_cancel = !has_tasks(me);
+	int64_t heard_at = rs_monotonic();
 
 	while (PQisBusy(me->connection))
 	{
-		if (poll(&server, 1, RS_CANCEL_INTERVAL_MS) > 0 && !PQconsumeInput(me->connection))
-			break;
+		if (poll(&server, 1, RS_CANCEL_INTERVAL_MS) > 0)
+		{
+			if (!PQconsumeInput(me->connection))
+				break;
+			heard_at = rs_monotonic();
+		}
+		else if (!me->is_patient && rs_monotonic() - heard_at >= time_limit(me))
+		{
+			give_up_connection(me->connection);
+			me->is_unanswered = true;
+			return NULL;
+		}
 		if (may_cancel && stage == STAGE_INTERRUPTED && !me->defers_cancel)
 		{
-			PGcancel *cancel = PQgetCancel(me->connection);
-			char ignored[256];
-
-			(void) PQcancel(cancel, ignored, sizeof(ignored));
-			PQfreeCancel(cancel);
+			cancel_statement(me->connection);
 			may_cancel = false;
 		}
 	}
@@ -93,7 +194,7 @@ run_sql(worker *me, const char *sql, const char *const *parameters)
 		PQclear(me->result);
 		me->result = next;
 	}
-	if (PQresultStatus(me->result) != PGRES_FATAL_ERROR)
+	if (!me->is_unanswered && PQresultStatus(me->result) != PGRES_FATAL_ERROR)
 		return true;
 	return store_error(me);
 }
@@ -146,6 +247,9 @@ report_error(const worker *me, char *last_problem)
 	int code = exit_code(me->error.code);
 
 	if (stage == STAGE_INTERRUPTED && has_state(me, QUERY_CANCELED))
+		return EXIT_DONE;
+	/* A worker that is stopping needs no answer to its last poll. */
+	if (stage != STAGE_RUNNING && me->is_unanswered && !has_tasks(me))
 		return EXIT_DONE;
 	if (must_report(last_problem, me->error.code, me->error.message))
 		print_error(me->thread->asked, code, me->error.message, me->error.hint, me->error.state);
@@ -249,6 +353,7 @@ reconnect_session(worker *me)
 {
 	PQfinish(me->connection);
 	me->connection = connect_postgres(me->thread->asked);
+	me->is_unanswered = false;
 	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 }
 

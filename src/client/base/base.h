@@ -229,6 +229,9 @@ extern int64_t rs_monotonic(void);
 #define RS_MAX_MILLISECONDS (INT64_MAX / (4 * RS_MILLISECOND))
 extern int64_t rs_microseconds(int64_t milliseconds);
 extern uint32_t rs_random(void);
+/* Return the time after which a worker gives up a connection whose poll gets no answer. */
+extern int64_t rs_answer_time(void);
+#define RS_UNANSWERED "the server has not answered in time, so the worker has closed its connection"
 
 /* -------------------------------------------------------------- failpoint.c */
 

@@ -20,6 +20,18 @@ rs_monotonic(void)
 }
 
 int64_t
+rs_answer_time(void)
+{
+#ifdef RUSTSTREAM_FAILPOINTS
+	const char *seconds = getenv("RUSTSTREAM_ANSWER_SECONDS");
+
+	if (seconds != NULL)
+		return atoi(seconds) * RS_SECOND;
+#endif
+	return 30 * RS_SECOND;
+}
+
+int64_t
 rs_microseconds(int64_t milliseconds)
 {
 	if (milliseconds < 0)
