@@ -112,8 +112,11 @@ work_once(work_thread *me)
 static void *
 run_thread(void *arg)
 {
+	static const rs_listener listener = {.callback = show_notice};
 	work_thread *me = arg;
 
+	/* Also limit the waits while the worker opens and closes its connection. */
+	rs_polling_listener = &listener;
 	while (stage == STAGE_RUNNING)
 	{
 		me->code = work_once(me);

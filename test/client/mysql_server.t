@@ -8,6 +8,7 @@ use File::Temp qw(tempdir);
 use IO::Socket::UNIX;
 use MysqlServer;
 use POSIX ();
+use Relay;
 use Test::More;
 
 my $missing = MysqlServer::missing();
@@ -333,7 +334,7 @@ SKIP:
 {
 	my $place = tempdir(TMPDIR => 1, CLEANUP => 1);
 	my ($key, $certificate) = map { "$place/$_.pem" } qw(key certificate);
-	skip 'there is no openssl', 13
+	skip 'there is no openssl', 14
 	  if system(
 		"openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=here -addext subjectAltName=IP:127.0.0.1 -keyout $key -out $certificate >/dev/null 2>&1"
 	  ) != 0;
@@ -354,6 +355,19 @@ SKIP:
 		sql('FLUSH PRIVILEGES');
 		($code, $out, $err) = run('status', $case->[0]);
 		is($code, 0, $case->[1]) or diag($err);
+	}
+	{
+		my $relay = Relay->new($server->socket);
+
+		must('create-queue', $socket, 'encrypted');
+		must('subscribe', $socket, qw(encrypted encrypted --handler), 'DO 1');
+		my $worker = start({ RUSTSTREAM_ANSWER_SECONDS => 2 },
+			'work', "mysql://bare\@/app?socket=$relay->{socket}&tls=on&connect_timeout=3600");
+		wait_for('SELECT COUNT(*) FROM ruststream_worker', 1);
+		# The relay cannot read the requests, so choose one that is too long for a statement of transaction control.
+		$relay->lose('(?s).{200}');
+		ok(ClientTest::said($worker, qr/has not answered in time/), 'a poll has a time limit with TLS too');
+		stop_worker($worker);
 	}
 	($code, $out, $err) = run('status', $tcp =~ s/pass%20word/s3cret/r);
 	ok($code == 5 && $err =~ /Access denied/ && $err !~ /s3cret/, 'a wrong password');

@@ -7,6 +7,8 @@
  */
 #include "client/driver/driver.h"
 
+_Thread_local const rs_listener *rs_polling_listener;
+
 /* ---------------------------------------------------------------- opening */
 
 static bool

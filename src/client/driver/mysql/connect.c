@@ -10,9 +10,11 @@
  */
 #include "client/driver/mysql/internal.h"
 
+#include <errno.h>
 #include <fcntl.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
+#include <poll.h>
 #include <pthread.h>
 #include <sys/socket.h>
 
@@ -41,6 +43,38 @@ prepare_socket(int socket)
 	(void) setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on));
 	for (size_t i = 0; i < sizeof(options) / sizeof(options[0]); i++)
 		(void) setsockopt(socket, IPPROTO_TCP, options[i].option, &options[i].value, sizeof(int));
+}
+
+/* Return true if a poll has waited too long since this time, and report that. */
+bool
+rs_mysql_is_overdue(int64_t began)
+{
+	if (rs_polling_listener == NULL || rs_monotonic() - began < rs_answer_time())
+		return false;
+	rs_notice(rs_polling_listener, RS_UNANSWERED);
+	return true;
+}
+
+/*
+ * Wait for the socket on behalf of libmariadb.  Return 1 when it is ready, or 0 to give up, which
+ * libmariadb reports as a lost connection.
+ */
+int
+rs_mysql_wait(my_socket socket, my_bool is_read, int timeout)
+{
+	struct pollfd wanted = {.fd = (int) socket, .events = is_read ? POLLIN : POLLOUT};
+	int64_t began = rs_monotonic();
+
+	(void) timeout; /* only a brief session has one, and that does not use this function */
+	for (;;)
+	{
+		int ready = poll(&wanted, 1, rs_polling_listener != NULL ? 1000 : -1);
+
+		if (ready > 0)
+			return 1;
+		if ((ready < 0 && errno != EINTR) || rs_mysql_is_overdue(began))
+			return 0;
+	}
 }
 
 /*
@@ -117,11 +151,19 @@ bool
 rs_mysql_connect(rs_session *base, bool is_brief)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
+	int socket;
 
 	if (!read_login(base, &session->login_arena, &session->login) ||
 		!connect_session(base, &session->login, is_brief))
 		return false;
 	session->thread_id = mysql_thread_id(session->db);
+	if (is_brief)
+		return true;
+	socket = (int) mysql_get_socket(session->db);
+	(void) mysql_optionsv(session->db, MARIADB_OPT_IO_WAIT, rs_mysql_wait);
+	/* Otherwise the library for TLS would wait in its own read. */
+	if (mysql_get_ssl_cipher(session->db) != NULL)
+		(void) fcntl(socket, F_SETFL, fcntl(socket, F_GETFL) | O_NONBLOCK);
 	return true;
 }
 

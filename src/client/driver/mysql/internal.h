@@ -123,6 +123,8 @@ extern bool rs_mysql_check_primary(rs_session *base);
 
 /* connect.c */
 extern bool rs_mysql_connect(rs_session *base, bool is_brief);
+extern bool rs_mysql_is_overdue(int64_t began);
+extern int rs_mysql_wait(my_socket socket, my_bool is_read, int timeout);
 extern bool rs_mysql_is_idle(const rs_mysql_session *session);
 extern rs_interruption rs_mysql_interrupt(rs_session *base);
 

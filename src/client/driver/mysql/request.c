@@ -108,11 +108,14 @@ static int
 wait_unless_cut_short(my_socket socket, my_bool is_read, int timeout)
 {
 	short event = is_read ? POLLIN : POLLOUT;
+	int64_t began = rs_monotonic();
 
 	(void) timeout; /* only a brief session has one, and that joins no statements */
 	for (int seconds = FIRST_CHECK; !becomes_ready(socket, event, seconds);
 		 seconds = MIN(2 * seconds, LONGEST_CHECK))
 	{
+		if (rs_mysql_is_overdue(began))
+			return 0;
 		/* The statement may have just finished, so give its result time to arrive. */
 		if (rs_mysql_is_idle(rs_mysql_of(awaited)) && !becomes_ready(socket, event, FIRST_CHECK))
 		{
@@ -139,7 +142,7 @@ skip_results(rs_session *base, int count, int *succeeded)
 	(void) fcntl(socket, F_SETFL, flags | O_NONBLOCK);
 	while (done && ++*succeeded < count)
 		done = mysql_next_result(base->native) == 0;
-	(void) mysql_optionsv(base->native, MARIADB_OPT_IO_WAIT, NULL);
+	(void) mysql_optionsv(base->native, MARIADB_OPT_IO_WAIT, rs_mysql_wait);
 	/* After a lost connection, libmariadb has closed the socket, whose number may be reused. */
 	if ((int) mysql_get_socket(base->native) == socket)
 		(void) fcntl(socket, F_SETFL, flags);
