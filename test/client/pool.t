@@ -252,6 +252,33 @@ kill 'TERM', $worker->{pid};
 is(scalar(() = (finish($worker))[2] =~ /"a" cannot deliver/g), 1, '.. and is reported once');
 is((run('work', $url, '--drain'))[0], 1, '.. but a drain fails');
 
+# -------------------------------------------------------------------- the log
+
+app(q{CREATE FUNCTION talk(payload jsonb) RETURNS void LANGUAGE plpgsql SET client_min_messages = notice AS $$
+	BEGIN
+		RAISE NOTICE 'chatter';
+		RAISE INFO 'chatter';
+		RAISE WARNING 'beware of %', payload;
+		ASSERT payload <> '9', 'the last task fails';
+	END $$});
+for my $options ([], ['--drain'])
+{
+	fresh();
+	app("SELECT ruststream.subscribe('$_', ruststream.create_queue('$_'), 'talk', workers => 1, max_attempts => 1, $SINGLY)"
+	) for qw(a b);
+	publish('a', 1 .. 9);
+	publish('b', 1);
+	$worker = work(@$options);
+	eventually { app('SELECT count(outcome) FROM (TABLE a UNION ALL TABLE b) AS tasks') == 10 };
+	kill 'TERM', $worker->{pid} if !@$options;
+	my $log = (finish($worker))[2];
+	unlike($log, qr/chatter/, "work @$options: a handler's notices are not logged");
+	is(join('', $log =~ /^ruststream: subscription "a": beware of (\d)$/mg), '12345', '.. but five of its warnings');
+	like($log, qr/subscription "a": 4 warnings were not logged/, '.. and the number of the others');
+	like($log, qr/subscription "b": beware of 1/, '.. separately for each subscription');
+	like($log, qr/^ruststream: subscription "a": delivery .*the last task fails/m, '.. and they displace no failure');
+}
+
 # ------------------------------------------------------------------ conflicts
 
 # In the plain edition, a conflict at COMMIT ends the CALL.  Task 1 has ten of them, and task 2 has two.

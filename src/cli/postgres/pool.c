@@ -47,6 +47,7 @@ typedef struct subscription
 	int64_t rests_until; /* until then, a poll asks for no session */
 	int64_t poll_at;     /* it needs a poll at this time, as when rate_limit ends; or 0 */
 	char problem[PROBLEM_SIZE]; /* the last one that was printed */
+	rs_log_limit *warnings;     /* of its handler */
 	char name[];
 } subscription;
 
@@ -391,8 +392,11 @@ use_session(session *me)
 {
 	bool is_done = connect_session(me);
 
+	me->worker.serves = me->serves->name;
+	me->worker.log_limit = me->serves->warnings;
 	if (is_done)
 		is_done = pool.drains ? drain_subscription(me) : serve_subscription(me);
+	me->worker.serves = NULL;
 	/* A failed CALL may leave settings and locks behind. */
 	if (!is_done || rs_monotonic() >= me->expires_at)
 		disconnect_session(me);
@@ -459,21 +463,29 @@ static subscription *
 find_subscription(const char *name)
 {
 	subscription **link = &pool.subscriptions;
+	subscription *added;
 
 	while (*link != NULL && strcmp((*link)->name, name) != 0)
 		link = &(*link)->next;
-	if (*link == NULL)
-	{
-		*link = calloc(1, sizeof(subscription) + strlen(name) + 1);
-		if (*link != NULL)
-			strcpy((*link)->name, name);
-	}
+	if (*link != NULL)
+		return *link;
+	added = calloc(1, sizeof(subscription) + strlen(name) + 1);
+	if (added == NULL)
+		return NULL;
+	strcpy(added->name, name);
+	/* A process has only one database. */
+	added->warnings = rs_log_limit_open("", name, "warnings");
+	if (added->warnings != NULL)
+		*link = added;
+	else
+		free(added);
 	return *link;
 }
 
 static void
 update_subscription(subscription *one, const PGresult *due, int row)
 {
+	rs_log_omitted(one->warnings, &notices);
 	one->workers = atoi(PQgetvalue(due, row, DUE_WORKERS));
 	one->has_timeout = PQgetvalue(due, row, DUE_HAS_TIMEOUT)[0] == 't';
 	one->poll_interval = atoll(PQgetvalue(due, row, DUE_POLL_INTERVAL_MS)) * RS_MILLISECOND;
@@ -515,6 +527,7 @@ update_pool(const PGresult *due)
 		else
 		{
 			*link = one->next;
+			rs_log_limit_close(one->warnings, &notices);
 			free(one);
 		}
 	}
@@ -615,5 +628,7 @@ close_pool(void)
 	pthread_mutex_unlock(&pool.mutex);
 	for (int i = 0; i < pool.size; i++)
 		pthread_join(pool.sessions[i].thread, NULL);
+	for (const subscription *one = pool.subscriptions; one != NULL; one = one->next)
+		rs_log_limit_close(one->warnings, &notices);
 	return pool.code;
 }

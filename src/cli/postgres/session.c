@@ -267,6 +267,24 @@ keep_result(worker *me)
 }
 
 /*
+ * Print a message that has arrived during a time slice.  Our own reports name their subscription or
+ * end a drain, and the server limits their number.  Of all other messages, print only warnings.
+ */
+static void
+print_handler_notice(const worker *me, const PGresult *notice)
+{
+	static const char ours[] = "subscription \"";
+	const char *message = PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY);
+	const char *severity = PQresultErrorField(notice, PG_DIAG_SEVERITY_NONLOCALIZED);
+
+	if (strncmp(message, ours, strlen(ours)) == 0 ||
+		rs_same_text(PQresultErrorField(notice, PG_DIAG_SQLSTATE), ROWS_LEFT))
+		show_notice(NULL, message);
+	else if (rs_same_text(severity, "WARNING") && rs_may_log(me->log_limit, &notices))
+		rs_notice(&notices, "subscription \"%s\": %s", me->serves, message);
+}
+
+/*
  * Print a notice.  arg is the worker, or NULL.  Each time slice of a broken subscription may warn
  * of the same cause, so only store such a warning.
  */
@@ -279,6 +297,8 @@ print_notice(void *arg, const PGresult *notice)
 
 	if (me != NULL && state != NULL && strcmp(state, RS_STATE_CANNOT_DELIVER) == 0)
 		(void) snprintf(me->warning, sizeof(me->warning), "%s", message);
+	else if (me != NULL && me->serves != NULL)
+		print_handler_notice(me, notice);
 	else
 		show_notice(NULL, message);
 }

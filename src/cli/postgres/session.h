@@ -17,6 +17,7 @@
 #include <libpq-fe.h>
 
 /* SQLSTATEs. */
+#define ROWS_LEFT "01R01"
 #define READ_ONLY "25006"
 #define UNTRANSLATABLE "22P05"
 #define INVALID_TRANSACTION_STATE "25000"
@@ -71,9 +72,10 @@ typedef struct worker
 	const char *program;        /* a command or a URL; NULL: the subscription's function */
 	int64_t batch_size;         /* 0: one task at a time */
 	const char *http_headers;
-	int64_t timeout; /* 0: none */
-	rs_slots slots;  /* the running tasks, if the handler is a URL */
-	rs_log_limit *log_limit;
+	int64_t timeout;         /* 0: none */
+	rs_slots slots;          /* the running tasks, if the handler is a URL */
+	rs_log_limit *log_limit; /* of a program's failures, or of an SQL handler's warnings */
+	const char *serves;    /* the subscription whose SQL handler the session may run now, or NULL */
 	rs_delay_cycle delays; /* of a drain without max_attempts */
 
 	/* The subscription's settings; times are in microseconds. */

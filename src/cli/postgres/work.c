@@ -285,7 +285,7 @@ static bool
 serve(worker *me, const char *name)
 {
 	assert(me->program != NULL && name != NULL);
-	me->log_limit = rs_log_limit_open(me->thread->asked->url, name);
+	me->log_limit = rs_log_limit_open(me->thread->asked->url, name, "failures");
 	if (me->log_limit == NULL)
 		return rs_out_of_memory(&me->error);
 	if (rs_is_http(me->program))

@@ -209,11 +209,12 @@ extern locale_t rs_use_c_locale(void);
 
 /* -------------------------------------------------------------- log_limit.c */
 
-/* The limit on a subscription's notices of failures.  All workers of a process share it. */
+/* The limit on a subscription's notices of one kind.  All workers of a process share it. */
 typedef struct rs_log_limit rs_log_limit;
 
 /* Return NULL if memory is exhausted. */
-extern rs_log_limit *rs_log_limit_open(const char *database, const char *subscription);
+extern rs_log_limit *rs_log_limit_open(const char *database, const char *subscription,
+									   const char *kind);
 /* The last user reports the number of omitted notices.  NULL is allowed. */
 extern void rs_log_limit_close(rs_log_limit *limit, const rs_listener *listener);
 /* Return true if the caller may log a failure.  Otherwise count it as omitted. */

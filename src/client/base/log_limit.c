@@ -16,7 +16,8 @@ struct rs_log_limit
 	rs_log_limit *next;
 	int users;
 	int64_t minute_ends; /* monotonic */
-	int64_t failures;    /* in this minute, whether logged or not */
+	int64_t count;       /* in this minute, whether logged or not */
+	const char *kind;    /* a constant, such as "failures" */
 	const char *subscription;
 	char database[];
 };
@@ -27,7 +28,7 @@ static rs_log_limit *limits;
 
 /* Add a limit to the list.  The caller holds the mutex.  Return NULL if memory is exhausted. */
 static rs_log_limit *
-add_limit(const char *database, const char *subscription)
+add_limit(const char *database, const char *subscription, const char *kind)
 {
 	size_t database_size = strlen(database) + 1;
 	rs_log_limit *limit = calloc(1, sizeof(*limit) + database_size + strlen(subscription) + 1);
@@ -36,13 +37,14 @@ add_limit(const char *database, const char *subscription)
 		return NULL;
 	strcpy(limit->database, database);
 	limit->subscription = strcpy(limit->database + database_size, subscription);
+	limit->kind = kind;
 	limit->next = limits;
 	limits = limit;
 	return limit;
 }
 
 rs_log_limit *
-rs_log_limit_open(const char *database, const char *subscription)
+rs_log_limit_open(const char *database, const char *subscription, const char *kind)
 {
 	rs_log_limit *limit;
 
@@ -50,11 +52,11 @@ rs_log_limit_open(const char *database, const char *subscription)
 	for (limit = limits; limit != NULL; limit = limit->next)
 	{
 		if (strcmp(limit->database, database) == 0 &&
-			strcmp(limit->subscription, subscription) == 0)
+			strcmp(limit->subscription, subscription) == 0 && strcmp(limit->kind, kind) == 0)
 			break;
 	}
 	if (limit == NULL)
-		limit = add_limit(database, subscription);
+		limit = add_limit(database, subscription, kind);
 	if (limit != NULL)
 		limit->users++;
 	pthread_mutex_unlock(&mutex);
@@ -70,13 +72,13 @@ end_minute(rs_log_limit *limit, const rs_listener *listener, int64_t time)
 	pthread_mutex_lock(&mutex);
 	if (time >= limit->minute_ends)
 	{
-		omitted = limit->failures - LOGGED_PER_MINUTE;
-		limit->failures = 0;
+		omitted = limit->count - LOGGED_PER_MINUTE;
+		limit->count = 0;
 	}
 	pthread_mutex_unlock(&mutex);
 	if (omitted > 0)
-		rs_notice(listener, "subscription \"%s\": %lld failures were not logged",
-				  limit->subscription, (long long) omitted);
+		rs_notice(listener, "subscription \"%s\": %lld %s were not logged", limit->subscription,
+				  (long long) omitted, limit->kind);
 }
 
 void
@@ -92,14 +94,13 @@ rs_may_log(rs_log_limit *limit, const rs_listener *listener)
 
 	rs_log_omitted(limit, listener);
 	pthread_mutex_lock(&mutex);
-	if (limit->failures == 0)
+	if (limit->count == 0)
 		limit->minute_ends = rs_monotonic() + 60 * RS_SECOND;
-	number = ++limit->failures;
+	number = ++limit->count;
 	pthread_mutex_unlock(&mutex);
 	if (number == LOGGED_PER_MINUTE + 1)
-		rs_notice(listener,
-				  "subscription \"%s\": further failures are not logged for up to a minute",
-				  limit->subscription);
+		rs_notice(listener, "subscription \"%s\": further %s are not logged for up to a minute",
+				  limit->subscription, limit->kind);
 	return number <= LOGGED_PER_MINUTE;
 }
 

@@ -199,7 +199,7 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	/* The number is random, because the workers of two containers can share a host and a pid. */
 	(void) snprintf(worker->id, sizeof(worker->id), "%s:%ld:%u", host, (long) getpid(),
 					(unsigned) rs_random());
-	worker->log_limit = rs_log_limit_open(handle->url.display, name);
+	worker->log_limit = rs_log_limit_open(handle->url.display, name, "failures");
 	if (worker->log_limit == NULL)
 		(void) rs_out_of_memory(&handle->error);
 	else if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
