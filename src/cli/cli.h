@@ -212,6 +212,8 @@ extern int run_poller(work_thread *thread);
 /* postgres/session.c: connect, and print notices.  The caller checks PQstatus and calls PQfinish.
  */
 extern struct pg_conn *connect_postgres(const request *asked);
+/* Return the hint for a failed connection, which may be empty. */
+extern const char *connection_hint(const struct pg_conn *connection);
 
 /* postgres/url.c: return true if both URLs are valid, and differ only in their credentials. */
 extern bool has_same_postgres_target(const char *old_url, const char *new_url);

@@ -78,6 +78,21 @@ sub await_program
 	return unlink "$place/started";
 }
 
+# This listener accepts connections, but never answers.
+my $silent = IO::Socket::INET->new(Listen => 10, LocalAddr => '127.0.0.1') or die "listen: $!";
+my $address = 'app@127.0.0.1:' . $silent->sockport . '/app?connect_timeout=2';
+my %connecting = map { $_ => start({}, split ' ') } "work postgres://$address", "status postgres://$address",
+  "serve postgres://$address --port 0", ClientTest::must('--version') =~ /\bmysql\b/ ? "work mysql://$address" : ();
+like(
+	(finish($connecting{$_}))[2],
+	qr/^hint: .*connect_timeout/m,
+	s/:.*//r . ': the hint of a timeout names connect_timeout') for sort keys %connecting;
+close $silent;
+unlike(
+	(ClientTest::run('work', "postgres://$address"))[2],
+	qr/^hint: .*connect_timeout/m,
+	'.. but not that of a refusal');
+
 # --------------------------------------------------------------- lost answers
 
 $worker = start({}, 'work', $relayed);

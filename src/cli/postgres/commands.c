@@ -308,6 +308,8 @@ check(const request *asked, const PGconn *connection, const PGresult *result)
 	const char *detail = error_field(result, PG_DIAG_MESSAGE_DETAIL);
 	const char *lost = PQerrorMessage(connection);
 	const char *primary = error_field(result, PG_DIAG_MESSAGE_PRIMARY);
+	const char *hint =
+		state[0] == '\0' ? connection_hint(connection) : error_field(result, PG_DIAG_MESSAGE_HINT);
 	int code = exit_code_of(state);
 	char message[2048];
 
@@ -321,7 +323,7 @@ check(const request *asked, const PGconn *connection, const PGresult *result)
 		(void) snprintf(message, sizeof(message), "%s", primary);
 	else
 		(void) snprintf(message, sizeof(message), "%s. %s", primary, detail);
-	print_error(asked, code, message, error_field(result, PG_DIAG_MESSAGE_HINT), state);
+	print_error(asked, code, message, hint, state);
 	return code;
 }
 

@@ -36,12 +36,23 @@ has_state(const worker *me, const char *state)
 	return strcmp(me->error.state, state) == 0;
 }
 
+/* libpq has no code for a timeout.  It does not translate its message, because we set no locale. */
+const char *
+connection_hint(const PGconn *connection)
+{
+	if (PQstatus(connection) != CONNECTION_OK &&
+		strstr(PQerrorMessage(connection), "timeout expired") != NULL)
+		return RS_CONNECT_TIMEOUT_HINT;
+	return "";
+}
+
 /* Store the error of the last statement or of the connection, and return false. */
 static bool
 store_error(worker *me)
 {
 	const char *message = PQresultErrorField(me->result, PG_DIAG_MESSAGE_PRIMARY);
 	const char *state = PQresultErrorField(me->result, PG_DIAG_SQLSTATE);
+	const char *hint = PQresultErrorField(me->result, PG_DIAG_MESSAGE_HINT);
 	/* A server that a failover has made read-only is as useless as an unreachable one. */
 	bool is_lost = PQstatus(me->connection) != CONNECTION_OK ||
 				   (state != NULL && strcmp(state, READ_ONLY) == 0);
@@ -50,10 +61,12 @@ store_error(worker *me)
 		return rs_error_set(&me->error, RUSTSTREAM_UNAVAILABLE, QUERY_CANCELED, UNANSWERED_HINT,
 							RS_UNANSWERED);
 	if (message == NULL)
+	{
 		message = PQerrorMessage(me->connection);
-	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE, state,
-				 PQresultErrorField(me->result, PG_DIAG_MESSAGE_HINT), "%.*s",
-				 (int) strcspn(message, "\n"), message);
+		hint = connection_hint(me->connection);
+	}
+	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE, state, hint,
+				 "%.*s", (int) strcspn(message, "\n"), message);
 	return false;
 }
 

@@ -496,6 +496,7 @@ source *
 source_open_postgres(const request *asked)
 {
 	postgres *me = calloc(1, sizeof(postgres));
+	char message[1024];
 
 	if (me == NULL)
 		return NULL;
@@ -509,9 +510,10 @@ source_open_postgres(const request *asked)
 		(void) PQsetNoticeReceiver(me->connection, keep_notice, me);
 		return &me->base;
 	}
-	(void) fail_with(asked, EXIT_NO_DATABASE, "%.*s",
-					 (int) strcspn(PQerrorMessage(me->connection), "\n"),
-					 PQerrorMessage(me->connection));
+	(void) snprintf(message, sizeof(message), "%.*s",
+					(int) strcspn(PQerrorMessage(me->connection), "\n"),
+					PQerrorMessage(me->connection));
+	print_error(asked, EXIT_NO_DATABASE, message, connection_hint(me->connection), "");
 	close_source(&me->base);
 	return NULL;
 }

@@ -232,6 +232,8 @@ extern int64_t rs_microseconds(int64_t milliseconds);
 extern uint32_t rs_random(void);
 /* Return the time after which a worker gives up a connection whose poll gets no answer. */
 extern int64_t rs_answer_time(void);
+#define RS_CONNECT_TIMEOUT_HINT                                                                    \
+	"Check the address, or raise connect_timeout in the URL if the server is slow to answer."
 #define RS_UNANSWERED "the server has not answered in time, so the worker has closed its connection"
 
 /* -------------------------------------------------------------- failpoint.c */

@@ -82,7 +82,7 @@ rs_mysql_wait(my_socket socket, my_bool is_read, int timeout)
  * a limit, use PostgreSQL's SQLSTATE, because the server's own also stands for lasting errors.
  */
 static bool
-fail_to_connect(rs_session *base)
+fail_to_connect(rs_session *base, bool has_timed_out)
 {
 	unsigned code = mysql_errno(base->native);
 
@@ -90,6 +90,8 @@ fail_to_connect(rs_session *base)
 	if (code == ER_CON_COUNT_ERROR || code == ER_TOO_MANY_USER_CONNECTIONS ||
 		code == ER_USER_LIMIT_REACHED)
 		strcpy(base->error->state, RS_STATE_SERVER_FULL);
+	if (has_timed_out)
+		strcpy(base->error->hint, RS_CONNECT_TIMEOUT_HINT);
 	return false;
 }
 
@@ -117,6 +119,7 @@ connect_session(rs_session *base, const rs_url *url, bool is_brief)
 	unsigned timeout = (unsigned) atoi(rs_url_parameter(url, "connect_timeout", "10"));
 	my_bool wants_tls = strcmp(tls, "off") != 0;
 	my_bool verifies = strcmp(tls, "verify") == 0;
+	int64_t began = rs_monotonic();
 	MYSQL *db;
 
 	(void) pthread_once(&once, initialize_library);
@@ -137,7 +140,7 @@ connect_session(rs_session *base, const rs_url *url, bool is_brief)
 	if (mysql_real_connect(db, url->host, url->user, url->password, url->database,
 						   (unsigned) url->port, rs_url_parameter(url, "socket", NULL),
 						   CLIENT_MULTI_RESULTS) == NULL)
-		return fail_to_connect(base);
+		return fail_to_connect(base, rs_monotonic() - began >= timeout * RS_SECOND);
 	prepare_socket((int) mysql_get_socket(db));
 	/* If the server has no TLS, the library silently connects without encryption. */
 	if (!wants_tls || mysql_get_ssl_cipher(db) != NULL)
