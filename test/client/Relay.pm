@@ -65,6 +65,10 @@ sub new
 
 	if ((fork() // die "fork: $!\n") == 0)
 	{
+		# The test's sessions end only when all copies of their pipes are closed.
+		open(my $null, '<', '/dev/null') or die "/dev/null: $!\n";
+		POSIX::dup2(fileno $null, $_)
+		  for grep { $_ > 2 && -p "/proc/self/fd/$_" } map { basename($_) } glob '/proc/self/fd/*';
 		forward($listening, $target, "$directory/order", $test);
 		_exit(0);
 	}
