@@ -363,11 +363,12 @@ SKIP:
 		must('subscribe', $socket, qw(encrypted encrypted --handler), 'DO 1');
 		my $worker = start({ RUSTSTREAM_ANSWER_SECONDS => 2 },
 			'work', "mysql://bare\@/app?socket=$relay->{socket}&tls=on&connect_timeout=3600");
-		wait_for('SELECT COUNT(*) FROM ruststream_worker', 1);
+		$server->wait_for('SELECT COUNT(*) FROM ruststream_worker', 1);
 		# The relay cannot read the requests, so choose one that is too long for a statement of transaction control.
 		$relay->lose('(?s).{200}');
-		ok(ClientTest::said($worker, qr/has not answered in time/), 'a poll has a time limit with TLS too');
-		stop_worker($worker);
+		ok(said($worker, qr/has not answered in time/), 'a poll has a time limit with TLS too');
+		kill 'TERM', $worker->{pid};
+		finish($worker);
 	}
 	($code, $out, $err) = run('status', $tcp =~ s/pass%20word/s3cret/r);
 	ok($code == 5 && $err =~ /Access denied/ && $err !~ /s3cret/, 'a wrong password');
