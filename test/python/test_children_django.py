@@ -311,3 +311,12 @@ def test_the_examples_for_sentry_and_opentelemetry(db, project):
         "shop.tasks.blocking:3:TimeoutError",
         "shop.tasks.blocking:5:ZeroDivisionError",
     ]
+
+
+def test_drain_runs_the_due_tasks_and_exits(db, project):
+    project.define("def body(n): note(n)")
+    project.shell(BOTH)
+    assert project.work("--drain").wait(PATIENCE) == 0
+    assert db.tasks("outcome") == ["completed"] * 2
+    with outage(db):
+        assert project.work("--drain").wait(PATIENCE) == 1

@@ -42,7 +42,7 @@ def _apply(options: Namespace) -> None:
 
 
 def _work(options: Namespace) -> None:
-    Command(_load(options), vars(options)).run()
+    Command(_load(options), vars(options)).main()
 
 
 def main() -> None:

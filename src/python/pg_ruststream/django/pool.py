@@ -70,8 +70,9 @@ class Pool:
             connection.close()
 
     def close(self) -> None:
-        while self.idle:
-            self.idle.pop().close()
+        """Close the idle connections.  The pool stays usable."""
+        while connection := self.take_idle(checks=False):
+            connection.close()
 
 
 class Borrower(BaseDatabaseWrapper):

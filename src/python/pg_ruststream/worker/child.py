@@ -58,7 +58,8 @@ class _MainThreadExecution(Execution):
     async def wait_for_token(self, adapter: AsyncAdapter, token: Future[Any]) -> None:
         # The ack needs the lease's current token.  The task occupies the thread that reads
         # messages, so read the reply here.  If the worker is gone, the task must not commit.
-        self.runner.receive(next(self.runner.incoming, Token(self.job.job, None)))
+        while not token.done():
+            self.runner.receive(next(self.runner.incoming, Token(self.job.job, None)))
 
 
 class _ThreadExecution(Execution):

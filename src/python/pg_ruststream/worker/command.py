@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import signal
 import sys
@@ -20,6 +21,7 @@ from ..api import tasks
 from ..logs import log, task_log
 from . import child, probe, processes
 from .children import LEAK_SHARE, Children, Limits
+from .drain import DrainFailed
 from .executor import Executor
 from .worker import CONCURRENCY, GRACE, POOL_SIZE, Worker
 from .zygote import Zygote
@@ -59,6 +61,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="N",
         help="the connections that async tasks and threads share (default: %(default)s)",
     )
+    add("--drain", action="store_true", help="exit when no task is due")
     add("--threads", action="store_true", help="run all tasks in one shared process")
     add(
         "--grace",
@@ -98,8 +101,8 @@ class Command(Worker):
         self.check = check
         self.zygote: Zygote | None = None  # Windows cannot fork, and uses threads.
 
-    def run(self) -> None:
-        """Work until SIGTERM or SIGINT.  Raise SystemExit if the worker cannot start."""
+    def main(self) -> None:
+        """Run the worker.  Raise SystemExit if it cannot start, or if a drain fails."""
         if self.options["quiet"]:
             task_log.setLevel(logging.WARNING)
         self._check_memory()
@@ -116,7 +119,10 @@ class Command(Worker):
                     stack.enter_context(probe.serving(port, self._is_healthy))
                 except (OSError, OverflowError) as error:
                     raise SystemExit(f"cannot use --health-port {port}: {error}")
-            super().run()
+            try:
+                self.run(drain=self.options["drain"])
+            except DrainFailed as error:
+                raise SystemExit(str(error)) from error
 
     def _restore_signal(self, number: int, action: Any) -> None:
         # The program is about to exit, and a late SIGTERM must not make that a crash.
@@ -147,8 +153,9 @@ class Command(Worker):
             raise SystemExit(f"the worker cannot start: {error}") from error
 
     def _load(self) -> None:
-        with self.session.connection(), self.session.waiting():
-            self.check()
+        # The check may wait for a migration.  Each new try would leave a session behind.
+        with self.session.connection():
+            self.session.await_call(self.check, math.inf)
         super()._load()
 
     def _limits(self) -> Limits:

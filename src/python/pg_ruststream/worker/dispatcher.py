@@ -20,21 +20,21 @@ from ..api import definitions
 from ..execution import results
 from ..execution.deliveries import LOCKED, Subscription, release
 from ..logs import log
-from .executor import CLEANUP, Executor
+from .executor import Executor
 from .heartbeat import Heartbeat
 from .jobs import Ending, Job
 from .leases import SERVER_TIME, Lease, Leases, log_completion
 from .sessions import RETRY_DELAY, Session, Waiter
 
 # In seconds:
-_TICK = 0.1  # the precision of extensions
+TICK = 0.1  # the precision of extensions
 _LINGER = 0.01  # how long a round waits for the tasks of the previous round
 _WAIT = 5  # the length of one wait in the server
 _MIN_POLL = 0.005
 _MAX_POLL = 0.5
-_MAX_BURST = 1  # how much of a rate limit one claim may use
+MAX_BURST = 1  # how much of a rate limit one claim may use
 _RECOVERY = 3  # after an outage, for other workers to extend their expired leases
-_LAST_SETTLEMENTS = 2  # in a shutdown, after the last task was killed
+_MIN_PATIENCE = 5  # for an answer of the server, however short the leases are
 _MIN_SUSPECT_DELAY = 0.2
 _MAX_SUSPECT_DELAY = 10
 
@@ -86,6 +86,7 @@ class Dispatcher:
 
         self.latest: set[Job] = set()  # the running jobs of the last round
         self.step_at = self.round_at = self.polled_at = self.waited_at = -math.inf
+        self.renewed_at = session.watch.silent_at
         self.waiter: Waiter | None = None
         self.is_waiting = False
 
@@ -100,10 +101,7 @@ class Dispatcher:
             while not self.is_done():
                 self.listen()
                 self.step()
-                if (
-                    self.step_at
-                    >= self.mailbox.grace_ends_at + CLEANUP + _LAST_SETTLEMENTS
-                ):
+                if time.monotonic() >= self.session.watch.exits_at:
                     self.leases.give_up(math.inf)
                     break
                 if self.mailbox.is_stopping:
@@ -119,6 +117,7 @@ class Dispatcher:
 
     def step(self) -> None:
         self.step_at = time.monotonic()
+        self.limit_waits()
         was_connected = not self.session.is_lost
         try:
             # Leases may expire while a table is locked.  Extend and settle them before
@@ -138,15 +137,29 @@ class Dispatcher:
             if self.step_at >= self.heartbeat.due_at:
                 self.send_heartbeat()
         except Exception as error:
-            self.session.log_error(f"the dispatcher got {type(error).__name__}", error)
-            self.note_unreachable(self.turns)
-            for name in self.turns:
-                self.mark_due(name)  # Its next claim notices the end of the outage.
-            if self.waiter:
-                self.waiter.is_stale = True
-            # Replace a connection immediately if it has only gone stale.
-            if not (was_connected and self.session.is_lost):
-                self.mailbox.pause(RETRY_DELAY)
+            self.on_error(error, was_connected)
+
+    def on_error(self, error: Exception, was_connected: bool) -> None:
+        self.session.log_error(f"the dispatcher got {type(error).__name__}", error)
+        self.note_unreachable(self.turns)
+        for name in self.turns:
+            self.mark_due(name)  # Its next claim notices the end of the outage.
+        if self.waiter:
+            self.waiter.is_stale = True
+        # Replace a connection immediately if it has only gone stale.
+        if not (was_connected and self.session.is_lost):
+            self.mailbox.pause(RETRY_DELAY)
+
+    def limit_waits(self) -> None:
+        """Keep a lost answer from costing a lease, or from holding up the next task."""
+        # A lease is extended after a third of its time, so one third remains after this.
+        leases = (lease.seconds for lease in self.leases.running.values())
+        self.session.patience = max(min(leases, default=math.inf) / 3, _MIN_PATIENCE)
+        self.session.has_tasks = bool(self.slots.total() or self.leases.finished)
+        self.session.close_if_suspect()
+        if self.renewed_at < self.session.watch.silent_at:
+            self.renewed_at = self.session.watch.silent_at
+            self.executor.request_renewal()
 
     def free_slots(self) -> int:
         return 0 if self.mailbox.is_stopping else self.concurrency - self.slots.total()
@@ -194,7 +207,7 @@ class Dispatcher:
 
     def listen(self) -> None:
         """Handle events until a round is worth its commit, or for one tick."""
-        tick = time.monotonic() + _TICK
+        tick = time.monotonic() + TICK
         self.mailbox.read(lambda: min(tick, self.next_round(), self.next_poll()))
 
     def next_round(self) -> float:
@@ -224,13 +237,13 @@ class Dispatcher:
         if self.is_waiting or not self.idle_names() or not self.free_slots():
             return math.inf
         if self.due or self.claiming:
-            return self.polled_at + _TICK
+            return self.polled_at + TICK
         if self.waiter:
             return math.inf
         delay = _MAX_POLL
         for name, claimed_at in self.claimed_at.items():
             idle = self.polled_at - claimed_at
-            delay = min(delay, max(idle / 10, _TICK / 2))
+            delay = min(delay, max(idle / 10, TICK / 2))
             # A rate limit may hold tasks back, and does not make up for a late claim.
             if (interval := self.turns[name].rate_interval) and idle < 10:
                 delay = min(delay, max(interval / 20, _MIN_POLL))
@@ -391,7 +404,7 @@ class Dispatcher:
         if subscription.rate_interval:
             # The server grants a claim of any size, and pauses for longer after it.  Such
             # a burst would exceed the rate limit, and the pause would delay urgent tasks.
-            size = min(size, max(1, int(_MAX_BURST / subscription.rate_interval)))
+            size = min(size, max(1, int(MAX_BURST / subscription.rate_interval)))
         try:
             rows = self.session.run(
                 f"SELECT {SERVER_TIME}, * FROM ({subscription.claim(size)}) AS claimed"

@@ -1,7 +1,7 @@
 """The executor hands jobs to runners, and stops them.
 
 It has a thread with an event loop, so timeouts and shutdowns work while the dispatcher
-waits for the server.  Other threads call only open, submit, request_stop and close.
+waits for the server.  Other threads call only open, submit, close and the requests.
 The dispatcher also empties the queue `interruptions`.
 """
 
@@ -71,6 +71,10 @@ class Executor(ABC):
     def check_runners(self, now: float) -> None:
         """Deal with the code that has not ended in time."""
 
+    @abstractmethod
+    def renew(self) -> None:
+        """Keep further tasks from the connections that are idle now."""
+
     def open(self) -> None:
         self.loop.call_soon(self.tick)
         self.thread.start()
@@ -81,6 +85,9 @@ class Executor(ABC):
 
     def request_stop(self, job: Job, reason: Reason) -> None:
         self.loop.call_soon_threadsafe(self.stop, job, reason)
+
+    def request_renewal(self) -> None:
+        self.loop.call_soon_threadsafe(self.renew)
 
     def close(self) -> None:
         """End the thread.  Raise the error that has made the worker stop, if any."""

@@ -47,6 +47,7 @@ class Lease:
         self.claimed_at = time.monotonic()
         self.seconds = self.extend_at = self.ends_at = 0.0
         self.settle_at: float | None = None  # is set if it cannot be acked in a set
+        self.unconfirmed: str | None = None  # the token of a commit without an answer
         self.renew(server_time)
         job.token_lasts_until = self.extend_at - _CLOSING_MARGIN
         # An expired lease suggests that the task has crashed a whole worker, as when a
@@ -196,6 +197,7 @@ class Leases:
                 lease.extend_at = 0
 
     def extend(self, subscription: Subscription, leases: list[Lease]) -> None:
+        rows = []
         try:
             with self.session.transaction():
                 rows = self.session.run(
@@ -204,6 +206,8 @@ class Leases:
                 )
         except psycopg.Error as error:
             if self.session.is_lost:
+                for lease, (token, _) in zip(leases, rows):
+                    lease.unconfirmed = token
                 raise
             if error.sqlstate == LOCKED and not self.check_table(subscription.name):
                 return
@@ -219,6 +223,10 @@ class Leases:
             lease.renew(server_time)
 
     def on_extend_error(self, lease: Lease, error: psycopg.Error) -> None:
+        if error.sqlstate == LEASE_LOST and lease.unconfirmed:
+            lease.delivery.lease, lease.unconfirmed = lease.unconfirmed, None
+            self.extend(lease.subscription, [lease])
+            return
         if error.sqlstate == LEASE_LOST:
             lease.extend_at = math.inf
             self.executor.request_stop(lease.job, Reason.LEASE_LOST)

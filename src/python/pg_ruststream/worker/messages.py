@@ -38,6 +38,10 @@ class Ping(NamedTuple):
     """The shared child returns this from its event loop, to show that it is not frozen."""
 
 
+class Renew(NamedTuple):
+    """The worker has missed an answer, so the idle connections may be deaf too."""
+
+
 class Run(NamedTuple):
     """Start a job.  With row locks, there is no row, because the runner claims one."""
 
@@ -116,7 +120,7 @@ class End(NamedTuple):
     has_called: bool = True  # False if the job has ended before its handler began.
 
 
-ToRunner = Run | Stop | Token | Ping
+ToRunner = Run | Stop | Token | Ping | Renew
 FromRunner = Claim | Found | Deadline | Backend | Refusal | Closing | End
 
 # Pickling a class takes longer than the rest of a message, so we send its name.

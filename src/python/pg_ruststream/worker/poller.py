@@ -13,9 +13,9 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any
 
 import psycopg
-from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from psycopg.sql import quote
 
@@ -44,7 +44,7 @@ _POLL = """SELECT name, workers, is_due, has_timeout, poll_interval_ms
 
 
 @dataclass
-class _Subscription:
+class Listed:
     """A subscription or a schedule that the last poll has listed."""
 
     name: str
@@ -67,14 +67,14 @@ def _log_warning(notice: psycopg.errors.Diagnostic) -> None:
 class Poller:
     """Serves all SQL handlers, until the worker's mailbox says stop."""
 
-    def __init__(self, session: Session, worker: Mailbox, started_at: datetime) -> None:
+    def __init__(self, session: Session, started_at: datetime) -> None:
         self.session = session
-        self.worker = worker
+        self.worker = session.watch.mailbox
         self.mailbox = Mailbox()  # for the results of the slices
         self.heartbeat = Heartbeat(session, started_at)
         self.stop_key = secrets.randbits(63)
 
-        self.subscriptions: dict[str, _Subscription] = {}
+        self.subscriptions: dict[str, Listed] = {}
         self.busy: dict[Session, str] = {}  # with the name of the subscription
         self.idle: dict[Session, float] = {}  # with the time of closing, in that order
         self.poll_at = self.connect_at = -math.inf
@@ -84,7 +84,8 @@ class Poller:
 
     def close(self) -> None:
         """Wait for the poller of a stopping worker, unless the server does not answer."""
-        assert self.worker.is_stopping
+        if not self.worker.is_stopping:  # A drain's poller exits before the dispatcher.
+            return
         self.mailbox.post(lambda: None)  # Wake the thread.
         grace = max(self.worker.grace_ends_at - time.monotonic(), 0) + _MIN_GRACE
         self.thread.join(min(grace + CLEANUP, threading.TIMEOUT_MAX))
@@ -108,6 +109,8 @@ class Poller:
 
     def poll(self) -> None:
         """Start the due slices, and send a heartbeat if it is time for one."""
+        self.session.has_tasks = bool(self.busy)
+        self.session.close_if_suspect()
         try:
             self.read_subscriptions()
             self.start_slices()
@@ -125,7 +128,7 @@ class Poller:
         pause = max((now - began) * _POLL_PAUSE, _MIN_POLL) if rows else _MAX_POLL
         previous, self.subscriptions = self.subscriptions, {}
         for name, workers, is_due, has_timeout, poll_interval_ms in rows:
-            subscription = previous.get(name) or _Subscription(name)
+            subscription = previous.get(name) or Listed(name)
             subscription.workers = workers
             subscription.is_due = is_due
             subscription.has_timeout = has_timeout
@@ -150,10 +153,10 @@ class Poller:
 
     # Sessions
 
-    def running(self, subscription: _Subscription) -> int:
+    def running(self, subscription: Listed) -> int:
         return list(self.busy.values()).count(subscription.name)
 
-    def free_slots(self, subscription: _Subscription) -> int:
+    def free_slots(self, subscription: Listed) -> int:
         """Return the number of further slices that a subscription may start now."""
         if self.worker.is_stopping:
             return 0
@@ -197,7 +200,7 @@ class Poller:
 
     # Time slices
 
-    def run_slice(self, session: Session, subscription: _Subscription) -> None:
+    def run_slice(self, session: Session, subscription: Listed) -> None:
         """Run a slice in its own thread, and post the result."""
         try:
             wait = self.serve(session, subscription)
@@ -214,17 +217,28 @@ class Poller:
         else:
             self.mailbox.post(self.on_return, session, subscription, wait)
 
-    def serve(self, session: Session, subscription: _Subscription) -> float:
+    def serve(self, session: Session, subscription: Listed) -> float:
         """Call serve.  Return the seconds for which the subscription needs no slice."""
+        rows = self.call(session, subscription, "serve", None)
+        return rows[0][0] / 1000 if rows else 0
+
+    def call(
+        self, session: Session, subscription: Listed, procedure: str, last: str | None
+    ) -> list[Any]:
+        """Call a slice's procedure, unless the worker stops.  Return its row, if any.
+
+        The call has no time limit, because the handler may merely be slow.
+        """
         set_timer = "SELECT ruststream_internal.set_timer(%s)"
-        call = "CALL ruststream_internal.serve(%s, %s, NULL)"
+        call = f"CALL ruststream_internal.{procedure}(%s, %s, %s)"
         name = subscription.name
-        is_new = session.is_lost
+        session.close_if_suspect()
+        previous = session.current
         with session.connection() as connection:
-            if is_new:
+            if connection is not previous:
                 connection.add_notice_handler(_log_warning)
             if self.worker.is_stopping:  # Connecting can take long.
-                return 0
+                return []
             cursor = psycopg.ClientCursor(connection, row_factory=tuple_row)
             if subscription.has_timeout:
                 # A pooler gives a whole pipeline to one session of the server.
@@ -232,11 +246,10 @@ class Poller:
                     connection.execute("BEGIN")
                     connection.execute(set_timer, [name])
                     connection.execute("COMMIT")
-                    cursor.execute(call, [name, self.stop_key])
+                    cursor.execute(call, [name, self.stop_key, last])
             else:
-                cursor.execute(call, [name, self.stop_key])
-            [(wait_ms,)] = cursor.fetchall()
-        return wait_ms / 1000
+                cursor.execute(call, [name, self.stop_key, last])
+            return cursor.fetchall()
 
     def recover_from_conflict(self, session: Session, name: str) -> bool:
         """Release the tasks of a failed COMMIT.  Return true if the session is clean."""
@@ -250,18 +263,14 @@ class Poller:
     def on_return(
         self,
         session: Session,
-        subscription: _Subscription,
+        subscription: Listed,
         wait: float,
         is_clean: bool = True,
     ) -> None:
         now = time.monotonic()
         del self.busy[session]
         # A cancel that meets set_timer leaves a failed transaction.
-        if (
-            is_clean
-            and session.current.info.transaction_status == TransactionStatus.IDLE
-            and now - session.opened_at < _LIFETIME
-        ):
+        if is_clean and session.is_idle() and now - session.opened_at < _LIFETIME:
             self.idle[session] = now + _MAX_IDLE
         else:
             session.close()
@@ -280,7 +289,7 @@ class Poller:
         self.start_slices()
 
     def on_error(
-        self, session: Session, subscription: _Subscription, error: Exception
+        self, session: Session, subscription: Listed, error: Exception
     ) -> None:
         del self.busy[session]
         session.log_error(f"cannot serve {subscription.name}", error)
@@ -302,6 +311,7 @@ class Poller:
         """
         if not self.busy:
             return
+        self.session.has_tasks = True
         try:
             with self.session.transaction():
                 self.session.run(

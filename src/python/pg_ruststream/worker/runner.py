@@ -33,6 +33,7 @@ from .messages import (
     Open,
     Ping,
     Refusal,
+    Renew,
     Run,
     Stop,
     Token,
@@ -222,6 +223,8 @@ class Runner:
                 if execution := self.executions.get(message.job):
                     # Cancelling a query can wait for the server.
                     threading.Thread(target=execution.stop, daemon=True).start()
+            case Renew():
+                self.adapter.renew()
             case Ping():
                 self.running_loop().call_soon_threadsafe(self.send, message)
 

@@ -4,10 +4,16 @@ One is the dispatcher's.  In the extension, another waits for tasks.  In the pla
 edition, the dispatcher polls instead, and the poller has sessions for SQL handlers.
 """
 
+import math
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent import futures
+from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
@@ -19,10 +25,23 @@ from ..database.adapters import OPTIONS, Adapter, execute
 from ..database.network import keep_alive
 from ..execution.deliveries import READ_ONLY
 from ..logs import ErrorLog
+from .executor import CLEANUP
+from .mailbox import Mailbox
 
-RETRY_DELAY = 0.5  # seconds after an error
+# In seconds:
+RETRY_DELAY = 0.5  # after an error
+ANSWER_TIMEOUT = 30  # after which a session gives up its connection
+_STOP_TIMEOUT = 5  # the same for a stopping worker that has no task
+_CANCEL_TIMEOUT = 2
+_GUARD_INTERVAL = (
+    0.5  # A signal handler sets the end of the grace, and wakes no thread.
+)
+_LAST_SETTLEMENTS = 2  # in a shutdown, after the last task was killed
 
 UNREACHABLE = "waiting for the database"
+_UNANSWERED = (
+    "the server has not answered in time, so the worker has closed its connection"
+)
 
 # A locked row must not keep the dispatcher from extending the other leases.
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
@@ -34,48 +53,158 @@ _LONGEST_WAIT = (
 )
 
 
-class Session(Adapter):
-    """A connection in autocommit mode, which opens again after it has broken."""
+def _cancel(connection: Any) -> None:
+    """Send a cancel request.  Use a thread, because libpq before 17 has no time limit."""
 
-    def __init__(self, adapter: Adapter, errors: ErrorLog) -> None:
+    def send() -> None:
+        with suppress(psycopg.Error):
+            connection.cancel_safe(timeout=_CANCEL_TIMEOUT)
+
+    thread = threading.Thread(target=send, daemon=True)
+    thread.start()
+    thread.join(_CANCEL_TIMEOUT)
+
+
+class Watch:
+    """What the sessions of a worker share, to decide how long they wait for the server."""
+
+    def __init__(self, mailbox: Mailbox) -> None:
+        self.mailbox = mailbox
+        # When a session last gave up.  Older idle connections may be as deaf as its own.
+        self.silent_at = -math.inf
+
+    @property
+    def exits_at(self) -> float:
+        """Return the time after which a stopping worker waits for no answer."""
+        return self.mailbox.grace_ends_at + CLEANUP + _LAST_SETTLEMENTS
+
+
+class Session(Adapter):
+    """A connection in autocommit mode, which opens again after it has broken.
+
+    A pooler can lose an answer and keep the connection open, which no keepalive notices.
+    psycopg has no time limit, so a thread shuts the socket down when an answer is overdue.
+    """
+
+    def __init__(self, adapter: Adapter, errors: ErrorLog, watch: Watch) -> None:
         self.adapter = adapter
         self.errors = errors
+        self.watch = watch
         self.current: Any = None
+        self.has_closed = threading.Event()  # ends the current connection's thread
         self.opened_at = 0.0
         self.prefix = ""
+        self.patience = math.inf  # shortens ANSWER_TIMEOUT, except for a commit
+        self.has_tasks = False  # If so, a stopping worker needs the answer.
+        self.asked_at = self.limit = 0.0
+        self.has_given_up = False
+        self.lock = threading.Lock()  # keeps giving up and the end of a wait apart
         # The probe does not blame the worker for the time that the server takes.
         self.is_waiting = False
         self.answered_at = 0.0
 
     def copy(self) -> "Session":
         """Return a session for another thread."""
-        return Session(self.adapter, self.errors)
+        return Session(self.adapter, self.errors, self.watch)
 
     def log_error(self, subject: str, error: Exception) -> None:
         """Log an error that may last.  An outage is one subject for all sessions."""
         self.errors.add(UNREACHABLE if self.is_lost else subject, error)
 
     @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Surround a wait for the server."""
-        self.is_waiting = True
+    def waiting(self, seconds: float) -> Iterator[None]:
+        """Surround a wait for the server.  Raise OperationalError if it takes too long."""
+        self.asked_at, self.limit = time.monotonic(), seconds
+        self.is_waiting, self.has_given_up = True, False
         try:
             yield
         finally:
             self.answered_at = time.monotonic()
-            self.is_waiting = False
+            with self.lock:
+                self.is_waiting = False
+            # Even if an answer has come, our cancel request could hit the next statement.
+            if self.has_given_up:
+                self.close()
+                self.watch.silent_at = time.monotonic()
+                raise psycopg.OperationalError(_UNANSWERED)
+
+    def give_up_if_overdue(self) -> bool:
+        """Return true if the current wait has taken too long.  Any thread may call this."""
+        with self.lock:
+            limit = self.limit
+            if self.watch.mailbox.is_stopping and not self.has_tasks:
+                limit = min(limit, _STOP_TIMEOUT)
+            end = min(self.asked_at + limit, self.watch.exits_at)
+            is_overdue = self.is_waiting and time.monotonic() >= end
+            self.has_given_up |= is_overdue
+            return is_overdue
+
+    def guard(
+        self, connection: Any, duplicate: socket.socket, has_closed: threading.Event
+    ) -> None:
+        """End an overdue wait.  Unlike libpq's descriptor, a duplicate is never reused."""
+        with duplicate, suppress(OSError):
+            while not has_closed.wait(_GUARD_INTERVAL) and not connection.closed:
+                if self.give_up_if_overdue():
+                    # A session that waits for a lock would not notice that we have left.
+                    _cancel(connection)
+                    duplicate.shutdown(socket.SHUT_RDWR)
+                    return
+
+    def await_call(self, function: Callable[[], Any], seconds: float) -> Any:
+        """Call a function that may wait on a connection which we cannot reach.
+
+        If the result is overdue, abandon the call's thread, and close a late connection.
+        """
+        result: Future[Any] = Future()
+
+        def call() -> None:
+            try:
+                value = function()
+            except BaseException as error:
+                with suppress(InvalidStateError):
+                    result.set_exception(error)
+                return
+            try:
+                result.set_result(value)
+            except InvalidStateError:
+                if value is not None:
+                    value.close()
+
+        with self.waiting(seconds):
+            threading.Thread(
+                target=copy_context().run, args=[call], daemon=True
+            ).start()
+            while not futures.wait([result], _GUARD_INTERVAL).done:
+                if self.give_up_if_overdue() and result.cancel():
+                    return None  # "waiting" raises the error.
+            return result.result()
 
     @property
     def is_lost(self) -> bool:
         return self.current is None or self.current.closed
 
+    def close_if_suspect(self) -> None:
+        """Close the idle connection if another one has gone unanswered since it opened."""
+        if self.opened_at < self.watch.silent_at:
+            self.close()
+
+    def connect_again(self) -> None:
+        self.close()
+        # A framework's backend or listeners may run queries, which connect_timeout omits.
+        connect = partial(self.adapter.connect, autocommit=True, **OPTIONS)
+        self.current = self.await_call(connect, ANSWER_TIMEOUT)
+        self.opened_at = time.monotonic()
+        keep_alive(self.current.fileno())
+        self.has_closed = threading.Event()
+        duplicate = socket.socket(fileno=socket.dup(self.current.fileno()))
+        arguments = self.current, duplicate, self.has_closed
+        threading.Thread(target=self.guard, args=arguments, daemon=True).start()
+
     @contextmanager
     def connection(self) -> Iterator[Any]:
         if self.is_lost:
-            with self.waiting():
-                self.current = self.adapter.connect(autocommit=True, **OPTIONS)
-            self.opened_at = time.monotonic()
-            keep_alive(self.current.fileno())
+            self.connect_again()
         try:
             yield self.current
         except psycopg.Error as error:
@@ -84,6 +213,10 @@ class Session(Adapter):
                 self.close()
             raise
 
+    def is_idle(self) -> bool:
+        """Return true if the open connection is outside a transaction."""
+        return self.current.info.transaction_status == TransactionStatus.IDLE
+
     @contextmanager
     def transaction(self, connection: Any = None) -> Iterator[None]:
         """Surround a transaction.  BEGIN is sent with its first statement, if any."""
@@ -91,18 +224,17 @@ class Session(Adapter):
         try:
             yield
             if not self.prefix:
-                with self.waiting():
+                with self.waiting(ANSWER_TIMEOUT):
                     self.current.commit()
         finally:
             self.prefix = ""
-            if not self.is_lost:
-                if self.current.info.transaction_status != TransactionStatus.IDLE:
-                    with self.waiting():
-                        self.current.rollback()
+            if not self.is_lost and not self.is_idle():
+                with self.waiting(min(self.patience, ANSWER_TIMEOUT)):
+                    self.current.rollback()
 
     def execute(self, connection: Any, query: Any, values: Any = None) -> list[Any]:
         prefix, self.prefix = self.prefix, ""
-        with self.waiting():
+        with self.waiting(min(self.patience, ANSWER_TIMEOUT)):
             return execute(connection, prefix + query, values)
 
     def run(self, *statements: str) -> list[Any]:
@@ -117,6 +249,7 @@ class Session(Adapter):
         return self.run(call)[0][0]
 
     def close(self) -> None:
+        self.has_closed.set()
         if self.current is not None:
             self.current.close()
 
@@ -140,7 +273,7 @@ class Waiter:
         self.disconnect()
 
     def wait(self, names: list[str], seconds: float) -> list[str]:
-        if self.is_stale:
+        if self.is_stale or self.session.opened_at < self.session.watch.silent_at:
             self.is_stale = False
             self.disconnect()
         try:
@@ -161,6 +294,12 @@ class Waiter:
         """End the thread, unless the server does not answer."""
         self.is_closing.set()
         self.requests.put(None)
+        # Before version 17, libpq has no time limit for a cancel request.
+        cancelling = threading.Thread(target=self.cancel, daemon=True)
+        cancelling.start()
+        cancelling.join(_CANCEL_TIMEOUT)
+
+    def cancel(self) -> None:
         # The server ignores a cancel request that overtakes its statement.
         for _ in range(5):
             with self.lock, suppress(psycopg.Error):

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from typing import Any, Self
 
+import psycopg
 from psycopg.errors import InsufficientPrivilege, ProgrammingError
 from psycopg.sql import quote
 
@@ -21,14 +22,14 @@ from ..database.pool import Pooled
 from ..execution import deliveries
 from ..frameworks import adapt
 from ..logs import ErrorLog, log
-from . import forks
+from . import drain, forks
 from .dispatcher import Dispatcher
 from .embedded import Embedded
 from .executor import Executor
 from .mailbox import Mailbox
 from .messages import Open
 from .poller import MAX_SESSIONS, Poller
-from .sessions import RETRY_DELAY, UNREACHABLE, Session
+from .sessions import RETRY_DELAY, UNREACHABLE, Session, Watch
 
 # They are equal, so that by default no claimed task waits for a connection.
 CONCURRENCY = 10
@@ -95,8 +96,9 @@ class Worker:
         self.grace = grace
         self.signalled_at: float | None = None
         self.errors = ErrorLog()
-        self.session = Session(self.adapter, self.errors)
         self.mailbox = Mailbox()
+        self.session = Session(self.adapter, self.errors, Watch(self.mailbox))
+        self.drains = False
         self.executor: Executor | None = None
         self.ended: Future[None] = Future()
 
@@ -106,12 +108,16 @@ class Worker:
         self.free_connections: int | None = None  # unknown behind a pooler
         self.has_waited = False
 
-    def run(self) -> None:
+    def run(self, *, drain: bool = False) -> None:
         """Work until stop is called, or until the process gets SIGTERM or SIGINT.
 
         The first signal acts like stop, and a further SIGTERM has no effect.  If a SIGINT
         follows after more than a second, the process exits as in a crash.
+
+        With `drain`, also return when no task is due.  Raise an error if the database
+        is unreachable or a queue is broken, but not if a task fails.
         """
+        self.drains = drain
         with self._handling_signals():
             if self._wait_for_database():
                 self._serve(None)
@@ -127,6 +133,7 @@ class Worker:
         """Start in the background.  Async tasks run on the caller's event loop."""
         # A test client enters the lifespan of one application repeatedly.
         self.mailbox, self.ended = Mailbox(), Future()
+        self.session.watch, self.drains = Watch(self.mailbox), False
         try:
             is_ready = await asyncio.to_thread(self._wait_for_database)
         except asyncio.CancelledError:
@@ -162,7 +169,7 @@ class Worker:
                 return True
             except BaseException as error:
                 self.session.close()
-                if not network.is_outage(error):
+                if self.drains or not network.is_outage(error):
                     raise
                 self.errors.add(UNREACHABLE, error)
             self.has_waited = True
@@ -229,18 +236,53 @@ class Worker:
             self.executor.open()
             stack.callback(self.executor.close)
             started_at = datetime.now(UTC)
+            if self.drains:
+                self._drain(stack, started_at)
+                return
             if self.is_plain:
-                poller = Poller(self.session.copy(), self.mailbox, started_at)
-                stack.callback(poller.close)
-                stack.callback(self.stop)  # also if the dispatcher fails
-            dispatcher = Dispatcher(
-                self.session,
-                self.executor,
-                self.subscriptions,
-                self.concurrency,
-                started_at,
-            )
+                self._close_later(stack, Poller(self.session.copy(), started_at))
+            dispatcher = Dispatcher(*self._for_dispatcher(), started_at)
             dispatcher.run(polls=self.is_plain, follows_outage=self.has_waited)
+
+    def _for_dispatcher(
+        self,
+    ) -> tuple[Session, Executor, list[deliveries.Subscription], int]:
+        assert self.executor
+        return self.session, self.executor, self.subscriptions, self.concurrency
+
+    def _close_later(self, stack: ExitStack, poller: Poller) -> None:
+        stack.callback(poller.close)
+        # If the dispatcher fails, the poller must not go on alone.
+        stack.push(lambda failed, *_: self.stop() if failed else None)
+
+    def _drain(self, stack: ExitStack, started_at: datetime) -> None:
+        """Run the due tasks and schedules, and prune.  Raise DrainFailed after an error."""
+
+        def run(names: list[str] | None) -> None:
+            poller = None
+            if self.is_plain:
+                session = self.session.copy()
+                poller = drain.DrainingPoller(session, started_at, names=names)
+                self._close_later(stack, poller)
+            dispatcher = drain.DrainingDispatcher(
+                *self._for_dispatcher(), started_at, poller=poller
+            )
+            dispatcher.run(polls=True, follows_outage=False)
+            if dispatcher.has_failed or (poller and poller.has_failed):
+                raise drain.DrainFailed("the drain is incomplete: see the errors above")
+
+        run(None)
+        if self.mailbox.is_stopping:
+            return
+        try:
+            # A schedule would miss its next time if only the next drain finished this run.
+            if self.is_plain and (delays := drain.find_followers(self.session)):
+                self.mailbox.pause(max(delays.values()))
+                run(list(delays))
+            names = [each.name for each in self.subscriptions]
+            drain.prune(self.session, names, self.is_plain)
+        except psycopg.Error as error:
+            raise drain.DrainFailed(f"the drain is incomplete: {error}") from error
 
     def _settings(self) -> Open:
         sizes = self.pool_size, self.concurrency

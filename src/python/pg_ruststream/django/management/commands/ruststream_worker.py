@@ -16,7 +16,9 @@ from ...pool import without_pool
 
 
 class Command(BaseCommand):
-    help = "Runs tasks until it gets SIGTERM or SIGINT."
+    help = (
+        "Runs tasks until it gets SIGTERM or SIGINT, or with --drain until none is due."
+    )
 
     def add_arguments(self, parser: Any) -> None:
         command.add_arguments(parser)
@@ -37,7 +39,7 @@ class Command(BaseCommand):
             raise CommandError("The worker needs a database with AUTOCOMMIT.")
         _check_crons(options["queue"])
         _disconnect()
-        command.Command(Django(), options, _check_migrated).run()
+        command.Command(Django(), options, _check_migrated).main()
 
 
 def _check_crons(queues: list[str] | None) -> None:
