@@ -1,6 +1,7 @@
 """Many tasks on few connections: slots, the pool, sets of leases, cancel and shutdown."""
 
 import asyncio
+import re
 import threading
 
 import psycopg
@@ -429,7 +430,7 @@ def test_a_wait_returns_before_statement_timeout(db, work, monkeypatch):
     monkeypatch.setenv("PGOPTIONS", "-c statement_timeout=3s")
     pg_ruststream.queue("idle")
     work()
-    db.until(lambda: any("ruststream.wait(" in each for each in completed))
+    db.until(lambda: any(each.startswith("CALL") for each in completed))
 
 
 def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
@@ -440,14 +441,14 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
         return pg_ruststream.database.adapters.execute(connection, query, values)
 
     def count(function):
-        return sum(f"ruststream.{function}(" in each for each in statements)
+        return sum(bool(re.search(rf"\.{function}\(", each)) for each in statements)
 
     monkeypatch.setattr("pg_ruststream.worker.sessions.execute", execute)
     monkeypatch.setattr("pg_ruststream.worker.dispatcher._WAIT", 0.3)
     for number in range(10):
         pg_ruststream.queue(f"queue{number}")
     work()
-    db.until(lambda: count("wait") >= 3)
+    db.until(lambda: count("(wait|poll_claims)") >= 3)
     assert count("claim") <= 10 + count("wait")
 
     # The first SQL handler and the first schedule are served nevertheless.

@@ -140,7 +140,8 @@ def test_the_sessions_are_limited_and_close_if_idle(db, work, monkeypatch):
         polls.clear()
         db.until(lambda: len(polls) >= 3)
         assert db.column(f"SELECT count(*) {HANGING}") == [sessions]
-        db.until(f"count(*) = 2 + {sessions} {SESSIONS}")
+        # One idle session may stay.
+        db.until(f"count(*) <= 2 + {min(sessions + 1, 4)} {SESSIONS}")
 
     subscribe(db, "a", *[HANGS] * 5, settings="workers => 2, poll_interval => '50 ms'")
     subscribe(db, "b", settings="workers => 9")
@@ -152,7 +153,7 @@ def test_the_sessions_are_limited_and_close_if_idle(db, work, monkeypatch):
     stays_at(4)
     db.execute(RELEASE)
     db.until(lambda: len(db.done()) == 7)
-    db.until(f"count(*) = 0 {SERVING}")
+    db.until(f"count(*) = 1 {SERVING}")
 
 
 def test_a_full_worker_does_not_look_missing(db, work, monkeypatch):

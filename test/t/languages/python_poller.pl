@@ -1,4 +1,4 @@
-# The Python worker's polls: the SQL handlers and schedules of the plain edition, --drain, and a silent server.
+# The Python worker's polls: SQL handlers, schedules and rests in the plain edition, --drain, and a silent server.
 use strict;
 use warnings;
 
@@ -8,6 +8,6 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-run_pytest(map { source_dir() . "/test/python/test_$_.py" } qw(drain poller silence));
+run_pytest(map { source_dir() . "/test/python/test_$_.py" } qw(drain poller resting silence));
 
 done_testing();

@@ -15,6 +15,7 @@ from datetime import datetime
 from functools import partial
 
 import psycopg
+from psycopg.sql import quote
 
 from ..api import definitions
 from ..execution import results
@@ -24,6 +25,7 @@ from .executor import Executor
 from .heartbeat import Heartbeat
 from .jobs import Ending, Job
 from .leases import SERVER_TIME, Lease, Leases, log_completion
+from .pace import Pace
 from .sessions import RETRY_DELAY, Session, Waiter
 
 # In seconds:
@@ -63,6 +65,7 @@ class Dispatcher:
         subscriptions: list[Subscription],
         concurrency: int,
         started_at: datetime,
+        pace: Pace | None = None,
     ) -> None:
         self.session = session
         self.executor = executor
@@ -70,6 +73,9 @@ class Dispatcher:
         self.concurrency = concurrency
         self.leases = Leases(session, executor)
         self.heartbeat = Heartbeat(session, started_at)
+        self.pace = pace  # if the worker may rest
+        if pace:
+            pace.for_dispatcher.mailbox = self.mailbox
 
         # By the name of a subscription.  The first in turns has waited longest.
         self.turns = {each.name: each for each in subscriptions}
@@ -86,6 +92,7 @@ class Dispatcher:
 
         self.latest: set[Job] = set()  # the running jobs of the last round
         self.step_at = self.round_at = self.polled_at = self.waited_at = -math.inf
+        self.poll_limit = 0.0  # the longest pause after the last poll, with a pace
         self.renewed_at = session.watch.silent_at
         self.waiter: Waiter | None = None
         self.is_waiting = False
@@ -129,13 +136,13 @@ class Dispatcher:
             self.leases.settle_singly()
             self.due.difference_update(self.leases.blocked)
             self.note_unreachable(self.leases.blocked)
+            if self.leases.running or self.leases.finished or self.locked:
+                self.note_work()
             if time.monotonic() >= self.next_poll():
-                self.polled_at = time.monotonic()
-                self.due.update(self.session.wait(self.idle_names(), 0))
+                self.poll()
             self.round()
             self.request_wait()
-            if self.step_at >= self.heartbeat.due_at:
-                self.send_heartbeat()
+            self.send_heartbeat()
         except Exception as error:
             self.on_error(error, was_connected)
 
@@ -182,6 +189,14 @@ class Dispatcher:
         return max(free - reserve, 0 if used[name] else 1)
 
     def send_heartbeat(self) -> None:
+        """Send a heartbeat if one is due.  During a rest, it only accompanies a poll."""
+        rest = 0.0
+        if self.pace and self.pace.rests(self.polled_at) and self.idle_names():
+            if self.polled_at < self.step_at:
+                return
+            rest = self.poll_limit
+        if not self.heartbeat.is_due(rest):
+            return
         tasks: dict[str, list[str]] = {name: [] for name in self.turns}
         sessions: dict[str, dict[str, int]] = {name: {} for name in self.turns}
         for job in (*self.leases.running, *self.locked):
@@ -201,7 +216,7 @@ class Dispatcher:
                 "sessions": sessions[name],
                 "missing_functions": self.leases.missing[name].names,
             }
-        self.heartbeat.send(report)
+        self.heartbeat.send(report, rest)
 
     # Waiting
 
@@ -247,7 +262,39 @@ class Dispatcher:
             # A rate limit may hold tasks back, and does not make up for a late claim.
             if (interval := self.turns[name].rate_interval) and idle < 10:
                 delay = min(delay, max(interval / 20, _MIN_POLL))
-        return self.polled_at + delay
+        if not self.pace:
+            return self.polled_at + delay
+        found_at = max(self.claimed_at.values(), default=-math.inf)
+        # A schedule may have enqueued a task.
+        was_served = self.pace.served_at > self.polled_at
+        return min(
+            self.polled_at + min(self.poll_limit, TICK if was_served else math.inf),
+            self.pace.next_poll(self.polled_at, delay),
+            self.pace.for_dispatcher.next_poll(found_at),
+        )
+
+    def poll(self) -> None:
+        self.polled_at = time.monotonic()
+        names = self.idle_names()
+        if not self.pace:
+            self.due.update(self.session.wait(names, 0))
+            return
+        self.pace.for_dispatcher.take()
+        [(due, limit_ms, interval_ms)] = self.session.run(
+            f"CALL ruststream_internal.poll_claims({quote(names)}::text[], NULL, NULL, NULL)"
+        )
+        self.due.update(due)
+        self.poll_limit = time.monotonic() - self.polled_at + limit_ms / 1000
+        if due:  # The limit is then 0, although the claim may find no row.
+            self.poll_limit = min(2 * TICK, interval_ms / 1000)
+        if len(names) == len(self.turns):
+            self.pace.claimed_interval_ms = interval_ms
+        else:  # The limit does not cover the other queues.
+            self.poll_limit = min(self.poll_limit, _MAX_POLL)
+
+    def note_work(self) -> None:
+        if self.pace:
+            self.pace.note_work()
 
     def request_wait(self) -> None:
         """Start the waiter once all queues are idle, because a wait cannot add a queue."""
@@ -271,6 +318,8 @@ class Dispatcher:
     def mark_due(self, name: str) -> None:
         if self.is_available(name):
             self.due.add(name)
+        # The queue may have a new due time, such as that of a retry.
+        self.poll_limit = min(self.poll_limit, TICK)
 
     def skip(self, name: str, error: object, code: str | None) -> None:
         """Leave out a broken subscription for a while, so that it delays no other."""
@@ -443,6 +492,7 @@ class Dispatcher:
     def on_end(self, job: Job) -> None:
         self.slots[job.subscription.name] -= 1
         self.leases.finish(job)
+        self.note_work()
         self.latest.discard(job)
         # The end of a task can release the next one of its partition key.
         self.mark_due(job.subscription.name)
@@ -459,6 +509,7 @@ class Dispatcher:
 
     def on_locked_claim(self, job: Job) -> None:
         self.locked.add(job)
+        self.note_work()
         name = job.subscription.name
         self.claimed_at[name] = time.monotonic()
         self.claiming.remove(name)

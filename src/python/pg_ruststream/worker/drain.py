@@ -9,6 +9,7 @@ job anyway, and should see this one fail.
 import math
 import time
 from collections import Counter, defaultdict
+from datetime import datetime
 from typing import Any
 
 import psycopg
@@ -18,6 +19,7 @@ from ..execution.deliveries import CONFLICTS, Subscription
 from ..logs import log
 from .dispatcher import MAX_BURST, TICK, Dispatcher
 from .jobs import Ending, Job
+from .pace import Pace
 from .poller import Listed, Poller
 from .sessions import Session
 
@@ -74,12 +76,14 @@ def prune(session: Session, names: list[str], is_plain: bool) -> None:
 class DrainingPoller(Poller):
     """Drains the named SQL handlers and schedules, or all of them."""
 
-    def __init__(self, *arguments: Any, names: list[str] | None) -> None:
+    def __init__(
+        self, session: Session, started_at: datetime, names: list[str] | None
+    ) -> None:
         self.names = names
         # The argument of each subscription's next slice, or None after its last one.
         self.progress: dict[str, str | None] = {}
         self.has_listed = self.has_failed = False
-        super().__init__(*arguments)
+        super().__init__(session, started_at, Pace())
 
     def stop_at(self) -> float:
         if self.has_listed and not self.busy and not any(self.progress.values()):

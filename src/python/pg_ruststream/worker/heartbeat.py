@@ -27,15 +27,28 @@ class Heartbeat:
         self.session = session
         self.identity = socket.gethostname(), os.getpid(), started_at
         self.due_at = 0.0
+        self.rests_until = 0.0  # as the server has heard
         self.listed: list[str] = []
 
-    def send(self, subscriptions: dict[str, Any]) -> None:
-        """Report the worker.  Raise an error only if the connection is lost."""
+    def is_due(self, rest: float) -> bool:
+        """Return true if it is time, or if the server would miss us during this rest."""
+        now = time.monotonic()
+        return now >= self.due_at or now + rest > self.rests_until + INTERVAL
+
+    def send(self, subscriptions: dict[str, Any], rest: float) -> None:
+        """Report the worker, which may now be silent for `rest` seconds.
+
+        Raise an error only if the connection is lost.
+        """
+        if rest:
+            for each in subscriptions.values():
+                each["rest_ms"] = int(rest * 1000)
         # Sign off from the subscriptions that the worker no longer serves.
         report = dict.fromkeys(self.listed) | subscriptions
         if not report:
             return
-        self.due_at = time.monotonic() + INTERVAL
+        now = time.monotonic()
+        self.due_at, self.rests_until = now + INTERVAL, now + rest
         try:
             self._call(self.session, report)
             self.listed = list(subscriptions)

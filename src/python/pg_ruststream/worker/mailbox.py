@@ -29,6 +29,9 @@ class Mailbox:
     def post(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Call a function in the dispatcher's thread."""
         self.calls.append(partial(function, *arguments))
+        self.wake()
+
+    def wake(self) -> None:
         if self.wakeup.locked():
             with suppress(RuntimeError):  # Another thread has just released it.
                 self.wakeup.release()
@@ -45,8 +48,12 @@ class Mailbox:
             while self.calls:
                 self.calls.popleft()()
             self.read_at = time.monotonic()
-            if not self.wakeup.acquire(timeout=max(0, end() - self.read_at)):
+            if not self.wait(max(0, end() - self.read_at)):
                 return
+
+    def wait(self, seconds: float) -> bool:
+        """Return true if a call may have arrived, and false after the time."""
+        return self.wakeup.acquire(timeout=seconds)
 
     def pause(self, seconds: float) -> None:
         """Make the calls that arrive within so many seconds."""

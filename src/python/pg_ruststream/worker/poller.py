@@ -8,6 +8,8 @@ tasks.  Only the poller's thread changes the state in this module.
 
 import math
 import secrets
+import selectors
+import socket
 import threading
 import time
 from contextlib import suppress
@@ -23,12 +25,13 @@ from ..logs import log
 from .executor import CLEANUP
 from .heartbeat import Heartbeat
 from .mailbox import Mailbox
+from .pace import Pace
 from .sessions import RETRY_DELAY, Session
 
 MAX_SESSIONS = 4  # for time slices; the poller has one more
 
 # In seconds:
-_MIN_POLL = 0.15  # With the dispatcher's polls, that makes 11 transactions per second.
+_MIN_POLL = 0.15  # while the worker is busy
 _MAX_POLL = 1
 _MAX_IDLE = 10  # after which an unused session closes
 _LIFETIME = 600  # after which a session is replaced, so that new settings apply
@@ -40,7 +43,7 @@ _CONFLICT_PAUSE = 0.1  # leaves a subscription to its other sessions
 _POLL_PAUSE = 45
 
 _POLL = """SELECT name, workers, is_due, has_timeout, poll_interval_ms
-    FROM ruststream_internal.due_handlers(NULL)"""
+    FROM ruststream_internal.due_handlers(NULL, claimed_interval_ms => %s)"""
 
 
 @dataclass
@@ -64,20 +67,61 @@ def _log_warning(notice: psycopg.errors.Diagnostic) -> None:
         log.warning("%s", " ".join(str(notice.message_primary).splitlines()))
 
 
+class _ListeningMailbox(Mailbox):
+    """Also wakes its reader when the server sends something on an idle session."""
+
+    def __init__(self, session: Session, pace: Pace) -> None:
+        super().__init__()
+        self.session = session
+        self.pace = pace
+        self.receiver, self.sender = socket.socketpair()
+        self.sender.setblocking(False)
+
+    def wake(self) -> None:
+        with suppress(OSError):  # The socket is full, or the poller has exited.
+            self.sender.send(b"!")
+
+    def wait(self, seconds: float) -> bool:
+        if not seconds:  # A flood of notifications must not delay the poll.
+            return False
+        with selectors.DefaultSelector() as selector:
+            selector.register(self.receiver, selectors.EVENT_READ)
+            if not self.session.is_lost:
+                selector.register(self.session.current, selectors.EVENT_READ)
+            ready = [key.fileobj for key, _ in selector.select(seconds)]
+        if self.receiver in ready:
+            self.receiver.recv(4096)
+        if self.session.current in ready:
+            self.session.read_idle()
+            while not self.session.is_lost and self.session.current.pgconn.notifies():
+                self.pace.notify()
+        return bool(ready)
+
+    def close(self) -> None:
+        self.receiver.close()
+        self.sender.close()
+
+
 class Poller:
     """Serves all SQL handlers, until the worker's mailbox says stop."""
 
-    def __init__(self, session: Session, started_at: datetime) -> None:
+    def __init__(self, session: Session, started_at: datetime, pace: Pace) -> None:
         self.session = session
         self.worker = session.watch.mailbox
-        self.mailbox = Mailbox()  # for the results of the slices
+        self.pace = pace
+        self.mailbox = _ListeningMailbox(session, pace)  # for the results of the slices
+        pace.for_poller.mailbox = self.mailbox
         self.heartbeat = Heartbeat(session, started_at)
         self.stop_key = secrets.randbits(63)
 
         self.subscriptions: dict[str, Listed] = {}
         self.busy: dict[Session, str] = {}  # with the name of the subscription
         self.idle: dict[Session, float] = {}  # with the time of closing, in that order
-        self.poll_at = self.connect_at = -math.inf
+        self.poll_at = -math.inf  # at the latest
+        self.polled_at = self.connect_at = -math.inf
+        self.busy_pause: float = _MIN_POLL
+        self.checked: Any = None  # the last connection that listens if it can
+        self.is_behind_pooler = False
 
         self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
@@ -86,20 +130,24 @@ class Poller:
         """Wait for the poller of a stopping worker, unless the server does not answer."""
         if not self.worker.is_stopping:  # A drain's poller exits before the dispatcher.
             return
-        self.mailbox.post(lambda: None)  # Wake the thread.
+        self.mailbox.wake()
         grace = max(self.worker.grace_ends_at - time.monotonic(), 0) + _MIN_GRACE
         self.thread.join(min(grace + CLEANUP, threading.TIMEOUT_MAX))
 
     def run(self) -> None:
         try:
             while time.monotonic() < self.stop_at():
-                self.poll()
+                if time.monotonic() >= self.next_poll():
+                    self.poll()
                 self.close_idle(time.monotonic())
-                self.mailbox.read(lambda: min(self.poll_at, self.stop_at()))
+                self.mailbox.read(
+                    lambda: min(self.next_poll(), self.next_close(), self.stop_at())
+                )
             self.hand_back()
         finally:
             self.close_idle(math.inf)
             self.heartbeat.sign_off()
+            self.mailbox.close()
 
     def stop_at(self) -> float:
         """Return the time at which to cancel the remaining slices, and to exit."""
@@ -107,39 +155,75 @@ class Poller:
             return -math.inf
         return self.worker.grace_ends_at + _MIN_GRACE
 
+    def next_poll(self) -> float:
+        if self.busy:
+            usual = self.polled_at + self.busy_pause
+        else:
+            usual = self.pace.next_poll(self.polled_at, self.busy_pause)
+        notified = self.pace.for_poller.next_poll(self.pace.served_at)
+        return min(self.poll_at, usual, notified)
+
     def poll(self) -> None:
         """Start the due slices, and send a heartbeat if it is time for one."""
         self.session.has_tasks = bool(self.busy)
         self.session.close_if_suspect()
+        self.pace.for_poller.take()
         try:
             self.read_subscriptions()
+            self.polled_at = time.monotonic()
             self.start_slices()
-            if time.monotonic() >= self.heartbeat.due_at:
-                self.send_heartbeat()
+            rests = self.pace.rests(self.polled_at) and not self.busy
+            rest = max(self.poll_at - self.polled_at, 0) if rests else 0
+            if self.heartbeat.is_due(rest):
+                self.send_heartbeat(rest)
         except Exception as error:
             self.session.log_error("cannot serve the SQL handlers or schedules", error)
-            self.poll_at = time.monotonic() + RETRY_DELAY
+            self.polled_at, self.busy_pause = time.monotonic(), RETRY_DELAY
+            self.poll_at = self.polled_at + RETRY_DELAY
+
+    def listen(self) -> None:
+        """Let a new connection listen, unless a pooler has invented its process id."""
+        with self.session.connection() as connection:
+            if connection is self.checked:
+                return
+            [(pid,)] = self.session.run("SELECT pg_catalog.pg_backend_pid()")
+            if pid == connection.info.backend_pid:
+                # psycopg passes on the notifications that arrive with an answer.
+                connection.add_notify_handler(lambda _: self.pace.notify())
+                self.session.run("LISTEN ruststream")
+                self.pace.for_dispatcher.add()  # Its last poll may precede a lost one.
+            elif not self.is_behind_pooler:
+                self.is_behind_pooler = True
+                log.info(
+                    "not listening for NOTIFY ruststream,"
+                    " because the connection goes through a pooler"
+                )
+            self.checked = connection
 
     def read_subscriptions(self) -> None:
         """Update the subscriptions, and choose the time of the next poll."""
+        self.listen()
+        interval_ms = self.pace.claimed_interval_ms
         began = time.monotonic()
-        rows = self.session.run(_POLL)
+        rows = self.session.run(_POLL % quote(interval_ms))
         now = time.monotonic()
         pause = max((now - began) * _POLL_PAUSE, _MIN_POLL) if rows else _MAX_POLL
+        self.busy_pause = min(pause, _MAX_POLL)
+        limit = math.inf if rows else interval_ms / 1000 if interval_ms else _MAX_POLL
         previous, self.subscriptions = self.subscriptions, {}
         for name, workers, is_due, has_timeout, poll_interval_ms in rows:
             subscription = previous.get(name) or Listed(name)
             subscription.workers = workers
             subscription.is_due = is_due
             subscription.has_timeout = has_timeout
-            subscription.poll_interval = poll_interval_ms / 1000
+            subscription.poll_interval = min(poll_interval_ms / 1000, _MAX_POLL)
             self.subscriptions[name] = subscription
-            pause = min(pause, subscription.poll_interval)
+            limit = min(limit, poll_interval_ms / 1000)
             if subscription.skipped_until > now:
-                pause = min(pause, subscription.skipped_until - now)
-        self.poll_at = now + pause
+                limit = min(limit, subscription.skipped_until - now)
+        self.poll_at = now + limit
 
-    def send_heartbeat(self) -> None:
+    def send_heartbeat(self, rest: float) -> None:
         """Report the sessions as slots.  Only the server knows the ids of the tasks."""
         report = {
             name: {
@@ -149,7 +233,7 @@ class Poller:
             }
             for name, subscription in self.subscriptions.items()
         }
-        self.heartbeat.send(report)
+        self.heartbeat.send(report, rest)
 
     # Sessions
 
@@ -192,11 +276,15 @@ class Poller:
             self.busy[session] = subscription.name
             subscription.is_due = False
 
+    def next_close(self) -> float:
+        """Return when to close an idle session.  One stays, because a new one is slow."""
+        return next(iter(self.idle.values())) if len(self.idle) > 1 else math.inf
+
     def close_idle(self, now: float) -> None:
-        for session, closes_at in list(self.idle.items()):
-            if closes_at <= now:
-                del self.idle[session]
-                session.close()
+        while self.idle and self.next_close() <= now:
+            session = next(iter(self.idle))
+            del self.idle[session]
+            session.close()
 
     # Time slices
 
@@ -278,6 +366,9 @@ class Poller:
         # each empty slice.  A slice that has delivered the last task negates its wait.
         if wait > 0:
             wait = max(wait, min(2 * subscription.wait, subscription.poll_interval))
+        else:
+            self.pace.served_at = now
+            self.pace.note_work()
         wait = abs(wait)
         subscription.wait = wait
         subscription.served_at = now

@@ -185,8 +185,21 @@ class Session(Adapter):
         return self.current is None or self.current.closed
 
     def close_if_suspect(self) -> None:
-        """Close the idle connection if another one has gone unanswered since it opened."""
+        """Close the idle connection if the server has closed it, or if it may be deaf."""
         if self.opened_at < self.watch.silent_at:
+            self.close()
+        elif time.monotonic() > self.answered_at + RETRY_DELAY:
+            self.read_idle()
+
+    def read_idle(self) -> None:
+        """Read the idle connection's input.  A server that goes to sleep causes no error."""
+        if self.is_lost:
+            return
+        try:
+            # The end of the input follows the server's last message.
+            for _ in range(2):
+                self.current.pgconn.consume_input()
+        except psycopg.OperationalError:
             self.close()
 
     def connect_again(self) -> None:

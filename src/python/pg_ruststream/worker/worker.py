@@ -28,6 +28,7 @@ from .embedded import Embedded
 from .executor import Executor
 from .mailbox import Mailbox
 from .messages import Open
+from .pace import Pace
 from .poller import MAX_SESSIONS, Poller
 from .sessions import RETRY_DELAY, UNREACHABLE, Session, Watch
 
@@ -239,9 +240,11 @@ class Worker:
             if self.drains:
                 self._drain(stack, started_at)
                 return
+            pace = None
             if self.is_plain:
-                self._close_later(stack, Poller(self.session.copy(), started_at))
-            dispatcher = Dispatcher(*self._for_dispatcher(), started_at)
+                pace = Pace()
+                self._close_later(stack, Poller(self.session.copy(), started_at, pace))
+            dispatcher = Dispatcher(*self._for_dispatcher(), started_at, pace)
             dispatcher.run(polls=self.is_plain, follows_outage=self.has_waited)
 
     def _for_dispatcher(
