@@ -60,28 +60,34 @@ type Worker struct {
 	pool, control *pgxpool.Pool         // separate, so that handlers cannot delay the extension of a lease
 	acks          map[string]chan *Task // per subscription
 	running       *sync.Map             // its keys are the running tasks
+	settings      map[string]settings   // per subscription; only claim uses them
+}
+
+// settings has the settings of a subscription that a claim needs.
+type settings struct {
+	readAt      time.Time
+	maxRows     int
+	maxAttempts *int
+	leaseColumn *string
 }
 
 const (
 	checkSQL = `SELECT FROM ruststream.subscriptions
 		WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`
 	// A claim takes at most one second of a rate limit, because the server would grant any burst.
-	// For a missing subscription, an inner join would skip the claim and hide its error.
-	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE,
-		(attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL) IS TRUE,
-		(max_attempts = 1) IS TRUE
-		FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
-			FROM ruststream.subscriptions WHERE name = $1))::int) AS c
-		LEFT JOIN ruststream.subscriptions AS s ON s.name = $1`
+	settingsSQL = `SELECT least(100, ceil(rate_limit / extract(epoch FROM rate_period)))::int, max_attempts,
+		queue_settings ->> 'locked_until_column' FROM ruststream.subscriptions WHERE name = $1`
+	// A user may have changed the length of leases. The token is the lease's expiry, in microseconds since 1970.
+	leaseSQL = "lease, greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int"
+	claimSQL = `SELECT id, attempt, payload::text, ` + leaseSQL + `, (attempt > $3::int) IS TRUE,
+		(attempt = $3 AND c.row ->> $4::text IS NOT NULL) IS TRUE, ($3 = 1) IS TRUE FROM ruststream.claim($1, $2) AS c`
 	// While a claim waits for a lock, all subscriptions wait.
 	beginClaimSQL = "BEGIN; SET LOCAL lock_timeout = '1 s'"
 	// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 	beginSQL = "BEGIN; DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
 	// A locked row must not occupy a connection that all tasks share.
-	noWait = " FROM set_config('lock_timeout', '10 ms', true)"
-	// A user may have changed the length of leases. The token is the lease's expiry, in microseconds since 1970.
-	extendSQL = `SELECT lease, greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int
-		FROM (SELECT ruststream.extend($1, $2, $3) AS lease` + noWait + ") AS extended"
+	noWait     = " FROM set_config('lock_timeout', '10 ms', true)"
+	extendSQL  = "SELECT " + leaseSQL + " FROM (SELECT ruststream.extend($1, $2, $3) AS lease" + noWait + ") AS extended"
 	ackSQL     = "settle($1, $2, lease => $3)"
 	releaseSQL = "release($1, $2, $3)"
 	// The fields of an outcome are action, delay, reason, sqlstate, detail, worker, duration and function.
@@ -133,7 +139,7 @@ func (w *Worker) open() {
 		log.Fatal("Concurrency, PoolSize and Timeout must be positive")
 	}
 	w.pool, w.control = newPool(w.PoolSize, guard{}), newPool(3, nil)
-	w.acks, w.running = map[string]chan *Task{}, &sync.Map{}
+	w.acks, w.running, w.settings = map[string]chan *Task{}, &sync.Map{}, map[string]settings{}
 	for name := range w.Handlers {
 		w.acks[name] = make(chan *Task, w.Concurrency)
 		go w.ackSets(name, w.acks[name])
@@ -316,11 +322,32 @@ func (w *Worker) report(stopping context.Context, ended chan bool) {
 	}
 }
 
+// settingsOf returns settings that are at most a second old. Reading them for each claim would be expensive.
+func (w *Worker) settingsOf(tx pgx.Tx, name string) (settings, error) {
+	if time.Since(w.settings[name].readAt) < time.Second {
+		return w.settings[name], nil
+	}
+	s := settings{readAt: time.Now()}
+	err := tx.QueryRow(own, settingsSQL, name).Scan(&s.maxRows, &s.maxAttempts, &s.leaseColumn)
+	if err != nil {
+		return s, fmt.Errorf("cannot read subscription %s: %w", name, err)
+	}
+	w.settings[name] = s
+	return s, nil
+}
+
 // claim commits leases, which counts attempts. It claims a suspect alone, so that its crash ends no other task.
 func (w *Worker) claim(name string, limit int) (tasks []*Task, err error) {
 	notAlone := errors.New("a suspect has neighbours")
 	err = pgx.BeginTxFunc(own, w.control, pgx.TxOptions{BeginQuery: beginClaimSQL}, func(tx pgx.Tx) error {
-		rows, _ := tx.Query(own, claimSQL, name, limit) // CollectRows returns the error
+		s, err := w.settingsOf(tx, name)
+		if err != nil {
+			return err
+		}
+		if limit > s.maxRows {
+			limit = s.maxRows
+		}
+		rows, _ := tx.Query(own, claimSQL, name, limit, s.maxAttempts, s.leaseColumn) // CollectRows returns the error
 		tasks, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*Task, error) {
 			t := &Task{subscription: name, acked: make(chan bool)}
 			t.lease.Store(new(string))

@@ -35,25 +35,27 @@ type Delivery = Task & {
   startsOnce: boolean;
 };
 
+type Settings = { readAt: number; maxRows: number; maxAttempts: number; leaseColumn: string };
+
 const UNSUITABLE = `SELECT unnest($1::text[]) AS name EXCEPT SELECT name FROM ruststream.subscriptions
   WHERE queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`;
 // A claim takes at most one second of a rate limit, because the server would grant any burst.
-// For a missing subscription, an inner join would skip the claim and hide its error.
-const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)::int AS seconds,
-  s.name AS subscription, attempt > max_attempts AS exhausted, max_attempts = 1 AS "startsOnce",
-  attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL AS suspect
-  FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
-    FROM ruststream.subscriptions WHERE name = $1))::int) AS c
-  LEFT JOIN ruststream.subscriptions AS s ON s.name = $1`;
+const SETTINGS = `SELECT least(100, ceil(rate_limit / extract(epoch FROM rate_period)))::int AS "maxRows",
+  max_attempts AS "maxAttempts", queue_settings ->> 'locked_until_column' AS "leaseColumn"
+  FROM ruststream.subscriptions WHERE name = $1`;
+// A user may have changed the length of leases. The token is the expiry, in microseconds since 1970.
+const LEASE = `lease,
+  greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int AS seconds`;
+const CLAIM = `SELECT id, attempt, payload, ${LEASE}, $1::text AS subscription,
+  attempt > $3::int AS exhausted, $3 = 1 AS "startsOnce",
+  attempt = $3 AND c.row ->> $4::text IS NOT NULL AS suspect FROM ruststream.claim($1, $2) AS c`;
 // The setting ends a running statement when the worker disconnects. A server on Windows refuses it.
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const BEGIN = `BEGIN; SET LOCAL client_connection_check_interval = '1 s';
   DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')`;
 // A locked row raises 55P03, to free the shared connection.
 const NO_WAIT = "FROM set_config('lock_timeout', '10 ms', true)";
-// A user may have changed the length of leases. The token is the expiry, in microseconds since 1970.
-const EXTEND = `SELECT lease,
-  greatest(lease::bigint / 1e6 - extract(epoch FROM clock_timestamp()), 1)::int AS seconds
+const EXTEND = `SELECT ${LEASE}
   FROM (SELECT ruststream.extend($1, $2, $3) AS lease ${NO_WAIT}) AS extended`;
 const ACK = "settle($1, $2, lease => $3)";
 const RELEASE = "release($1, $2, $3)";
@@ -120,6 +122,7 @@ export class Worker {
   private running = new Map<Delivery, Promise<void>>();
   private controllers = new Set<AbortController>();
   private signals = 0;
+  private settings = new Map<string, Settings>();
   /** Per subscription: the tasks of the next ack_many, and its result. */
   private acks = new Map<string, { finished: Delivery[]; acked: Promise<string[]> }>();
 
@@ -236,15 +239,29 @@ export class Worker {
     }
   }
 
+  /** Return settings that are at most a second old. Reading them for each claim would be expensive. */
+  private async settingsOf(client: PoolClient, name: string): Promise<Settings> {
+    const readAt = performance.now();
+    const known = this.settings.get(name);
+    if (known && readAt - known.readAt < 1000) return known;
+    const { rows } = await client.query(SETTINGS, [name]);
+    if (rows.length === 0) throw new Error(`subscription ${name} does not exist`);
+    const settings = { ...rows[0], readAt };
+    this.settings.set(name, settings);
+    return settings;
+  }
+
   /** Commit leases, which counts attempts. Claim a suspect alone, so that its crash ends no other task. */
   async claim(name: string, limit: number): Promise<Delivery[]> {
     const client = await this.control.connect();
     try {
       await client.query("BEGIN; SET LOCAL lock_timeout = '1 s'"); // other subscriptions are waiting
-      let { rows } = await client.query(CLAIM, [name, limit]);
+      const { maxRows, maxAttempts, leaseColumn } = await this.settingsOf(client, name);
+      const take = (count: number) => client.query(CLAIM, [name, count, maxAttempts, leaseColumn]);
+      let { rows } = await take(Math.min(limit, maxRows));
       if (rows.length > 1 && rows.some((row) => row.suspect)) {
         await client.query("ROLLBACK AND CHAIN");
-        rows = (await client.query(CLAIM, [name, 1])).rows;
+        rows = (await take(1)).rows;
       }
       await client.query("COMMIT");
       client.release();

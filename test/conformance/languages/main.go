@@ -31,6 +31,7 @@ func main() {
 	w := Worker{Handlers: Handlers{"jobs": handle}, Concurrency: 1, PoolSize: 1, Timeout: time.Hour}
 	w.open()
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		delete(w.settings, "jobs") // each scenario has a new subscription
 		tasks, err := w.claim("jobs", 1)
 		for ; len(tasks) > 0; tasks, err = w.claim("jobs", 1) {
 			w.deliver(context.Background(), tasks[0])

@@ -419,11 +419,17 @@ CREATE FUNCTION note_claim() RETURNS trigger LANGUAGE plpgsql
 	AS $$ BEGIN INSERT INTO public.claims VALUES (pg_current_xact_id()); RETURN NULL; END $$;
 CREATE TRIGGER note_claim AFTER UPDATE ON cases FOR EACH ROW EXECUTE FUNCTION note_claim();
 SQL
+	# The running worker may use the old settings for one more second.
+	my $altered = $sql->('SELECT now()');
+	wait_until($node, "SELECT now() > '$altered'::timestamptz + '1 s'", 't');
+	my $logged = -s $node->logfile;
 	$publish->('hang', 5);
 	$becomes->(
 		'SELECT count(*) FROM claims GROUP BY transaction ORDER BY transaction',
 		"3\n2",
 		'a claim takes one second of a rate limit, rounded up');
+	my @claims = grep { /ruststream\.claim\(/ } split /\n(?!\t)/, slurp_file($node->logfile, $logged);
+	ok(@claims && !grep({ /subscriptions/ } @claims), "$language, $edition: a claim does not read the settings");
 	$worker->signal('KILL');    # SIGTERM would wait for the hanging tasks
 	eval { $worker->finish };
 	return;
