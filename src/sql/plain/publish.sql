@@ -28,37 +28,60 @@ BEGIN
 		WHERE v.column_name = ANY (scope || q.unique_key_column));
 END $$;
 
--- Check the arguments of publish, and return its statement.
+/*
+ * Check the arguments of publish, and return its statement.  That returns the task's id and the OID of its table.
+ *
+ * Each query and each call costs about a tenth of the INSERT.  So an ordinary task needs only two queries here.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.publishing(
 	queue regclass, payload text, group_name text, priority bigint, delay interval, headers jsonb, partition_key text,
 	run_at timestamptz, unique_key text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
+	-- Wait for a migration, which may rename the table.  LOCK would need the name, and more privileges.
+	ignored bigint := pg_relation_size(queue);
 	q ruststream_internal.queue;
+	attribute pg_catalog.record;
 	payload_type pg_catalog.regtype;
 	missing pg_catalog.text;
+	columns pg_catalog.text;
 BEGIN
-	PERFORM ruststream_internal.require('queue', queue);
-	-- Wait for a migration, which may rename the table.  LOCK would need the name, and more privileges.
-	PERFORM pg_relation_size(queue);
-	q := ruststream_internal.queue_found(queue);
-	PERFORM ruststream_internal.check_processed_default(queue, q.processed_at_column);
-	payload_type := ruststream_internal.column_type(queue, q.payload_column);
-	SELECT a.argument INTO missing
-		FROM (VALUES
-				('group_name', group_name, q.group_column),
-				('priority', priority::text, q.priority_column),
-				('delay', delay::text, q.retry_after_column),
-				('run_at', run_at::text, q.retry_after_column),
-				('unique_key', unique_key, q.unique_key_column),
-				('headers', headers::text, q.headers_column),
-				('partition_key', partition_key, q.partition_key_column),
-				('payload', payload, q.payload_column)) AS a (argument, value, column_name)
-		WHERE a.value IS NOT NULL AND a.column_name IS NULL;
-	IF FOUND THEN
+	SELECT o.* INTO q FROM ruststream_internal.queue AS o WHERE o.relation = queue;
+	IF NOT FOUND THEN
+		PERFORM ruststream_internal.require('queue', queue);
+		q := ruststream_internal.queue_found(queue);
+	END IF;
+	-- A domain has a base type, and can have a default.  No type with an OID below 10000 is a domain.
+	FOR attribute IN
+		SELECT a.attname AS name, a.atttypid AS type, a.atthasdef AS has_default, a.atttypid >= 10000 AS may_be_domain
+		FROM pg_attribute AS a
+		WHERE a.attrelid = queue AND a.attname = ANY (ARRAY[q.payload_column, q.processed_at_column, q.headers_column])
+	LOOP
+		IF attribute.name = q.payload_column THEN
+			payload_type := CASE WHEN attribute.may_be_domain
+				THEN ruststream_internal.column_type(queue, attribute.name) ELSE attribute.type::regtype END;
+		ELSIF attribute.name = q.processed_at_column AND (attribute.has_default OR attribute.may_be_domain) THEN
+			PERFORM ruststream_internal.check_processed_default(queue, attribute.name);
+		-- A task without headers gets the column's default, or else an empty object.
+		ELSIF attribute.name = q.headers_column AND headers IS NULL AND NOT attribute.has_default THEN
+			headers := CASE WHEN NOT attribute.may_be_domain
+				OR ruststream_internal.lacks_default(queue, attribute.name) THEN '{}' END;
+		END IF;
+	END LOOP;
+	missing := CASE
+		WHEN group_name IS NOT NULL AND q.group_column IS NULL THEN 'group_name'
+		WHEN priority IS NOT NULL AND q.priority_column IS NULL THEN 'priority'
+		WHEN delay IS NOT NULL AND q.retry_after_column IS NULL THEN 'delay'
+		WHEN run_at IS NOT NULL AND q.retry_after_column IS NULL THEN 'run_at'
+		WHEN unique_key IS NOT NULL AND q.unique_key_column IS NULL THEN 'unique_key'
+		WHEN headers IS NOT NULL AND q.headers_column IS NULL THEN 'headers'
+		WHEN partition_key IS NOT NULL AND q.partition_key_column IS NULL THEN 'partition_key'
+		WHEN payload IS NOT NULL AND q.payload_column IS NULL THEN 'payload' END;
+	IF missing IS NOT NULL THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('queue %s has no column for %s', queue, missing),
 			HINT = format('Leave out %s, or add the column and repeat create_queue or attach_queue with its option.',
@@ -75,10 +98,7 @@ BEGIN
 	ELSIF NOT isfinite(run_at) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'run_at must be finite', HINT = 'Pass the time at which the task is due.';
-	ELSIF jsonb_typeof(headers) <> 'object' OR EXISTS (
-		SELECT FROM jsonb_each(CASE WHEN jsonb_typeof(headers) = 'object' THEN headers END) AS h
-		WHERE jsonb_typeof(h.value) <> 'string')
-	THEN
+	ELSIF jsonb_typeof(headers) <> 'object' OR headers @? 'strict $.* ? (@.type() != "string")' THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'headers must be an object of strings', HINT = 'Write them as {"name": "value"}.';
 	ELSIF payload IS NOT NULL AND payload_type <> ALL ('{jsonb,json,text,varchar,bytea}'::regtype[]) THEN
@@ -87,27 +107,30 @@ BEGIN
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
 	run_at := coalesce(run_at, clock_timestamp() + ruststream_internal.duration('delay', delay));
-	-- A task without headers gets the column's default, or else an empty object.
-	IF headers IS NULL AND ruststream_internal.lacks_default(queue, q.headers_column) THEN
-		headers := '{}';
+	IF payload_type = 'bytea'::regtype THEN
+		payload := convert_to(payload, 'UTF8');
 	END IF;
-	RETURN (
-		SELECT format('INSERT INTO %s AS q %s %s RETURNING q.%I::pg_catalog.text, %s', queue,
-			coalesce('(' || string_agg(quote_ident(v.column_name), ', ')
-				|| ') SELECT ' || string_agg(quote_literal(v.value), ', '), 'DEFAULT VALUES'),
-			CASE WHEN unique_key IS NOT NULL
-				THEN ruststream_internal.unless_taken(q, unique_key, group_name, partition_key) END,
-			q.id_column, ruststream_internal.is_named(queue))
-		FROM (VALUES
-				(q.group_column, group_name),
-				(q.priority_column, priority::text),
-				(q.retry_after_column, ruststream_internal.utc_json(run_at) #>> '{}'),
-				(q.unique_key_column, unique_key),
-				(q.headers_column, headers::text),
-				(q.partition_key_column, partition_key),
-				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload, 'UTF8')::text
-					ELSE payload END)) AS v (column_name, value)
-		WHERE v.value IS NOT NULL);
+	columns := concat_ws(', ',
+		CASE WHEN group_name IS NOT NULL THEN quote_ident(q.group_column) END,
+		CASE WHEN priority IS NOT NULL THEN quote_ident(q.priority_column) END,
+		CASE WHEN run_at IS NOT NULL THEN quote_ident(q.retry_after_column) END,
+		CASE WHEN unique_key IS NOT NULL THEN quote_ident(q.unique_key_column) END,
+		CASE WHEN headers IS NOT NULL THEN quote_ident(q.headers_column) END,
+		CASE WHEN partition_key IS NOT NULL THEN quote_ident(q.partition_key_column) END,
+		CASE WHEN payload IS NOT NULL THEN quote_ident(q.payload_column) END);
+	-- VALUES is cheaper to plan than SELECT.
+	RETURN format('INSERT INTO %s AS q '
+			|| CASE WHEN columns = '' THEN 'DEFAULT VALUES'
+				WHEN unique_key IS NULL THEN '(%2$s) VALUES (%3$s)'
+				ELSE '(%2$s) SELECT %3$s %4$s' END
+			|| ' RETURNING q.%5$I::pg_catalog.text, %1$L::pg_catalog.regclass',
+		queue, columns,
+		concat_ws(', ', quote_literal(group_name), quote_literal(priority::text),
+			quote_literal(ruststream_internal.utc_json(run_at) #>> '{}'), quote_literal(unique_key),
+			quote_literal(headers::text), quote_literal(partition_key), quote_literal(payload)),
+		CASE WHEN unique_key IS NOT NULL
+			THEN ruststream_internal.unless_taken(q, unique_key, group_name, partition_key) END,
+		q.id_column);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.publish(
@@ -125,13 +148,14 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	id pg_catalog.text;
-	is_queue boolean;
+	target pg_catalog.regclass;
 BEGIN
 	-- The queue's triggers run with the caller's search path.
 	EXECUTE ruststream_internal.publishing(queue, payload::pg_catalog.text, group_name, priority, delay, headers,
 		CASE WHEN partition_key IS NOT NULL THEN pg_catalog.concat(partition_key) END, run_at, unique_key)
-		INTO id, is_queue;
-	IF NOT is_queue THEN
+		INTO id, target;
+	-- Renaming a schema takes no lock on the table.
+	IF target OPERATOR(pg_catalog.<>) queue THEN
 		RAISE serialization_failure USING
 			MESSAGE = 'another table has taken the name of the queue',
 			HINT = 'Repeat the transaction.';
