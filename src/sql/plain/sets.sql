@@ -7,13 +7,14 @@
  */
 
 -- Return true if no write to a queue needs a check of its result.  The fingerprint covers all these conditions.
+-- end_N relies on this too.
 CREATE OR REPLACE FUNCTION ruststream_internal.allows_sets(queue ruststream_internal.queue)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN queue.locked_until_column IS NOT NULL AND NOT queue.fifo
+	RETURN (queue.locked_until_column IS NULL OR NOT queue.fifo)
 		AND NOT ruststream_internal.may_undo(queue.relation) AND (ruststream_internal.id_indexes(queue)).is_unique
 		AND ruststream_internal.citus_kind(queue.relation) IS NULL;
 END $$;
