@@ -90,9 +90,12 @@ sub setup
 		'DELETE FROM seen',
 		q{INSERT INTO seen VALUES ('x', 1)},
 		q{SELECT setval('tries', 1, false)},
-		"CREATE TABLE jobs ($columns)",
+		"CREATE TABLE jobs ($columns)");
+
+	# Both editions ack a row directly only if its table has no trigger.  So add one only if the scenario needs it.
+	$self->sql(
 		q{CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW WHEN (OLD.payload IN ('kept', 'kept_once')) EXECUTE FUNCTION keep()}
-	);
+	) if grep { ($_->{payload} // '') =~ /^kept/ } @{ $scenario->{rows} };
 	$self->set_default_level($scenario->{server_isolation}) if $scenario->{server_isolation};
 	return;
 }
