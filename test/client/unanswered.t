@@ -56,6 +56,7 @@ sub completes
 	return becomes(sub { app("SELECT outcome, attempt FROM $queue WHERE id = $id") }, $expected, $name);
 }
 
+sub polls { return scalar(() = ClientTest::contents("$worker->{files}.out") =~ /due_handlers/g); }
 sub reports { return scalar(() = ClientTest::contents("$worker->{files}.err") =~ /$UNANSWERED/g); }
 
 my $listener = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
@@ -95,14 +96,20 @@ unlike(
 
 # --------------------------------------------------------------- lost answers
 
-$worker = start({}, 'work', $relayed);
-$relay->lose('ruststream\.heartbeat');
+$worker = start({}, 'work', $relayed, '--trace');
+$relay->lose('ruststream\.heartbeat', 1);
 ok(said($worker, $UNANSWERED), 'SQL handlers: the worker reports an unanswered heartbeat');
 completes('inside', publish('inside', 0), '.. and works again');
-eventually { app("SELECT count(*) $OURS AND state = 'idle' AND query LIKE 'CALL%'") > 0 };
+# A time slice has no time limit, so none may be running.  A poll that has begun before the commit can start one more.
+my $polls = polls();
+eventually { polls() >= $polls + 3 && app("SELECT bool_and(state = 'idle') $OURS AND query LIKE 'CALL%'") eq 't' };
 $relay->lose('due_handlers');
-completes('inside', publish('inside', 0), 'after an unanswered poll, it also replaces its idle sessions');
+completes('inside', publish('inside', 0), 'it works again after an unanswered poll');
 cmp_ok(reports(), '>=', 2, '.. and reports the poll');
+# The server would also run the first task for an old session, but the worker would then wait for the answer.
+$polls = polls();
+eventually { polls() >= $polls + 3 };
+completes('inside', publish('inside', 0), '.. and has replaced its idle sessions');
 stop($worker);
 
 $worker = start({}, 'work', $relayed, @EXEC);
