@@ -201,12 +201,12 @@ def test_a_poll_that_waits_for_an_upgrade_leaves_no_session(
     work()
     db.until("EXISTS (SELECT FROM ruststream.external_workers)")
     with psycopg.connect(url) as upgrade:
-        upgrade.execute(
-            "LOCK ruststream_internal.subscription, ruststream_internal.memo"
-        )
+        upgrade.execute("LOCK ruststream_internal.subscription")
+        db.execute("SET lock_timeout = '5 s'")  # A failed wait reads the failures.
         db.until(f"count(*) > 0 {WAITING} AND query ~ 'due_handlers'")
         pids = db.column(f"SELECT pid {WAITING}")
         db.until(f"count(*) = 0 FROM pg_stat_activity WHERE pid = ANY (ARRAY{pids})")
+    db.execute("RESET lock_timeout")
 
 
 @pytest.mark.parametrize("moment", ["start", "idle", "task"])
