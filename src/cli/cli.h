@@ -170,6 +170,14 @@ typedef enum work_stage
 	STAGE_INTERRUPTED
 } work_stage;
 
+/* PostgreSQL: the state that the idle workers of one subscription share, so that only one polls. */
+typedef struct idle_workers
+{
+	pthread_mutex_t turn;     /* the polling worker holds it */
+	_Atomic int64_t since;    /* when a worker last became idle, or found a task */
+	_Atomic int64_t polls_at; /* the end of the current rest, or 0 */
+} idle_workers;
+
 typedef struct work_thread
 {
 	struct work_thread *next;
@@ -184,6 +192,7 @@ typedef struct work_thread
 	_Atomic bool is_serving;     /* PostgreSQL: it claims tasks for a program or a URL */
 	ruststream_delivery **tasks; /* that this handler is running */
 	int task_count;
+	idle_workers *idle;
 	_Atomic int slots; /* the number of calls that it can run in parallel */
 	char name[];       /* of the subscription; "" for the poller of SQL handlers */
 } work_thread;

@@ -137,13 +137,18 @@ run_thread(void *arg)
 static void
 add_threads(const request *asked, const char *name, int64_t count)
 {
+	idle_workers *idle = NULL;
+
 	has_several_subscriptions |= threads != NULL && count > 0;
 	for (; count > 0; count--)
 	{
 		work_thread *one = calloc(1, sizeof(work_thread) + strlen(name) + 1);
 
-		if (one == NULL)
+		if (idle == NULL && (idle = calloc(1, sizeof(idle_workers))) != NULL)
+			pthread_mutex_init(&idle->turn, NULL);
+		if (one == NULL || idle == NULL)
 			exit(show_error(asked, NULL));
+		one->idle = idle;
 		strcpy(one->name, name);
 		one->asked = asked;
 		one->next = threads;

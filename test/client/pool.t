@@ -228,10 +228,11 @@ app('CREATE TABLE parts (id bigint PRIMARY KEY, payload jsonb) PARTITION BY RANG
 app("SELECT ruststream.schedule('t$_', '1000 h', 'tick')") for 1 .. 3;
 open_gate(3);
 await_calls('due_handlers', 3);
-shows("SELECT count(*) $OURS", 1, 'idle sessions close');
+# In the plain edition, the worker listens, so it keeps one session besides the poller's.
+shows("SELECT count(*) $OURS", has_extension() ? 1 : 2, 'idle sessions close');
 ($began, $slices, my $polls) = (time(), calls('serve'), calls('due_handlers'));
-await_calls('due_handlers', 10);
-cmp_ok(calls('due_handlers') - $polls, '<=', 1 + 10 * (time() - $began), 'an idle worker polls ten times per second');
+await_calls('due_handlers', has_extension() ? 10 : 2);
+cmp_ok(calls('due_handlers') - $polls, '<=', 1 + 10 * (time() - $began), 'it polls at most ten times per second');
 is(calls('serve'), $slices, '.. and starts no time slice for 20 subscriptions');
 app(q{INSERT INTO parts VALUES (1, '0')});
 shows('SELECT count(*) FROM parts', 0, '.. until a task is due');

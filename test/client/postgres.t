@@ -326,7 +326,8 @@ for my $form (qw(row_lock lease))
 fresh('lease', 'NULL');
 # A wait that exceeded statement_timeout would close the session, so other statements would follow it.
 $worker = start({ PGOPTIONS => '-c statement_timeout=900ms' }, 'work', $url, qw(s --trace --exec true));
-ok((eventually { `cat $worker->{files}.out` =~ /^(CALL ruststream\.wait.*\n){2}/m }), 'an idle worker only waits');
+my $idle = has_extension() ? qr/ruststream\.wait/ : qr/ruststream_internal\.poll_claims/;
+ok((eventually { `cat $worker->{files}.out` =~ /^(CALL $idle.*\n){2}/m }), 'an idle worker only waits');
 publish(1);
 shows('SELECT count(*) FROM jobs', 0, '.. until a task is due');
 stop($worker);

@@ -8,6 +8,8 @@
  * it waits for the server, so a heartbeat that fails or hangs delays no task.  The poller of SQL
  * handlers sends its heartbeats itself.
  *
+ * While the workers rest, a heartbeat only follows a poll, and announces the next rest.
+ *
  *-------------------------------------------------------------------------
  */
 #include "cli/postgres/session.h"
@@ -17,14 +19,15 @@
 
 #define SIGN_OFF_SECONDS 1
 
-/* Guards the two flags. */
+/* Guards the flags. */
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t flag_changed;
-static bool must_end;
 static bool has_ended;
+static bool has_news; /* a resting worker has polled, or must_end is set */
 
 static pthread_t reporter;
-static bool is_started;
+static atomic_bool is_started;
+static atomic_bool must_end;
 static _Atomic time_t started_at;
 
 static void
@@ -36,22 +39,78 @@ set_flag(bool *flag)
 	pthread_mutex_unlock(&mutex);
 }
 
-/* Wait until a flag is set.  Return false if the time has passed first. */
+/* Wait until a flag is set, and clear it.  Return false if the time has passed first. */
 static bool
-await_flag(const bool *flag, int seconds)
+await_flag(bool *flag, int64_t time)
 {
-	struct timespec until;
+	const struct timespec until = {time / RS_SECOND, time % RS_SECOND * 1000};
 	int error = 0;
 	bool is_set;
 
-	(void) clock_gettime(CLOCK_MONOTONIC, &until);
-	until.tv_sec += seconds;
 	pthread_mutex_lock(&mutex);
 	while (!*flag && error == 0)
 		error = pthread_cond_timedwait(&flag_changed, &mutex, &until);
 	is_set = *flag;
+	*flag = false;
 	pthread_mutex_unlock(&mutex);
 	return is_set;
+}
+
+/*
+ * Return true if a process that now begins this rest must send a heartbeat, and then plan the next.
+ * The heartbeat comes early if the last one does not cover the rest.
+ */
+bool
+plan_heartbeat(heartbeat_plan *plan, int64_t rest)
+{
+	int64_t now = rs_monotonic();
+
+	if (now < plan->due_at && now + rest <= plan->due_at + plan->rest)
+		return false;
+	*plan = (heartbeat_plan){.due_at = now + HEARTBEAT_SECONDS * RS_SECOND, .rest = rest};
+	return true;
+}
+
+/* Add a rest to the subscriptions of a heartbeat, and return them. */
+json_t *
+with_rest(json_t *subscriptions, int64_t rest)
+{
+	const char *name;
+	json_t *report;
+
+	json_object_foreach(subscriptions, name, report)
+	{
+		if (json_is_object(report))
+			(void) json_object_set_new(report, "rest_ms", json_integer(rest / RS_MILLISECOND));
+	}
+	return subscriptions;
+}
+
+/* Tell the reporting thread that an idle worker has polled. */
+void
+note_poll(void)
+{
+	if (is_started)
+		set_flag(&has_news);
+}
+
+/* Return the time until the next poll of any worker, or 0 unless all of them rest. */
+static int64_t
+shortest_rest(const work_thread *threads)
+{
+	int64_t polls_at = INT64_MAX;
+
+	pthread_mutex_lock(&running_tasks_mutex);
+	for (const work_thread *one = threads; one != NULL; one = one->next)
+	{
+		int64_t own = one->task_count > 0 ? 0 : one->idle->polls_at;
+
+		/* A thread whose subscription was deleted has no worker to report. */
+		if (one->is_serving)
+			polls_at = MIN(polls_at, own);
+	}
+	pthread_mutex_unlock(&running_tasks_mutex);
+	return polls_at == INT64_MAX ? 0 : MAX(polls_at - rs_monotonic(), 0);
 }
 
 /* Describe the threads that serve a subscription.  Without any, return null, which signs off. */
@@ -107,7 +166,7 @@ send_heartbeat(worker *me, json_t *subscriptions)
 }
 
 static void
-report_threads(work_thread *threads)
+report_threads(work_thread *threads, int64_t rest)
 {
 	const request *asked = threads->asked;
 	worker me = {.thread = threads, .defers_cancel = true};
@@ -117,7 +176,7 @@ report_threads(work_thread *threads)
 	for (int i = 0; i < asked->word_count; i++)
 		(void) json_object_set_new(subscriptions, asked->words[i],
 								   describe(threads, asked->words[i]));
-	send_heartbeat(&me, subscriptions);
+	send_heartbeat(&me, with_rest(subscriptions, rest));
 	if (me.is_unanswered)
 		(void) report_error(&me, (char[PROBLEM_SIZE]){0});
 	close_session(&me);
@@ -126,14 +185,29 @@ report_threads(work_thread *threads)
 static void *
 run_reporter(void *threads)
 {
-	if (!await_flag(&must_end, FIRST_HEARTBEAT_SECONDS))
+	heartbeat_plan plan = {.due_at = rs_monotonic() + FIRST_HEARTBEAT_SECONDS * RS_SECOND};
+	int64_t wakes_at = plan.due_at;
+	bool has_reported = false;
+
+	while (!must_end)
 	{
-		do
-			report_threads(threads);
-		while (!await_flag(&must_end, HEARTBEAT_SECONDS));
-		/* All workers have ended, so this heartbeat signs off. */
-		report_threads(threads);
+		/* The workers may have polled before this thread has started. */
+		bool has_polled = await_flag(&has_news, wakes_at) || !has_reported;
+		int64_t rest = shortest_rest(threads);
+
+		if (!must_end && (has_polled || rest == 0) && plan_heartbeat(&plan, rest))
+		{
+			report_threads(threads, rest);
+			has_reported = true;
+		}
+		/* A worker does not announce the end of its rest, so that its task starts first. */
+		wakes_at = plan.due_at;
+		if (wakes_at <= rs_monotonic())
+			wakes_at = rs_monotonic() + RS_SECOND;
 	}
+	/* All workers have ended, so this heartbeat signs off. */
+	if (has_reported)
+		report_threads(threads, 0);
 	set_flag(&has_ended);
 	return NULL;
 }
@@ -155,8 +229,9 @@ end_heartbeats(void)
 {
 	if (!is_started)
 		return;
-	set_flag(&must_end);
+	must_end = true;
+	set_flag(&has_news);
 	/* If the server does not answer, the thread ends with the process, and its rows expire. */
-	if (await_flag(&has_ended, SIGN_OFF_SECONDS))
+	if (await_flag(&has_ended, rs_monotonic() + SIGN_OFF_SECONDS * RS_SECOND))
 		pthread_join(reporter, NULL);
 }

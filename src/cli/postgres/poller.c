@@ -10,8 +10,6 @@
  */
 #include "cli/postgres/pool.h"
 
-/* The time between polls, unless poll_interval is shorter or the polls are expensive. */
-#define POLL_TIME (100 * RS_MILLISECOND)
 /* Wait this many times as long as a poll takes.  That includes the time in the network. */
 #define POLL_COST_FACTOR 20
 
@@ -37,8 +35,7 @@ typedef struct poller
 	char stop_key[24];
 	int listed;        /* the number of subscriptions in the last poll */
 	int64_t poll_cost; /* the duration of the last poll */
-	int64_t poll_at;
-	int64_t heartbeat_at;
+	heartbeat_plan heartbeat;
 	bool has_reported;
 	int code; /* the exit code, if the last poll has failed */
 } poller;
@@ -76,14 +73,16 @@ check_names(worker *me)
 
 /* Set the time of the next poll.  One slow poll, such as a session's first, does not delay it. */
 static void
-plan_poll(poller *me, const PGresult *due, int64_t cost)
+plan_next_poll(poller *me, const PGresult *due, bool has_found)
 {
-	int64_t wait = MAX(MIN(cost, me->poll_cost) * POLL_COST_FACTOR, POLL_TIME);
+	int64_t cost = rs_monotonic() - me->worker.pace.began_at;
+	int64_t pause = MAX(MIN(cost, me->poll_cost) * POLL_COST_FACTOR, POLL_TIME);
+	int64_t limit = PQntuples(due) == 0 ? RS_SECOND : INT64_MAX;
 
 	for (int row = 0; row < PQntuples(due); row++)
-		wait = MIN(wait, atoll(PQgetvalue(due, row, DUE_POLL_INTERVAL_MS)) * RS_MILLISECOND);
+		limit = MIN(limit, atoll(PQgetvalue(due, row, DUE_POLL_INTERVAL_MS)) * RS_MILLISECOND);
 	me->poll_cost = cost;
-	me->poll_at = rs_monotonic() + MIN(wait, RS_SECOND);
+	plan_poll(&me->worker.pace, pause, limit, pool_idle_time(), has_found);
 }
 
 /* Connect if needed, and pass the due subscriptions to the pool.  Return false on error. */
@@ -95,16 +94,20 @@ try_to_poll(poller *me)
 									{session->drains ? drain_sql : poll_sql, PARAMETERS(me->names)},
 									{"COMMIT", NULL},
 									{NULL, NULL}};
-	int64_t began = rs_monotonic();
 	int listed_before = me->listed;
+	bool was_busy;
 
-	if (session->connection == NULL && !open_session(session))
+	/* If the server has closed the session during a rest, another server may be the primary now. */
+	if (session->connection != NULL && PQstatus(session->connection) != CONNECTION_OK)
+		renew_sessions();
+	if (!begin_poll(session) || !run_pipeline(session, statements))
 		return false;
-	if (!run_pipeline(session, statements))
-		return false;
+	was_busy = is_pool_busy();
 	if (!update_pool(session->result))
 		return rs_out_of_memory(&session->error);
-	plan_poll(me, session->result, rs_monotonic() - began);
+	plan_next_poll(me, session->result, !was_busy && is_pool_busy());
+	if (session->pace.is_listening)
+		keep_first_session();
 	me->listed = PQntuples(session->result);
 	return me->listed >= listed_before || check_names(session);
 }
@@ -114,7 +117,7 @@ static void
 start_again(poller *me)
 {
 	me->code = report_error(&me->worker, me->worker.thread->problem);
-	me->poll_at = rs_monotonic() + RETRY_TIME;
+	me->worker.pace = (pace){.poll_at = rs_monotonic() + RETRY_TIME};
 	close_session(&me->worker);
 	renew_sessions();
 }
@@ -138,30 +141,44 @@ keeps_polling(const poller *me)
 	return stage == STAGE_RUNNING && !me->worker.drains && me->code != EXIT_NOT_FOUND;
 }
 
+/* Send a heartbeat if one is due. */
+static void
+report_pool(poller *me)
+{
+	const pace *next = &me->worker.pace;
+	int64_t rest = next->rests && keeps_polling(me) ? MAX(next->poll_at - rs_monotonic(), 0) : 0;
+
+	if (me->worker.connection == NULL || !plan_heartbeat(&me->heartbeat, rest))
+		return;
+	send_heartbeat(&me->worker, with_rest(describe_pool(/* signs_off */ false), rest));
+	me->has_reported = true;
+	if (!me->worker.is_unanswered)
+		return;
+	me->heartbeat.rest = 0; /* so that the next rest is announced again */
+	/* A drain polls no more, so its sessions must continue. */
+	if (keeps_polling(me))
+		start_again(me);
+	else
+		(void) report_error(&me->worker, me->worker.thread->problem);
+}
+
 /* Poll and send heartbeats, until the work has finished or is interrupted. */
 static void
 supervise_pool(poller *me)
 {
-	me->heartbeat_at = rs_monotonic() + FIRST_HEARTBEAT_SECONDS * RS_SECOND;
+	bool has_polled = true;
+
+	me->heartbeat.due_at = rs_monotonic() + FIRST_HEARTBEAT_SECONDS * RS_SECOND;
 	poll_subscriptions(me);
 	while (stage != STAGE_INTERRUPTED && (keeps_polling(me) || is_pool_busy()))
 	{
-		int64_t until = rs_monotonic() + RS_CANCEL_INTERVAL_MS * RS_MILLISECOND;
-		bool needs_poll = await_pool(keeps_polling(me) ? MIN(until, me->poll_at) : until);
-
-		if (keeps_polling(me) && (needs_poll || rs_monotonic() >= me->poll_at))
+		if (has_polled || !keeps_polling(me))
+			report_pool(me);
+		if (!keeps_polling(me))
+			me->worker.pace.poll_at = me->worker.pace.ignores_until = INT64_MAX;
+		has_polled = await_pool(&me->worker) && keeps_polling(me);
+		if (has_polled)
 			poll_subscriptions(me);
-		if (me->worker.connection != NULL && rs_monotonic() >= me->heartbeat_at)
-		{
-			send_heartbeat(&me->worker, describe_pool(/* signs_off */ false));
-			/* A drain polls no more, so its sessions must continue. */
-			if (me->worker.is_unanswered && keeps_polling(me))
-				start_again(me);
-			else if (me->worker.is_unanswered)
-				(void) report_error(&me->worker, me->worker.thread->problem);
-			me->heartbeat_at = rs_monotonic() + HEARTBEAT_SECONDS * RS_SECOND;
-			me->has_reported = true;
-		}
 	}
 }
 
@@ -213,6 +230,9 @@ run_poller(work_thread *thread)
 	me.worker.is_patient = false;
 	if (PQtransactionStatus(me.worker.connection) == PQTRANS_INTRANS)
 		(void) run_sql(&me.worker, "COMMIT", NULL);
+	/* If the server has closed the session, the worker would stay listed for all of its rest. */
+	if (me.worker.pace.rests && !read_idle_session(&me.worker))
+		reconnect_session(&me.worker);
 	if (me.has_reported && me.worker.connection != NULL)
 		send_heartbeat(&me.worker, describe_pool(/* signs_off */ true));
 	close_session(&me.worker);

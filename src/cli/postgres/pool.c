@@ -15,7 +15,9 @@
  */
 #include "cli/postgres/pool.h"
 
+#include <fcntl.h>
 #include <time.h>
+#include <unistd.h>
 
 #define DEFAULT_SESSIONS 10
 /* Close a session that has had no time slice for this long. */
@@ -66,7 +68,9 @@ typedef struct session
 static struct
 {
 	pthread_mutex_t mutex;
-	pthread_cond_t slice_ended;
+	int slice_ended[2];   /* a pipe, because the poller also waits for its server */
+	int64_t delivered_at; /* the end of the last time slice that had tasks */
+	bool keeps_first;     /* the first session stays open while it is free */
 	session sessions[MAX_WORKERS];
 	int size;
 	int running; /* the sessions that are not free */
@@ -177,6 +181,8 @@ plan_slice(subscription *one, int64_t wait)
 {
 	int64_t now = rs_monotonic();
 
+	if (wait <= 0)
+		pool.delivered_at = now;
 	if (wait == 0)
 	{
 		one->wanted++;
@@ -188,10 +194,10 @@ plan_slice(subscription *one, int64_t wait)
 	{
 		wait = llabs(wait);
 		one->empty_since = now;
-		one->poll_at = now + wait;
 	}
 	one->wanted = 0;
 	one->rests_until = now + MAX(wait, MIN((now - one->empty_since) / 2, one->poll_interval));
+	one->poll_at = one->rests_until;
 }
 
 /* ---------------------------------------------------------- a session's thread */
@@ -223,7 +229,8 @@ connect_session(session *me)
 	bool is_open = false;
 	int code;
 
-	if (me->is_open || try_connect(me))
+	/* The server may have closed the session while it was free. */
+	if ((me->is_open && read_idle_session(&me->worker)) || try_connect(me))
 		return true;
 
 	/* The role may have reached its connection limit, so let the open sessions do the work. */
@@ -406,7 +413,8 @@ use_session(session *me)
 	me->serves = NULL;
 	me->closes_at = rs_monotonic() + IDLE_TIME;
 	assign_sessions();
-	pthread_cond_signal(&pool.slice_ended);
+	/* If the pipe is full, the poller wakes anyway. */
+	(void) !write(pool.slice_ended[1], "", 1);
 }
 
 static void *
@@ -421,7 +429,7 @@ run_session(void *arg)
 			disconnect_session(me);
 		if (me->serves != NULL)
 			use_session(me);
-		else if (!me->is_open)
+		else if (!me->is_open || (me == pool.sessions && pool.keeps_first))
 			pthread_cond_wait(&me->changed, &pool.mutex);
 		else if (rs_monotonic() < me->closes_at)
 			await_condition(&me->changed, me->closes_at);
@@ -444,7 +452,9 @@ open_pool(const worker *poller, const char *stop_key)
 
 	pool.stop_key = stop_key;
 	pool.drains = poller->drains;
-	init_condition(&pool.slice_ended);
+	pool.delivered_at = rs_monotonic();
+	if (pipe2(pool.slice_ended, O_CLOEXEC | O_NONBLOCK) != 0)
+		return false;
 	for (; pool.size < size; pool.size++)
 	{
 		session *one = &pool.sessions[pool.size];
@@ -554,11 +564,34 @@ renew_sessions(void)
 	pthread_mutex_unlock(&pool.mutex);
 }
 
-/* Wait for the end of a time slice, or until a time.  Return true if an early poll is needed. */
-bool
-await_pool(int64_t until)
+/*
+ * Keep a session ready for the next notification, because the first time slice of a new session is
+ * slow.  If the first session is closed or too old, give it a time slice, which will be empty.
+ */
+void
+keep_first_session(void)
 {
-	bool needs_poll = false;
+	session *first = pool.sessions;
+
+	pthread_mutex_lock(&pool.mutex);
+	pool.keeps_first = true;
+	if (pool.running == 0 && pool.subscriptions != NULL && LIFETIME > 0 &&
+		(!first->is_open || rs_monotonic() >= first->expires_at))
+	{
+		first->is_outdated = true;
+		pool.subscriptions->wanted = 1;
+		assign_sessions();
+	}
+	pthread_mutex_unlock(&pool.mutex);
+}
+
+/* Wait briefly for the end of a time slice, or for the next poll.  Return true if that is due. */
+bool
+await_pool(worker *poller)
+{
+	int64_t until = rs_monotonic() + RS_CANCEL_INTERVAL_MS * RS_MILLISECOND;
+	bool needs_poll;
+	char ignored[64];
 
 	pthread_mutex_lock(&pool.mutex);
 	for (const subscription *one = pool.subscriptions; one != NULL; one = one->next)
@@ -566,7 +599,10 @@ await_pool(int64_t until)
 		if (one->poll_at != 0)
 			until = MIN(until, one->poll_at);
 	}
-	await_condition(&pool.slice_ended, until);
+	pthread_mutex_unlock(&pool.mutex);
+	needs_poll = await_poll(poller, pool.slice_ended[0], until);
+	(void) !read(pool.slice_ended[0], ignored, sizeof(ignored));
+	pthread_mutex_lock(&pool.mutex);
 	for (subscription *one = pool.subscriptions; one != NULL; one = one->next)
 	{
 		if (one->poll_at != 0 && one->poll_at <= rs_monotonic())
@@ -579,6 +615,18 @@ await_pool(int64_t until)
 	assign_sessions();
 	pthread_mutex_unlock(&pool.mutex);
 	return needs_poll;
+}
+
+/* Return the time since the last task, which is 0 while a time slice is running. */
+int64_t
+pool_idle_time(void)
+{
+	int64_t idle;
+
+	pthread_mutex_lock(&pool.mutex);
+	idle = pool.running > 0 ? 0 : rs_monotonic() - pool.delivered_at;
+	pthread_mutex_unlock(&pool.mutex);
+	return idle;
 }
 
 /* Return true if a time slice is running, or will start without another poll. */

@@ -28,7 +28,9 @@ enum
 extern bool open_pool(const worker *poller, const char *stop_key);
 extern bool update_pool(const PGresult *due);
 extern void renew_sessions(void);
-extern bool await_pool(int64_t until);
+extern void keep_first_session(void);
+extern bool await_pool(worker *poller);
+extern int64_t pool_idle_time(void);
 extern bool is_pool_busy(void);
 extern json_t *describe_pool(bool signs_off);
 extern int close_pool(void);

@@ -4,8 +4,9 @@
  *	  PostgreSQL as the engine of a worker whose handler is a URL (client/handler/slots.c).
  *
  * While requests run, the worker's session must stay free for their settlements.  So a second
- * session calls ruststream.wait for the free slots.  An error does not end the worker meanwhile,
- * because the leases outlive a session.
+ * session calls ruststream.wait for the free slots.  In the plain SQL edition, the worker's own
+ * session polls instead.  An error does not end the worker meanwhile, because the leases outlive a
+ * session.
  *
  *-------------------------------------------------------------------------
  */
@@ -172,6 +173,22 @@ close_waiter(sender *self)
 	return false;
 }
 
+/* Poll if it is time, and return true if a task is due.  After an error, a claim comes next. */
+static bool
+poll_between_answers(sender *self, int *socket)
+{
+	worker *me = self->worker;
+	bool has_task = false;
+
+	if (await_poll(me, -1, 0) && !poll_claims(me, 0, &has_task))
+	{
+		(void) report_error(me, me->thread->problem);
+		self->must_wait = false;
+	}
+	*socket = PQsocket(me->connection);
+	return has_task;
+}
+
 /* Start or continue a call of wait in the second session.  Return true when it has ended. */
 static bool
 is_due(void *arg, int *socket)
@@ -181,6 +198,8 @@ is_due(void *arg, int *socket)
 
 	if (!self->must_wait)
 		return false;
+	if (may_rest(self->worker))
+		return poll_between_answers(self, socket);
 	if (self->waiter == NULL)
 		self->waiter = connect_postgres(thread->asked);
 	if (!self->is_waiting)

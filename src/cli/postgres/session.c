@@ -387,6 +387,7 @@ reconnect_session(worker *me)
 	PQfinish(me->connection);
 	me->connection = connect_postgres(me->thread->asked);
 	me->is_unanswered = false;
+	me->pace.knows_session = me->pace.is_listening = false;
 	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 }
 

@@ -58,6 +58,30 @@ typedef struct task
 	bool is_lost;      /* it was cancelled, or its lease was lost */
 } task;
 
+/* The time between the polls of a busy worker, unless poll_interval is shorter. */
+#define POLL_TIME (100 * RS_MILLISECOND)
+
+/* When a worker polls.  pace.c explains it. */
+typedef struct pace
+{
+	bool rests;         /* the server has the plain SQL edition */
+	bool knows_session; /* "rests" and may_listen describe the current connection */
+	bool may_listen;
+	bool is_listening;
+	bool is_notified;      /* since the last poll began */
+	bool was_notified;     /* before that */
+	int64_t began_at;      /* the last poll */
+	int64_t poll_at;       /* the next one, unless a notification comes */
+	int64_t ignores_until; /* a notification causes no poll before this time */
+} pace;
+
+/* When a process sends its next heartbeat. */
+typedef struct heartbeat_plan
+{
+	int64_t due_at;
+	int64_t rest; /* that the last heartbeat has announced */
+} heartbeat_plan;
+
 typedef struct worker
 {
 	work_thread *thread;
@@ -75,7 +99,8 @@ typedef struct worker
 	int64_t timeout;         /* 0: none */
 	rs_slots slots;          /* the running tasks, if the handler is a URL */
 	rs_log_limit *log_limit; /* of a program's failures, or of an SQL handler's warnings */
-	const char *serves;    /* the subscription whose SQL handler the session may run now, or NULL */
+	const char *serves; /* the subscription whose SQL handler the session may run now, or NULL */
+	pace pace;
 	rs_delay_cycle delays; /* of a drain without max_attempts */
 
 	/* The subscription's settings; times are in microseconds. */
@@ -117,7 +142,19 @@ extern void reconnect_session(worker *me);
 extern void close_session(worker *me);
 extern bool load_settings(worker *me, const char *name);
 
+/* pace.c */
+extern bool may_rest(worker *me);
+extern bool read_idle_session(worker *me);
+extern bool begin_poll(worker *me);
+extern void plan_poll(pace *self, int64_t pause, int64_t limit, int64_t idle, bool has_found);
+extern bool await_poll(worker *me, int other, int64_t until);
+extern bool poll_claims(worker *me, int64_t idle, bool *is_due);
+extern bool rest_until_due(worker *me);
+
 /* heartbeat.c */
+extern bool plan_heartbeat(heartbeat_plan *plan, int64_t rest);
+extern json_t *with_rest(json_t *subscriptions, int64_t rest);
+extern void note_poll(void);
 extern void send_heartbeat(worker *me, json_t *subscriptions);
 
 #endif /* RUSTSTREAM_POSTGRES_SESSION_H */

@@ -45,6 +45,8 @@ begin(worker *me)
 bool
 await_task(worker *me, const char *name)
 {
+	if (may_rest(me))
+		return rest_until_due(me);
 	do
 	{
 		rs_log_omitted(me->log_limit, &notices);
@@ -64,6 +66,10 @@ claim_tasks(worker *me, int most)
 
 	(void) snprintf(limit, sizeof(limit), "%d", most);
 	me->count = 0;
+	/* A worker that is never idle must free its notifications too. */
+	if (me->pace.is_listening)
+		(void) read_idle_session(me);
+	me->pace.is_notified = false;
 	if (!begin(me) ||
 		!run_sql(me,
 				 "SELECT id, attempt, coalesce(payload, \"row\"), coalesce(headers, '{}'),"

@@ -78,8 +78,7 @@ sql(q{SELECT ruststream.schedule('yearly', '8760 h', 'tick'); CALL ruststream.dr
 is(sql(sprintf $of_schedule, 'NULL'), 24 * $HOUR, "a schedule follows the worker's queues");
 is(sql(sprintf $of_schedule, 'NULL, claimed_interval_ms => 5000'), 5000, '.. also those that the worker claims');
 is(sql(sprintf $of_schedule, q{'{yearly}'}), 1000, '.. or is polled each second');
-is( sprintf('%.0f',
-		sql(q{UPDATE ruststream.schedule SET due = now() + '2 h';}, sprintf $of_schedule, 'NULL') / $HOUR),
+is( sprintf('%.0f', sql(q{UPDATE ruststream.schedule SET due = now() + '2 h';}, sprintf $of_schedule, 'NULL') / $HOUR),
 	2,
 	'.. and its next time limits the rest');
 
