@@ -340,6 +340,24 @@ def test_other_roles_schedule_for_the_owner(db, url, report):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
+def test_default_privileges_let_no_role_change_schedules(db, report):
+    allowed = """SELECT proname FROM pg_proc
+        WHERE pronamespace = 'ruststream_tasks'::regnamespace AND prosecdef
+            AND has_function_privilege('pg_monitor', oid, 'EXECUTE')"""
+    with db.connection.transaction(force_rollback=True):
+        db.execute(
+            "ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO pg_monitor;"
+            "DROP FUNCTION ruststream_tasks.set_schedule, ruststream_tasks.delete_schedule"
+        )
+        apply(db.connection)
+        assert db.column(allowed) == []
+        db.execute("GRANT ALL ON FUNCTION ruststream_tasks.set_schedule TO pg_monitor")
+        apply(db.connection)
+        assert db.column(allowed) == ["set_schedule"]
+
+
+@pytest.mark.long
 def test_apply_warns_of_the_due_runs_of_a_copy(db, url, caplog):
     cron("0 3 1 6 *", name="yearly")(print)
     apply(url)

@@ -218,6 +218,13 @@ END $$;
 REVOKE ALL ON FUNCTION ruststream_tasks.set_schedule, ruststream_tasks.delete_schedule
 FROM PUBLIC"""
 
+# The statements that take _CALLS from all roles but their owner.
+_REVOKES = """
+SELECT format('REVOKE ALL ON FUNCTION %s FROM %s', p.oid::regprocedure, g.grantee::regrole)
+FROM pg_proc AS p, aclexplode(p.proacl) AS g
+WHERE p.pronamespace = 'ruststream_tasks'::regnamespace AND g.grantee <> p.proowner
+    AND p.proname IN ('set_schedule', 'delete_schedule')"""
+
 # Statements for callers.query.  SET returns no row if the queue was not applied.
 SET = """SELECT ruststream_tasks.set_schedule(
         ROW({}, {}::boolean, q.name, {}::integer, {}::pg_catalog.jsonb),
@@ -228,7 +235,13 @@ DELETE = "SELECT ruststream_tasks.delete_schedule({}, false)"
 
 def install(connection: Any) -> None:
     """Create the tables unless they exist, and the functions."""
+    query = "SELECT to_regproc('ruststream_tasks.set_schedule') IS NULL"
+    [(is_new,)] = execute(connection, query)
     execute(connection, ";".join([_TABLE, _LAST_RUN, _FOLLOW, _CALLS]))
+    # Default privileges must not let a role act as the owner.  A later grant is deliberate.
+    if is_new:
+        for (revoke,) in execute(connection, _REVOKES):
+            execute(connection, revoke)
     # In the extension, a transaction that defines a schedule locks the handler.  Replacing
     # it would wait for that transaction, and all further calls of schedule would wait too.
     query = "SELECT prosrc FROM pg_proc WHERE oid = to_regprocedure(%s)"
