@@ -243,3 +243,17 @@ def test_sigterm_ends_a_worker_that_gets_no_answer(db, relay, app, moment):
     assert probe(port) == 200
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(PATIENCE) == 0
+
+
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
+def test_a_wait_that_outlasts_sigterm_is_no_silence(db, url, monkeypatch, caplog):
+    monkeypatch.setattr(sessions, "_STOP_TIMEOUT", 0.1)
+    pg_ruststream.queue()
+    pg_ruststream.apply(url)
+    worker = pg_ruststream.Worker(url)
+    waiter = sessions.Waiter(worker.session, print)
+    waiter.session.connect_again()
+    worker.mailbox.stop(PATIENCE)
+    waiter.wait(["default"], 1)
+    waiter.close()
+    assert UNANSWERED not in caplog.text

@@ -272,6 +272,8 @@ class Waiter:
 
     def __init__(self, session: Session, answer: Callable[[list[str]], Any]) -> None:
         self.session = session
+        # A healthy wait can take longer than _STOP_TIMEOUT, and holds up no shutdown.
+        session.has_tasks = True
         self.answer = answer
         self.requests: SimpleQueue[tuple[list[str], float] | None] = SimpleQueue()
         self.is_stale = False  # The dispatcher has lost its server.
