@@ -191,6 +191,26 @@ if (!has_extension())
 	}
 	is(calls('serve') - $slices, 3, 'a lone task costs one time slice');
 	stop($worker);
+
+	# The worker keeps its first session ready for notifications.  Close that one while the second is open and free.
+	fresh(a => 'workers => 1', b => 'workers => 1');
+	publish('a', 1);
+	publish('b', 2);
+	$worker = work();
+	eventually { app($WAITING) eq '1 2' };
+	open_gate(2);
+	eventually { app(completed('b')) == 1 };
+	await_calls('due_handlers', 2);
+	$gate->do(q{SELECT pg_terminate_backend(pid, 60000) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
+	open_gate(1);
+	eventually { app(completed('a')) == 1 };
+	my $has_no_slice = sub {
+		$slices = calls('serve');
+		await_calls('due_handlers', 3);
+		return calls('serve') == $slices;
+	};
+	ok((eventually { $has_no_slice->() }), 'a worker that has lost its first session stops its empty time slices');
+	stop($worker);
 }
 
 # ---------------------------------------------------------------- connections

@@ -149,6 +149,16 @@ free_session(void)
 	return rs_monotonic() >= pool.connects_at ? closed : NULL;
 }
 
+static void
+start_slice(session *chosen, subscription *one)
+{
+	one->running++;
+	one->started_at = rs_monotonic();
+	pool.running++;
+	chosen->serves = one;
+	pthread_cond_signal(&chosen->changed);
+}
+
 /* Give the free sessions to the waiting subscriptions. */
 static void
 assign_sessions(void)
@@ -161,11 +171,7 @@ assign_sessions(void)
 		if (one == NULL || chosen == NULL)
 			break;
 		one->wanted--;
-		one->running++;
-		one->started_at = rs_monotonic();
-		pool.running++;
-		chosen->serves = one;
-		pthread_cond_signal(&chosen->changed);
+		start_slice(chosen, one);
 	}
 }
 
@@ -576,11 +582,12 @@ keep_first_session(void)
 	pthread_mutex_lock(&pool.mutex);
 	pool.keeps_first = true;
 	if (pool.running == 0 && pool.subscriptions != NULL && LIFETIME > 0 &&
+		rs_monotonic() >= pool.connects_at &&
 		(!first->is_open || rs_monotonic() >= first->expires_at))
 	{
 		first->is_outdated = true;
-		pool.subscriptions->wanted = 1;
-		assign_sessions();
+		/* assign_sessions would prefer another open session, so the first would stay closed. */
+		start_slice(first, pool.subscriptions);
 	}
 	pthread_mutex_unlock(&pool.mutex);
 }
