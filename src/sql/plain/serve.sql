@@ -30,13 +30,19 @@ RETURNS TABLE (name text, workers integer, is_due boolean, has_timeout boolean, 
 LANGUAGE plpgsql ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	paused_interval interval;
 BEGIN
 	PERFORM ruststream_internal.refuse_read_only('work'), ruststream_internal.check_caller(NULL);
 	-- Wait for an upgrade here, because a poll waits for no lock.
 	LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
+	-- A paused queue has no row in the result, but the worker must notice its resume within its poll_interval.
+	SELECT min(s.poll_interval) INTO paused_interval FROM ruststream_internal.subscription AS s
+	WHERE s.paused AND coalesce(s.name = ANY (names), s.workers > 0) AND s.handler_oid <> 0
+		AND s.queue <> 'ruststream.schedule'::regclass;
 	RETURN QUERY
 	SELECT s.name, greatest(s.workers, 1), s.id = ANY (p.due), s.timeout IS NOT NULL,
-		ruststream_internal.pause_ms(p.next_due, least(
+		ruststream_internal.pause_ms(p.next_due, least(paused_interval,
 			CASE WHEN k.is_queue THEN s.poll_interval ELSE coalesce(
 				least(min(s.poll_interval) FILTER (WHERE k.is_queue) OVER (), claimed_interval_ms * interval '1 ms'),
 				'1 s') END,

@@ -71,6 +71,14 @@ is( sql(q{INSERT INTO jobs (processed_at, outcome) SELECT 'epoch', 'completed' F
 	"t|500\nf|0",
 	'a worker finishes a pass of pruning before it rests');
 
+fresh(q{'handle'}, q{'row_lock'});
+is( sql(q{SELECT ruststream.subscribe('paused', ruststream.create_queue('paused'), 'handle', poll_interval => '5 s') \gset},
+		q{SELECT ruststream.pause('paused') \gset},
+		$poll{q{'handle'}},
+		'\echo :limit_ms'),
+	5000,
+	'a paused queue limits the rest, because it may be resumed');
+
 my $of_schedule = q{SELECT poll_interval_ms FROM ruststream_internal.due_handlers(%s) WHERE name = 'yearly';};
 fresh(q{'handle'}, q{'row_lock'});
 sql(q{SELECT ruststream.schedule('yearly', '8760 h', 'tick'); CALL ruststream.drain('yearly');},
