@@ -100,6 +100,12 @@ extern const char *rs_end_word(rs_outcome outcome);
 #define RS_STATE_CANNOT_DELIVER "01R02"
 
 /*
+ * The schema field of a time slice's own reports, which tells them from a handler's messages.  The
+ * server limits the number of these reports.
+ */
+#define RS_OWN_REPORT "ruststream_internal"
+
+/*
  * Detects that a drain only repeats rows that ask for delays.  As in Brent's cycle detection, it
  * watches one delayed row.  If that does not return, it watches another one for twice as long, so
  * it needs no list of rows.

@@ -278,7 +278,7 @@ is((run('work', $url, '--drain'))[0], 1, '.. but a drain fails');
 app(q{CREATE FUNCTION talk(payload jsonb) RETURNS void LANGUAGE plpgsql SET client_min_messages = notice AS $$
 	BEGIN
 		RAISE NOTICE 'chatter';
-		RAISE INFO 'chatter';
+		RAISE INFO 'subscription "a" makes chatter';
 		RAISE WARNING 'beware of %', payload;
 		ASSERT payload <> '9', 'the last task fails';
 	END $$});

@@ -200,7 +200,8 @@ warn_of_long_id(const RsSubscription *subscription)
 					   "bytes or more",
 					   subscription->name, RS_LEASE_ID_BYTES),
 				errhint("Set a lease that is longer than the handler needs for such a row."),
-				errhidestmt(true), errhidecontext(true));
+				err_generic_string(PG_DIAG_SCHEMA_NAME, RS_OWN_REPORT), errhidestmt(true),
+				errhidecontext(true));
 	warned = true;
 }
 

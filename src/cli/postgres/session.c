@@ -36,12 +36,13 @@ has_state(const worker *me, const char *state)
 	return strcmp(me->error.state, state) == 0;
 }
 
-/* libpq has no code for a timeout.  It does not translate its message, because we set no locale. */
+/* This thread's last new connection, if that has failed after connect_timeout. */
+static _Thread_local const PGconn *timed_out;
+
 const char *
 connection_hint(const PGconn *connection)
 {
-	if (PQstatus(connection) != CONNECTION_OK &&
-		strstr(PQerrorMessage(connection), "timeout expired") != NULL)
+	if (connection != NULL && connection == timed_out)
 		return RS_CONNECT_TIMEOUT_HINT;
 	return "";
 }
@@ -280,17 +281,16 @@ keep_result(worker *me)
 }
 
 /*
- * Print a message that has arrived during a time slice.  Our own reports name their subscription or
- * end a drain, and the server limits their number.  Of all other messages, print only warnings.
+ * Print a message that has arrived during a time slice.  Print our own reports unchanged, because
+ * the server limits their number.  Of all other messages, print only warnings.
  */
 static void
 print_handler_notice(const worker *me, const PGresult *notice)
 {
-	static const char ours[] = "subscription \"";
 	const char *message = PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY);
 	const char *severity = PQresultErrorField(notice, PG_DIAG_SEVERITY_NONLOCALIZED);
 
-	if (strncmp(message, ours, strlen(ours)) == 0 ||
+	if (rs_same_text(PQresultErrorField(notice, PG_DIAG_SCHEMA_NAME), RS_OWN_REPORT) ||
 		rs_same_text(PQresultErrorField(notice, PG_DIAG_SQLSTATE), ROWS_LEFT))
 		show_notice(NULL, message);
 	else if (rs_same_text(severity, "WARNING") && rs_may_log(me->log_limit, &notices))
@@ -314,6 +314,26 @@ print_notice(void *arg, const PGresult *notice)
 		print_handler_notice(me, notice);
 	else
 		show_notice(NULL, message);
+}
+
+/*
+ * Return true if a connection has failed after its connect_timeout, for which libpq has no code.
+ * Before version 17, libpq counts whole seconds, so it may give up almost a second early.
+ */
+static bool
+has_timed_out(PGconn *connection, int64_t duration)
+{
+	PQconninfoOption *options = PQconninfo(connection);
+	int64_t seconds = 0;
+
+	for (const PQconninfoOption *one = options; one != NULL && one->keyword != NULL; one++)
+	{
+		if (strcmp(one->keyword, "connect_timeout") == 0 && one->val != NULL)
+			seconds = atoi(one->val);
+	}
+	PQconninfoFree(options);
+	return PQstatus(connection) != CONNECTION_OK && seconds > 0 &&
+		   duration >= MAX(seconds - 1, 1) * RS_SECOND;
 }
 
 static PGconn *
@@ -363,6 +383,7 @@ connect_postgres(const request *asked)
 {
 	char url[URL_SIZE];
 	char *last_password = NULL;
+	int64_t began = rs_monotonic();
 	PGconn *connection;
 
 	current_url(asked, url);
@@ -376,6 +397,7 @@ connect_postgres(const request *asked)
 		connection = connect_with(url, last_password);
 		free(last_password);
 	}
+	timed_out = has_timed_out(connection, rs_monotonic() - began) ? connection : NULL;
 	(void) PQsetNoticeReceiver(connection, print_notice, NULL);
 	return connection;
 }

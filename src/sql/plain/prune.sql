@@ -218,7 +218,7 @@ BEGIN
 	IF step.problem IS NOT NULL AND (p.quiet_until > clock_timestamp()) IS NOT TRUE THEN
 		p.quiet_until := clock_timestamp() + interval '1 min';
 		PERFORM ruststream_internal.record_prune_failure(s.id, step.problem);
-		RAISE WARNING USING
+		RAISE WARNING USING SCHEMA = 'ruststream_internal',
 			MESSAGE = format('subscription "%s" could not delete expired rows: %s', s.name, step.problem),
 			HINT = 'Fix that cause, or attach the queue without a retention. '
 				'Copy the whole call of attach_queue from ruststream.definitions().';

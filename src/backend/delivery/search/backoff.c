@@ -224,11 +224,12 @@ rs_failure_level(RsEngine *engine, int level)
 		ereport(level,
 				errmsg("subscription \"%s\": %lld failures were not logged", name,
 					   (long long) left_out),
-				errhidestmt(true), errhidecontext(true));
+				errownreport(), errhidestmt(true), errhidecontext(true));
 	if (number == LOGGED_PER_MINUTE + 1)
 		ereport(
 			level,
 			errmsg("subscription \"%s\": further failures are not logged for up to a minute", name),
-			errhint("See ruststream.failure."), errhidestmt(true), errhidecontext(true));
+			errhint("See ruststream.failure."), errownreport(), errhidestmt(true),
+			errhidecontext(true));
 	return number <= LOGGED_PER_MINUTE ? level : DEBUG1;
 }
