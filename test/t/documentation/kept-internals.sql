@@ -34,6 +34,9 @@ SELECT 'ruststream_internal.after_conflict(text, boolean)'::regprocedure;
 -- They rest with these.
 SELECT FROM ruststream_internal.due_handlers('{}', claimed_interval_ms => 1000) WHERE false;
 SELECT 'ruststream_internal.poll_claims(text[], text[], integer, integer)'::regprocedure;
+-- Python's drain prunes with these.
+SELECT ruststream_internal.prune_next('path', (ruststream_internal.subscription_found('name')).id, is_forced => true)
+WHERE false;
 \endif
 
 -- Clients recognize ruststream_derive and the plain SQL edition by the existence of these tables.
