@@ -84,6 +84,12 @@ for (has_extension() ? 'postgres' : (), 'prepared')
 	# With the extension, a worker without names serves its own role's subscriptions.
 	push @modes, [], ['--drain'] if $_ eq 'prepared';
 	test_stranger('without grants', @$_) for @modes;
+	if ($_ eq 'postgres')
+	{
+		my %warning = map { $_ => (run('work', $url =~ s/app@/$_@/r, '--drain'))[2] } qw(stranger app);
+		like($warning{stranger}, qr/role "stranger" owns no subscription/, 'a worker warns if it can serve nothing');
+		unlike($warning{app}, qr/owns no subscription/, '.. but not if its role owns a subscription');
+	}
 	if ($_ eq 'prepared')
 	{
 		sql(map { "GRANT ALL ON $_ ruststream, ruststream_internal, app TO stranger" } 'SCHEMA',

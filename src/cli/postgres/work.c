@@ -280,6 +280,27 @@ warn_about_attempts(const worker *me)
 				  me->queue);
 }
 
+/*
+ * Warn if our role owns no subscription of the extension.  That is no error, because a deployment
+ * may subscribe later.  In the plain SQL edition, open_session has refused a wrong role.
+ */
+static void
+warn_about_role(worker *me)
+{
+	if (run_sql(
+			me,
+			"SELECT current_user"
+			" WHERE NOT EXISTS (SELECT FROM ruststream_internal.visible_subscription WHERE is_own)"
+			" AND EXISTS (SELECT FROM pg_catalog.pg_extension"
+			" WHERE extname OPERATOR(pg_catalog.=) 'ruststream')",
+			NULL) &&
+		PQntuples(me->result) > 0)
+		rs_notice(&notices,
+				  "warning: role \"%s\" owns no subscription; connect as the role that has called "
+				  "ruststream.subscribe",
+				  PQgetvalue(me->result, 0, 0));
+}
+
 /* Deliver the tasks of a subscription to a program or a URL. */
 static bool
 serve(worker *me, const char *name)
@@ -308,6 +329,8 @@ work_postgres(work_thread *thread, const char *name, bool only_checks)
 		is_done = load_settings(&me, name);
 	if (is_done && only_checks)
 		warn_about_attempts(&me);
+	if (is_done && only_checks && name == NULL)
+		warn_about_role(&me);
 	if (is_done && !only_checks)
 		is_done = serve(&me, name);
 	thread->is_serving = false;
