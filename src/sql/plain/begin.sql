@@ -78,8 +78,9 @@ BEGIN
 			ELSIF prepared.has_objects THEN
 				RAISE duplicate_schema USING
 					MESSAGE = pg_catalog.format('schema "%s" exists, but is not empty', prepared.name),
-					DETAIL = 'The schema does not contain the plain SQL edition.',
-					HINT = 'Rename that schema, or drop its objects.';
+					DETAIL = 'The schema contains no plain SQL edition that belongs to the schema''s owner.',
+					HINT = 'If you have given the schemas of an installation to another role, give them back. '
+						'Otherwise rename that schema.';
 			ELSIF prepared.oid IS NULL THEN
 				RAISE duplicate_schema USING
 					MESSAGE = 'schema "ruststream" exists, but schema "ruststream_internal" does not',

@@ -15,6 +15,20 @@ BEGIN
 	RETURN (SELECT pg_get_userbyid(n.nspowner) FROM pg_namespace AS n WHERE n.nspname = 'ruststream');
 END $$;
 
+-- Refuse our procedure "name" unless the caller has the owner's privileges.  No grant can replace them.
+CREATE OR REPLACE FUNCTION ruststream_internal.require_owner(name text)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT pg_has_role(ruststream_internal.owner(), 'USAGE') THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('must be owner of ruststream to call ruststream.%s', name),
+			HINT = format('Connect as %I, or as a member that inherits its privileges.', ruststream_internal.owner());
+	END IF;
+END $$;
+
 -- Return true if a role is a superuser, or can become one with SET ROLE.
 CREATE OR REPLACE FUNCTION ruststream_internal.may_be_superuser(role name)
 RETURNS boolean

@@ -288,6 +288,7 @@ DECLARE
 	state ruststream_internal.state;
 BEGIN
 	CALL ruststream_internal.refuse_block('drain');
+	PERFORM ruststream_internal.require_owner('drain');
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	WHILE state.step IS NOT NULL LOOP
 		CALL ruststream_internal.continue_drain(
@@ -417,7 +418,7 @@ DECLARE
 	wakes_at pg_catalog.timestamptz;
 BEGIN
 	CALL ruststream_internal.refuse_block('work');
-	PERFORM ruststream_internal.refuse_read_only('work');
+	PERFORM ruststream_internal.refuse_read_only('work'), ruststream_internal.require_owner('work');
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller(NULL);
 	until := LEAST(half_time, pg_catalog.clock_timestamp()
 		OPERATOR(pg_catalog.+) ruststream_internal.duration('duration', LEAST(duration, '36500 days')));

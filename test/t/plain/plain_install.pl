@@ -162,6 +162,14 @@ sub test_grants
 	return;
 }
 test_grants('installed');
+for my $call (q{work('0')}, q{drain('jobs')})
+{
+	my (undef, undef, $error) = $node->psql($database, "CALL ruststream.$call", extra_params => [qw(-U publisher)]);
+	like($error, qr/HINT:  Connect as app,/, "$call names the role that it needs");
+}
+
+my (undef, undef, $refusal) = $node->psql($database, "BEGIN; ALTER SCHEMA ruststream OWNER TO CURRENT_USER;\n$script");
+like($refusal, qr/HINT: .* give them back/, 'an upgrade says what to do if only the schema has a new owner');
 
 # The owner's code reports the role that runs it.
 run_as('app', <<'SQL');

@@ -95,7 +95,8 @@ def _create_schema(connection: Any) -> None:
             return
         case [(_, False)]:
             raise psycopg.errors.InsufficientPrivilege(
-                f"schema {SCHEMA} exists, but cannot be used: empty it, give it to role"
+                f"schema {SCHEMA} exists, but cannot be used: if it has your tasks, give"
+                " it back to the owner of its tables; otherwise empty it, give it to role"
                 f" {role}, and revoke CREATE on it from all other roles"
             )
         case [] if may_create:
