@@ -76,6 +76,7 @@ nav:
       - SQLite and MySQL: docs/editions/client.md
       - SQLite: docs/editions/sqlite.md
       - MySQL and MariaDB: docs/editions/mysql.md
+      - ORMs and schema tools: docs/editions/orms.md
       - Handlers in your application: docs/editions/application-handlers.md
       - Client reference: docs/editions/client-reference.md
   - Operations:
