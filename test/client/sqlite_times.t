@@ -88,7 +88,7 @@ subtest 'a delayed task runs, or its INSERT fails' => sub {
 	my $insert = sub { scalar qx{sqlite3 '$file' "INSERT INTO jobs (retry_after) VALUES ($_[0])" 2>&1} };
 
 	new_queue();
-	is( sql(q{SELECT group_concat(name) FROM pragma_table_info('jobs') WHERE type = 'DATETIME(6)'}),
+	is( sql(q{SELECT group_concat(name) FROM pragma_table_info('jobs') WHERE type = 'DATETIME'}),
 		'retry_after,locked_until,processed_at,published_at',
 		'an ORM can see which columns are times');
 	like($insert->($_), qr/CHECK constraint failed: ruststream_retry_after/, "$_ is refused")
@@ -98,6 +98,18 @@ subtest 'a delayed task runs, or its INSERT fails' => sub {
 	must('subscribe', url(), qw(s jobs --handler), 'SELECT 1');
 	must('work', url(), '--drain');
 	is(sql('SELECT count(*), count(outcome) FROM jobs'), '3|2', 'the accepted tasks run if they are due');
+};
+
+subtest 'a queue whose times have a precision' => sub {
+	new_database();
+	sql(must('create-queue', url(), qw(jobs --print)) =~ s/\bDATETIME\b(?!\()/DATETIME(6)/gr);
+	must('publish', url(), qw(jobs 1));
+	my $schema = sql('SELECT sql FROM sqlite_schema');
+	must('create-queue', url(), 'jobs');
+	is(sql('SELECT sql FROM sqlite_schema'), $schema, 'a repeated create-queue changes nothing');
+	must('subscribe', url(), qw(s jobs --handler), 'SELECT 1');
+	must('work', url(), '--drain');
+	is(sql('SELECT outcome FROM jobs'), 'completed', 'the task runs');
 };
 
 subtest 'the times of schedules' => sub {

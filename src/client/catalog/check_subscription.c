@@ -78,7 +78,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 	if (rs_is_http(from->program) && plan->form != RS_FORM_LEASE)
 		return rs_refuse(session,
 						 "Use create-queue with --form lease, or attach with --locked-until. "
-						 "An existing table first needs a column such as locked_until DATETIME(6).",
+						 "An existing table first needs a column such as locked_until DATETIME.",
 						 RS_HTTP_NEEDS_LEASES);
 	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
 		return rs_refuse(session, "Attach the queue with a column for retry_after.",

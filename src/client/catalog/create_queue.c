@@ -42,6 +42,10 @@ typedef struct layout
 	new_column column[NEW_COLUMNS];
 } layout;
 
+/*
+ * Return the columns of a new queue.  On SQLite, a time's type has no precision, because Go's
+ * driver and Prisma recognize only the plain name.  SQLite stores the fraction either way.
+ */
 static layout
 layout_of(const ruststream_new_queue *given, rs_form form)
 {
@@ -52,14 +56,14 @@ layout_of(const ruststream_new_queue *given, rs_form form)
 		{given->groups, "group_name", "TEXT NOT NULL", "VARCHAR(255) NOT NULL"},
 		{given->partition_key, "partition_key", "TEXT", "VARCHAR(255)"},
 		{true, "priority", "INTEGER NOT NULL DEFAULT 0", "INT NOT NULL DEFAULT 0"},
-		{true, "retry_after", "DATETIME(6) NOT NULL DEFAULT " RS_SQLITE_CLOCK SQLITE_TIME_CHECK,
+		{true, "retry_after", "DATETIME NOT NULL DEFAULT " RS_SQLITE_CLOCK SQLITE_TIME_CHECK,
 		 "DATETIME(6) NOT NULL DEFAULT " RS_MYSQL_CLOCK},
 		{true, "attempt", "INTEGER NOT NULL DEFAULT 1", "INT NOT NULL DEFAULT 1"},
-		{form == RS_FORM_LEASE, "locked_until", "DATETIME(6)", "DATETIME(6)"},
-		{true, "processed_at", "DATETIME(6)", "DATETIME(6)"},
+		{form == RS_FORM_LEASE, "locked_until", "DATETIME", "DATETIME(6)"},
+		{true, "processed_at", "DATETIME", "DATETIME(6)"},
 		{true, "outcome", "TEXT", "VARCHAR(9)"},
 		{given->unique_key, "unique_key", "TEXT", "VARCHAR(255)"},
-		{true, "published_at", "DATETIME(6) DEFAULT " RS_SQLITE_CLOCK,
+		{true, "published_at", "DATETIME DEFAULT " RS_SQLITE_CLOCK,
 		 "DATETIME(6) DEFAULT " RS_MYSQL_CLOCK},
 		{true, "headers", "TEXT NOT NULL DEFAULT '{}'", "JSON NOT NULL DEFAULT (JSON_OBJECT())"},
 		{true, "payload", payload != NULL ? payload : "TEXT", payload != NULL ? payload : "JSON"},
