@@ -387,7 +387,8 @@ def test_reconnects_and_waits_on_one_connection(db, work, url):
             meet.enqueue(db.connection)
         db.until(EMPTY)
     # With the plain edition, the session is idle between its short calls.
-    waiting = f"(SELECT count(*) {sessions} AND query ~ '^CALL ruststream.wait')"
+    calls = "^CALL (ruststream.wait|ruststream_internal.poll_claims)"
+    waiting = f"(SELECT count(*) {sessions} AND query ~ '{calls}')"
     counts = []
 
     def has_samples():
