@@ -7,7 +7,7 @@ use ClientTest qw(must program documented);
 use Exporter 'import';
 use File::Temp qw(tempdir);
 
-our @EXPORT = qw(in_project put filters deploy attach_orders delivers);
+our @EXPORT = qw(in_project put deploy attach_orders delivers);
 
 my $project = tempdir(CLEANUP => 1);
 symlink(program(), "$project/ruststream") or die "symlink: $!";
@@ -34,13 +34,6 @@ sub section
 {
 	my ($engine) = $_[0] =~ /^(\w+)/;
 	return documented("editions/$engine.md", qr/^## Deployments and test databases\n(.*?)^## /ms);
-}
-
-# Return a tool's filters from the guide for a URL.
-sub filters
-{
-	my ($url, $tool) = @_;
-	return section($url) =~ /^\| $tool \|.*\| `(.*)` \|$/mg;
 }
 
 # Run the guide's script.

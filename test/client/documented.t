@@ -1,6 +1,6 @@
 # The examples of the README, and of the client's guides and reference, on each engine.
 # second_job.t runs the reference's trigger, order.t its columns, programs.t its script, and http.t its webhooks.
-# orms.t runs the Python in the guide for SQLite.  schema_dump.t and schema_filters.t run the scripts and the filters.
+# orms.t runs the Python in the guide for SQLite.  schema_dump.t runs the scripts for deployments.
 use strict;
 use warnings;
 use FindBin;

@@ -48,7 +48,7 @@ RUBY
 
 	deploy($url);
 	unlike(
-		$reload->(filters($url, 'Rails')),
+		$reload->(documented('editions/orms.md', qr/^(ActiveRecord::SchemaDumper.*)/m)),
 		qr/create_table "(ruststream_|email)|Could not/,
 		'the filter hides our tables');
 	deploy($url) for 1, 2;

@@ -16,7 +16,8 @@ use PostgresServer;
 use SchemaTools qw(in_project put);
 use Test::More;
 
-our @EXPORT = qw(in_project put must block on_databases deploy delivers check_enqueue check_migration);
+our @EXPORT =
+  qw(in_project put must block for_database on_databases deploy attach_invoices delivers check_enqueue check_migration);
 
 # The application and the servers are on opposite sides of UTC, so a local time of either one is wrong by hours.
 our $ZONE = 'America/Los_Angeles';
@@ -34,6 +35,19 @@ sub block
 
 	die scalar(@blocks) . " blocks of \"$heading\" match $pattern" if @blocks != 1;
 	return $blocks[0];
+}
+
+# Return code with the page's statement for a database instead of the one for SQLite.  Further arguments replace the
+# statement's two placeholders.
+sub for_database
+{
+	my ($db, $code, @placeholders) = @_;
+	return $code if $db->{name} eq 'sqlite';
+
+	my $statement = block('The statement', $db->{name} eq 'mariadb' ? qr/INSERT/ : qr/publish/);
+	$statement =~ s/\?/$_/ for @placeholders;
+	$code =~ s/INSERT INTO email .*? seconds'\)\)/$statement/s or die "there is no statement in $code";
+	return $code;
 }
 
 # Each of these functions creates an empty database.  {epoch} is SQL for retry_after as a Unix time.  {schema} is a
@@ -109,6 +123,21 @@ SQL
 	}
 	must('create-queue', $db->{url}, 'email');
 	must('subscribe', $db->{url}, qw(mailer email --handler), 'INSERT INTO sent VALUES (:payload)');
+	return;
+}
+
+# Create the application's table "invoices", and attach it.  check_migration then also compares that table.
+sub attach_invoices
+{
+	my ($db) = @_;
+	my $time = $db->{file} ? 'DATETIME' : 'DATETIME(6)';
+
+	$db->{sql}->(
+		"CREATE TABLE invoices (id INTEGER NOT NULL PRIMARY KEY, due $time NOT NULL, locked_until $time, done_at $time)"
+	);
+	must('attach', $db->{url},
+		qw(invoices --id id --retry-after due --locked-until locked_until --processed-at done_at --create-index));
+	$db->{schema} =~ s/= 'email'/IN ('email', 'invoices')/g;
 	return;
 }
 
