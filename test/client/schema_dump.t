@@ -31,6 +31,17 @@ puts schema
 RUBY
 	};
 
+	# Return the time that the table holds after a model has written one with a fraction.
+	my $written_time = sub {
+		return in_project(qw(ruby -W0 -rlogger -ractive_record -e), <<"RUBY");
+ActiveRecord::Base.establish_connection($connection)
+class Email < ActiveRecord::Base; self.table_name = "email"; end
+task = Email.create!(retry_after: Time.utc(2030, 1, 31, 12, 0, 0, 123456))
+print Email.connection.select_value("SELECT retry_after || '' FROM email WHERE id = #{task.id}")
+task.delete
+RUBY
+	};
+
 	$sql->( 'CREATE TABLE sent (address TEXT); CREATE TABLE orders'
 		  . ' (id INTEGER PRIMARY KEY, due DATETIME(6) NOT NULL, locked_until DATETIME(6), done_at DATETIME(6))');
 	attach_orders($url);
@@ -59,6 +70,14 @@ RUBY
 	$sql->("INSERT INTO orders (id, due) VALUES (1, '2020-01-01 00:00:00')");
 	must('work', $url, qw(billing --drain));
 	is($sql->('SELECT COUNT(done_at) FROM orders'), 1, '.. also in an attached table');
+
+	# On SQLite, the type of a time has no precision.
+	if (!$server)
+	{
+		is($written_time->(), '2030-01-31 12:00:00.123456', 'a model writes the fraction of a time');
+		$reload->();
+		is($written_time->(), '2030-01-31 12:00:00.123456', '.. also into a queue from schema.rb');
+	}
 };
 
 done_testing();
