@@ -275,3 +275,67 @@ rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE])
 		return false;
 	return next_in_condition(&index).kind == RS_TOKEN_END;
 }
+
+/* Return true if a token of an index means the same to SQLite as a token of our expression. */
+static bool
+is_same_token(rs_token found, rs_token wanted)
+{
+	char found_name[RS_NAME_SIZE];
+	char wanted_name[RS_NAME_SIZE];
+	bool is_number = *wanted.start >= '0' && *wanted.start <= '9';
+	size_t i = 0;
+
+	/* SQLite compares literals by their text, so an index with 9E9 does not serve 9e9. */
+	if (is_number || !rs_token_name(wanted, wanted_name))
+		return found.length == wanted.length &&
+			   strncmp(found.start, wanted.start, wanted.length) == 0;
+	/* Quotes would turn a keyword such as NULL into a name. */
+	if (wanted.kind == RS_TOKEN_WORD && found.kind != RS_TOKEN_WORD)
+		return false;
+	if (!rs_token_name(found, found_name))
+		return false;
+	while (wanted_name[i] != '\0' && lower(found_name[i]) == lower(wanted_name[i]))
+		i++;
+	return found_name[i] == '\0' && wanted_name[i] == '\0';
+}
+
+/* Return the text of a CREATE INDEX from the term at this position, or "" if there is none. */
+static const char *
+find_index_term(const char *index, int position)
+{
+	int depth = 0;
+	rs_token token;
+
+	while (position >= 0 && (token = rs_scan(RS_DIALECT_SQLITE, &index)).kind != RS_TOKEN_END)
+	{
+		depth += (*token.start == '(') - (*token.start == ')');
+		if (depth == 1 && (*token.start == '(' || *token.start == ','))
+			position--;
+	}
+	return index;
+}
+
+bool
+rs_sqlite_index_has_term(const char *index, int position, const char *expression)
+{
+	const char *cursor = find_index_term(index, position);
+	int open = 0;
+	rs_token found;
+	rs_token wanted;
+
+	for (found = rs_scan(RS_DIALECT_SQLITE, &cursor); *found.start == '('; open++)
+		found = rs_scan(RS_DIALECT_SQLITE, &cursor);
+	while ((wanted = rs_scan(RS_DIALECT_SQLITE, &expression)).kind != RS_TOKEN_END)
+	{
+		if (!is_same_token(found, wanted))
+			return false;
+		found = rs_scan(RS_DIALECT_SQLITE, &cursor);
+	}
+	/* Skip the enclosing parentheses, and the words that only repeat the defaults. */
+	while ((open > 0 && *found.start == ')') || rs_is_keyword(found, "collate binary asc"))
+	{
+		open -= *found.start == ')';
+		found = rs_scan(RS_DIALECT_SQLITE, &cursor);
+	}
+	return open == 0 && (*found.start == ',' || *found.start == ')');
+}

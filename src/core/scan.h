@@ -74,4 +74,11 @@ extern bool rs_mysql_commits(const char *text);
  */
 extern bool rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE]);
 
+/*
+ * Return true if the term of an SQLite CREATE INDEX at this position, counted from 0, is the given
+ * expression.  Spaces, comments, the case of words and the quotes of names may differ.  The
+ * expression must quote its columns, and must not begin with a parenthesis.
+ */
+extern bool rs_sqlite_index_has_term(const char *index, int position, const char *expression);
+
 #endif /* RUSTSTREAM_CORE_SCAN_H */

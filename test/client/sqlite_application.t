@@ -102,6 +102,42 @@ for my $options ([], [qw(--form advisory_lock --lock-key key-{id})], ['--partiti
 	};
 }
 
+scenario 'a migration tool rebuilds the index for claims' => sub {
+	new_queue();
+	my $ours = sql(q{SELECT sql FROM sqlite_schema WHERE name LIKE 'ruststream_claim_jobs%'});
+	my ($name) = $ours =~ /INDEX (\w+)/;
+	my ($due) = $ours =~ /(CASE .* END)/;
+	# Each case says whether the index still counts.
+	my @cases = (
+		[ 1, 'other spaces', $ours =~ s/, /,/gr =~ s/([(=])/\n\t$1 \/* ,( *\/ /gr ],
+		[ 1, 'no quotes', $ours =~ tr/"//dr ],
+		[ 1, 'backticks', $ours =~ tr/"/`/r ],
+		[ 1, 'brackets', $ours =~ s/"(\w+)"/[$1]/gr ],
+		[ 1, 'lower case', lc $ours ],
+		[ 1, 'upper case', uc($ours) =~ s/9E9/9e9/gr ],
+		[ 1, 'parentheses and ASC', $ours =~ s/\Q$due/(($due)) ASC/r ],
+		[ 0, 'another string', $ours =~ s/'-'/'- '/r ],
+		[ 0, 'a string for the column', $ours =~ s/substr\("retry_after"/substr('retry_after'/r ],
+		[ 0, 'another column', $ours =~ s/julianday\("retry_after"/julianday("published_at"/r ],
+		[ 0, 'another spelling of a number', $ours =~ s/9e9/9E9/r ],
+		[ 0, 'a prefix', $ours =~ s/CASE/-CASE/r ],
+		[ 0, 'a suffix', $ours =~ s/END/END * -1/r ],
+		[ 0, 'a descending time', $ours =~ s/END/END DESC/r ],
+		[ 0, 'our expression in a comment', $ours =~ s/\Q$due/date(retry_after) \/* $due *\//r ],
+		[ 0, 'our expression in another place', $ours =~ s/\Q$due\E, "id"/date(retry_after), id, $due/r ]);
+
+	for my $case (@cases)
+	{
+		my ($counts, $change, $index) = @$case;
+
+		sql("DROP INDEX $name; $index");
+		my ($code, undef, $err) = run('subscribe', url(), qw(s jobs --exec true));
+		is($code, $counts ? 0 : 4, "with $change, the index " . ($counts ? 'counts' : 'does not count'));
+		# sql dies if the hint's statement fails.
+		sql("BEGIN; $1; ROLLBACK") if $err =~ /run: (.*)/;
+	}
+};
+
 my $PROGRAM = "echo run >>$file-runs";
 # Rename the queue while its program runs, and return when the worker waits for the table.
 sub rename_during_program

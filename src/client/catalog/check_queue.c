@@ -158,15 +158,16 @@ is_column(const rs_value *part, const char *name)
 	return part[INDEX_COLUMN].text != NULL && strcasecmp(part[INDEX_COLUMN].text, name) == 0;
 }
 
-/* Return true if a part of an index sorts by a role as claims do. */
+/* Return true if the part at this position of an index sorts by a role as claims do. */
 static bool
-sorts_by(rs_dialect dialect, rs_plan *plan, const rs_value *part, rs_role role)
+sorts_by(rs_dialect dialect, rs_plan *plan, const rs_value *part, int position, rs_role role)
 {
 	if (dialect != RS_DIALECT_SQLITE || role != RS_ROLE_RETRY_AFTER)
 		return is_column(part, plan->table.column[role]);
 	/* SQLite shows an expression only as a part of the index's definition. */
 	return part[INDEX_IF_EXPRESSION].text != NULL &&
-		   strstr(part[INDEX_IF_EXPRESSION].text, rs_render(dialect, plan, "{due}")) != NULL;
+		   rs_sqlite_index_has_term(part[INDEX_IF_EXPRESSION].text, position,
+									rs_render(dialect, plan, "{due}"));
 }
 
 /* Return the number of columns of the index that starts at this row. */
@@ -202,7 +203,7 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 
 		if (i >= width && !is_implied)
 			return false;
-		if (i < width && !sorts_by(dialect, plan, parts[i], roles[i]))
+		if (i < width && !sorts_by(dialect, plan, parts[i], i, roles[i]))
 			return false;
 		if (roles[i] == RS_ROLE_PROCESSED_AT)
 			processed = NULL;
