@@ -54,7 +54,7 @@ static const type_rule mysql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_LOCKED_UNTIL] = {MYSQL_TIME},
 	[RS_ROLE_HEADERS] = {"json text mediumtext longtext",
 						 "Use a column of type JSON, TEXT, MEDIUMTEXT or LONGTEXT."},
-	[RS_ROLE_OUTCOME] = {"char varchar tinytext text", "Use a column of type VARCHAR or TEXT."},
+	[RS_ROLE_OUTCOME] = {"char varchar", "Use a column of type VARCHAR."},
 	[RS_ROLE_UNIQUE_KEY] = {"varchar varbinary", "Use a column of type VARCHAR or VARBINARY."},
 };
 

@@ -103,6 +103,9 @@ on_each_engine
 			$create->('half'),
 			qr/^0.*created the index/,
 			'an index that has lost a column does not block its successor');
+		my ($unique) = $all =~ /(ruststream_unique\w+)/;
+		$sql->("ALTER TABLE leased ALTER INDEX $unique " . ($server->is_mariadb ? 'IGNORED' : 'INVISIBLE'));
+		like($create->(@keyed), qr/^0.*created the index for unique keys/, '.. nor does an invisible one');
 	}
 
 	for my $name (qw(race1 race2 race3))

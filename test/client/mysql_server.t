@@ -212,6 +212,24 @@ my ($claim_index) = sql('SHOW INDEX FROM jobs') =~ /(ruststream_claim_\w+)/;
 sql("ALTER TABLE jobs ALTER INDEX $claim_index " . ($server->is_mariadb ? 'IGNORED' : 'INVISIBLE'));
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 ok($code == 4 && $err =~ /ADD INDEX/, 'an invisible index does not count') or diag($err);
+sql($err =~ /run: (.*)/);
+is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 0, '.. and the hint creates one with another name');
+
+for my $case (
+	[ 'TEXT', '--group', qr/"c" of type text is too long/ ],
+	[ 'VARCHAR(768) CHARACTER SET utf8mb4', '--group', qr/"c" of type varchar\(768\) is too long/ ],
+	[ 'INT AS (id + 1) STORED', '--priority', qr/nullable column "c"/ ])
+{
+	sql("DROP TABLE IF EXISTS unfit; CREATE TABLE unfit (id INT PRIMARY KEY, c $case->[0])");
+	($code, $out, $err) = run('attach', $url, qw(unfit --id id --delete-finished), $case->[1], 'c');
+	like(
+		"$code $err",
+		qr/\A4 (?!.*ALTER TABLE).*$case->[2]/s,
+		"$case->[0] is refused without a statement that would fail");
+}
+sql('ALTER TABLE unfit DROP c, ADD g VARCHAR(767) CHARACTER SET utf8mb4');
+is((run('attach', $url, qw(unfit --id id --delete-finished --group g --create-index)))[0],
+	0, 'the longest possible key is accepted');
 
 # ---------------------------------------------------------- transient failures
 

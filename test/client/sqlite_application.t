@@ -138,6 +138,15 @@ scenario 'a migration tool rebuilds the index for claims' => sub {
 	}
 };
 
+scenario 'the statement for an index is too long for a hint' => sub {
+	my $due = 'd' x 200;
+
+	new_database();
+	sql("CREATE TABLE jobs (id INTEGER PRIMARY KEY, $due DATETIME, lease DATETIME)");
+	must('attach', url(), qw(jobs --id id --locked-until lease --delete-finished --retry-after), $due);
+	like((run('subscribe', url(), qw(s jobs --exec true)))[2], qr/^hint: Use --create-index\.$/m, 'the hint omits it');
+};
+
 my $PROGRAM = "echo run >>$file-runs";
 # Rename the queue while its program runs, and return when the worker waits for the table.
 sub rename_during_program

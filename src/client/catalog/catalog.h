@@ -45,9 +45,10 @@ enum
 	RS_COLUMN_IS_NULLABLE,
 	RS_COLUMN_IS_GENERATED,
 	RS_COLUMN_DEFAULT,
-	RS_COLUMN_MAX,          /* MySQL only: the largest value, if the column is an integer */
-	RS_COLUMN_FULL_TYPE,    /* MySQL only: with its precision and sign */
-	RS_COLUMN_HAS_ON_UPDATE /* MySQL only */
+	RS_COLUMN_MAX,           /* MySQL only: the largest value, if the column is an integer */
+	RS_COLUMN_FULL_TYPE,     /* MySQL only: with its precision and sign */
+	RS_COLUMN_HAS_ON_UPDATE, /* MySQL only */
+	RS_COLUMN_KEY_BYTES      /* MySQL only: an index needs at least this size for the column */
 };
 
 /* check_queue.c: check the queue's description against its table, and complete the plan. */
@@ -59,10 +60,11 @@ extern bool rs_check_description(rs_session *session, rs_plan *plan);
  */
 extern bool rs_explain_cascade(rs_session *session, const rs_plan *plan, rs_arena *arena,
 							   const char **reason);
-/* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
-extern const char *rs_missing_index(rs_session *session, rs_plan *plan, rs_index index);
-/* Return true if one of our statements would create an index whose name is taken. */
-extern bool rs_repeats_index_name(rs_session *session, rs_plan *plan, const char *statement);
+/* Set *statement to the SQL that creates an index if that is missing, otherwise to NULL. */
+extern bool rs_missing_index(rs_session *session, rs_plan *plan, rs_index index,
+							 const char **statement);
+/* Set plan->table.name_variant so that a template such as "{claim_index}" renders a free name. */
+extern bool rs_choose_index_name(rs_session *session, rs_plan *plan, const char *template);
 extern const char *rs_index_purpose(rs_index index); /* for messages */
 /* Return true if the queue has a unique key, but none of these indexes enforces it. */
 extern bool rs_lacks_unique_index(const rs_plan *plan, const rs_rows *indexes);

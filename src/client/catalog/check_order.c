@@ -102,20 +102,22 @@ refuse_nullable(rs_session *session, rs_plan *plan, rs_role role, const char *te
 	const char *name = rs_render(RS_DIALECT_MYSQL, plan, template);
 	const char *type = column_of(plan, role)[RS_COLUMN_FULL_TYPE].text;
 	const char *value = default_to_declare(plan, role);
+	const char *hint = "Use a column that is NOT NULL.";
 
 	if (!rs_check_memory(session, &plan->arena))
 		return false;
-	return rs_refuse(session,
-					 rs_print(&plan->arena,
-							  "Run \"ALTER TABLE %s MODIFY %s %s NULL DEFAULT %s\". "
-							  "Repeat \"UPDATE %s SET %s = %s WHERE %s IS NULL LIMIT 10000\" "
-							  "at READ COMMITTED until it changes no row. "
-							  "Then run the ALTER TABLE with NOT NULL. "
-							  "An explicit NULL then fails, so if your application writes or needs "
-							  "NULL there, add a new column for the queue instead.",
-							  table, name, type, value, table, name, replacement, name),
-					 "nullable column \"%s\" cannot be the queue's %s", plan->table.column[role],
-					 rs_role_word(role));
+	/* A generated column can have no default, and no UPDATE can write it. */
+	if (column_of(plan, role)[RS_COLUMN_IS_GENERATED].integer == 0)
+		hint = rs_print(&plan->arena,
+						"Run \"ALTER TABLE %s MODIFY %s %s NULL DEFAULT %s\". "
+						"Repeat \"UPDATE %s SET %s = %s WHERE %s IS NULL LIMIT 10000\" "
+						"at READ COMMITTED until it changes no row. "
+						"Then run the ALTER TABLE with NOT NULL. "
+						"An explicit NULL then fails, so if your application writes or needs "
+						"NULL there, add a new column for the queue instead.",
+						table, name, type, value, table, name, replacement, name);
+	return rs_refuse(session, hint, "nullable column \"%s\" cannot be the queue's %s",
+					 plan->table.column[role], rs_role_word(role));
 }
 
 bool

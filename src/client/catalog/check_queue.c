@@ -11,6 +11,8 @@
 
 #include <strings.h>
 
+#define MYSQL_MAX_KEY_BYTES 3072 /* InnoDB's limit */
+
 /* The columns of the indexes from rs_driver.read_structure. */
 enum
 {
@@ -314,62 +316,104 @@ rs_index_purpose(rs_index index)
 }
 
 /*
- * Return true if SQLite has the index name of a CREATE INDEX.  All tables share these names, and a
- * renamed table keeps its indexes.  If the plan has not read its table, the statement is for a new
- * table.  Then ignore an existing one, so that --print gives the same names before and after.
+ * Find out whether the name for a new index is taken.
+ *
+ * On SQLite, all tables share the names of indexes, and a renamed table keeps its indexes.  On
+ * MySQL, each table has its own names, but plan->indexes omits some, such as the invisible ones.
+ *
+ * If the plan has not read its table, the name is for a new table.  Then ignore an existing one, so
+ * that --print gives the same names before and after.
  */
 static bool
-repeats_sqlite_name(rs_session *session, const rs_plan *plan, const char *statement)
+find_index_name(rs_session *session, const rs_plan *plan, const char *name, bool *is_taken)
 {
-	const char *start = strstr(statement, "INDEX ") + strlen("INDEX ");
-	const char *ignored = plan->indexes.count == 0 ? plan->table.name : "";
-	char name[65];
+	bool is_new = plan->indexes.count == 0;
+	const char *query = "SELECT 1 FROM information_schema.STATISTICS"
+						" WHERE TABLE_SCHEMA = DATABASE() AND INDEX_NAME = ? AND TABLE_NAME = ?";
+	const char *table = is_new ? "" : plan->table.name;
 
-	(void) snprintf(name, sizeof(name), "%.*s", (int) strcspn(start, " "), start);
-	return rs_query(session, NULL,
-					"SELECT 1 FROM sqlite_schema"
-					" WHERE name = ? COLLATE NOCASE AND tbl_name <> ? COLLATE NOCASE",
-					RS_VALUES(rs_text(name), rs_text(ignored))) &&
-		   session->found > 0;
+	if (session->driver->dialect == RS_DIALECT_SQLITE)
+	{
+		query = "SELECT 1 FROM sqlite_schema"
+				" WHERE name = ? COLLATE NOCASE AND tbl_name <> ? COLLATE NOCASE";
+		table = is_new ? plan->table.name : "";
+	}
+	if (!rs_query(session, NULL, query, RS_VALUES(rs_text(name), rs_text(table))))
+		return false;
+	*is_taken = session->found > 0;
+	return true;
 }
 
 bool
-rs_repeats_index_name(rs_session *session, rs_plan *plan, const char *statement)
+rs_choose_index_name(rs_session *session, rs_plan *plan, const char *template)
 {
-	if (session->driver->dialect == RS_DIALECT_SQLITE)
-		return repeats_sqlite_name(session, plan, statement);
-	/* If a column is dropped, MySQL keeps the rest of its index. */
-	for (int i = 0; i < plan->indexes.count; i++)
+	for (plan->table.name_variant = 0;; plan->table.name_variant++)
 	{
-		const char *words =
-			rs_print(&plan->arena, "ADD INDEX %s (", plan->indexes.row[i][INDEX_NAME].text);
+		const char *name = rs_render(session->driver->dialect, plan, template);
+		bool is_taken;
 
-		if (words != NULL && strstr(statement, words) != NULL)
+		if (!rs_check_memory(session, &plan->arena) ||
+			!find_index_name(session, plan, name, &is_taken))
+			return false;
+		if (!is_taken)
 			return true;
 	}
-	return false;
 }
 
-const char *
-rs_missing_index(rs_session *session, rs_plan *plan, rs_index index)
+/* Refuse columns that MySQL cannot put into an index in full, and name the widest one. */
+static bool
+check_key_length(rs_session *session, const rs_plan *plan, rs_index index)
 {
+	rs_role roles[RS_ROLE_COUNT];
+	int count = rs_index_columns(RS_DIALECT_MYSQL, &plan->table, index, roles);
+	const rs_value *widest = NULL;
+	int64_t bytes = 0;
+
+	for (int i = 0; i < count; i++)
+	{
+		const rs_value *column = rs_find_column(&plan->columns, plan->table.column[roles[i]]);
+
+		if (column == NULL) /* the table is new */
+			return true;
+		bytes += column[RS_COLUMN_KEY_BYTES].integer;
+		if (widest == NULL ||
+			column[RS_COLUMN_KEY_BYTES].integer > widest[RS_COLUMN_KEY_BYTES].integer)
+			widest = column;
+	}
+	if (bytes <= MYSQL_MAX_KEY_BYTES)
+		return true;
+	return rs_refuse(session, "Change the column to a shorter type, such as VARCHAR(255).",
+					 "column \"%s\" of type %s is too long for the index for %s",
+					 widest[RS_COLUMN_NAME].text, widest[RS_COLUMN_FULL_TYPE].text,
+					 rs_index_purpose(index));
+}
+
+bool
+rs_missing_index(rs_session *session, rs_plan *plan, rs_index index, const char **statement)
+{
+	static const char *const names[RS_INDEX_COUNT] = {[RS_INDEX_CLAIM] = "{claim_index}",
+													  [RS_INDEX_ORDERING_GROUP] =
+														  "{ordering_group_index}",
+													  [RS_INDEX_LEASE] = "{lease_index}",
+													  [RS_INDEX_OUTCOME] = "{outcome_index}"};
 	rs_dialect dialect = session->driver->dialect;
-	rs_table table = plan->table;
 	size_t size;
 	char *text;
 
-	if (plan->index[index] != NULL || !rs_index_is_needed(dialect, &table, index))
-		return NULL;
-	size = rs_index_render(dialect, &table, index, NULL, 0).length + 1;
+	*statement = NULL;
+	if (plan->index[index] != NULL || !rs_index_is_needed(dialect, &plan->table, index))
+		return true;
+	if (dialect == RS_DIALECT_MYSQL && !check_key_length(session, plan, index))
+		return false;
+	if (!rs_choose_index_name(session, plan, names[index]))
+		return false;
+	size = rs_index_render(dialect, &plan->table, index, NULL, 0).length + 1;
 	text = rs_alloc(&plan->arena, size);
 	if (text == NULL)
-		return NULL;
-	do
-	{
-		(void) rs_index_render(dialect, &table, index, text, size);
-		table.name_variant++;
-	} while (rs_repeats_index_name(session, plan, text));
-	return text;
+		return rs_check_memory(session, &plan->arena);
+	(void) rs_index_render(dialect, &plan->table, index, text, size);
+	*statement = text;
+	return true;
 }
 
 /* ----------------------------------------------------------------- tables */

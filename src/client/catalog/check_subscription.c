@@ -27,12 +27,19 @@ rs_require_indexes(rs_session *session, rs_plan *plan)
 {
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
-		const char *missing = rs_missing_index(session, plan, index);
+		const char *missing;
+		const char *hint;
 
-		if (missing != NULL)
-			return rs_refuse(
-				session, rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
-				"table \"%s\" has no index for its %s", plan->table.name, rs_index_purpose(index));
+		if (!rs_missing_index(session, plan, index, &missing))
+			return false;
+		if (missing == NULL)
+			continue;
+		hint = rs_print(&plan->arena, "Use --create-index, or run: %s", missing);
+		/* A truncated statement would fail, or create another index. */
+		if (hint == NULL || strlen(hint) >= sizeof(session->error->hint))
+			hint = "Use --create-index.";
+		return rs_refuse(session, hint, "table \"%s\" has no index for its %s", plan->table.name,
+						 rs_index_purpose(index));
 	}
 	return rs_check_memory(session, &plan->arena);
 }

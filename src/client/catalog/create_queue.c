@@ -16,7 +16,6 @@
 
 /* The binary collation keeps groups and unique keys apart that differ only in case or accents. */
 #define MYSQL_TABLE_OPTIONS " ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
-#define MYSQL_UNIQUE_INDEX "UNIQUE KEY ruststream_unique_key (unique_key)"
 
 /*
  * SQLite stores any value in any column, but a task never runs unless {due} can read its time.
@@ -124,22 +123,15 @@ typedef struct script
 	int count;
 } script;
 
-/* Return the statement that creates the index for unique keys, or "" without memory. */
-static const char *
-unique_index_statement(rs_session *session, rs_plan *plan)
+/* Set *statement to the SQL that creates the index for unique keys. */
+static bool
+write_unique_index(rs_session *session, rs_plan *plan, const char **statement)
 {
-	const char *text;
-
-	if (session->driver->dialect == RS_DIALECT_MYSQL)
-		return rs_render(RS_DIALECT_MYSQL, plan, "ALTER TABLE {bare} ADD " MYSQL_UNIQUE_INDEX);
-	do
-	{
-		text = rs_render(RS_DIALECT_SQLITE, plan,
-						 "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
-		plan->table.name_variant++;
-	} while (text[0] != '\0' && rs_repeats_index_name(session, plan, text));
-	plan->table.name_variant = 0;
-	return text;
+	if (!rs_choose_index_name(session, plan, "{unique_index}"))
+		return false;
+	*statement = rs_render(session->driver->dialect, plan,
+						   "CREATE UNIQUE INDEX {unique_index} ON {bare} (unique_key)");
+	return rs_check_memory(session, &plan->arena);
 }
 
 static bool
@@ -159,16 +151,19 @@ write_script(rs_session *session, rs_plan *plan, const ruststream_new_queue *giv
 	}
 	/* MySQL commits each statement, so the table must not exist without this index. */
 	if (text != NULL && given->unique_key && is_mysql)
-		text = rs_print(&plan->arena, "%s,\n    " MYSQL_UNIQUE_INDEX, text);
+		text = rs_print(&plan->arena, "%s,\n    UNIQUE KEY %s (unique_key)", text,
+						rs_render(RS_DIALECT_MYSQL, plan, "{unique_index}"));
 	if (text != NULL)
 		text = rs_print(&plan->arena, "%s\n)%s", text, is_mysql ? MYSQL_TABLE_OPTIONS : "");
 	*into = (script){.statement = {text}, .count = 1};
 	/* SQLite would choose the name of a UNIQUE constraint's index, and Rails would not dump it. */
-	if (given->unique_key && !is_mysql)
-		into->statement[into->count++] = unique_index_statement(session, plan);
+	if (given->unique_key && !is_mysql &&
+		!write_unique_index(session, plan, &into->statement[into->count++]))
+		return false;
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
-		text = rs_missing_index(session, plan, index);
+		if (!rs_missing_index(session, plan, index, &text))
+			return false;
 		if (text != NULL)
 			into->statement[into->count++] = text;
 	}
@@ -247,8 +242,7 @@ restore_unique_index(ruststream *handle, rs_plan *plan)
 
 	if (!rs_lacks_unique_index(plan, &plan->indexes))
 		return true;
-	statement = unique_index_statement(session, plan);
-	if (!rs_check_memory(session, &plan->arena))
+	if (!write_unique_index(session, plan, &statement))
 		return false;
 	if (rs_query(session, NULL, statement, NULL, 0))
 	{

@@ -57,8 +57,10 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 {
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
-		const char *missing = rs_missing_index(handle->session, plan, index);
+		const char *missing;
 
+		if (!rs_missing_index(handle->session, plan, index, &missing))
+			return false;
 		if (missing == NULL)
 			continue;
 		if (!creates)

@@ -336,16 +336,20 @@ explain_missing_indexes(rs_session *session, rs_plan *plan, ruststream_status *s
 	const char *statements = "";
 	const char *warning;
 
+	if (strcmp(status->state, "broken") == 0)
+		return true;
 	for (rs_index index = 0; index < RS_INDEX_COUNT && statements != NULL; index++)
 	{
-		const char *missing = rs_missing_index(session, plan, index);
+		const char *missing;
 
+		if (!rs_missing_index(session, plan, index, &missing))
+			return false;
 		if (missing != NULL)
 			statements = rs_print(&plan->arena, "%s %s;", statements, missing);
 	}
 	if (!rs_check_memory(session, &plan->arena))
 		return false;
-	if (statements[0] == '\0' || strcmp(status->state, "broken") == 0)
+	if (statements[0] == '\0')
 		return true;
 	if (strcmp(status->state, "running") == 0)
 		status->state = "degraded";

@@ -389,7 +389,11 @@ is_broken(inquiry *why)
 	if (why->problem.code != RUSTSTREAM_OK)
 	{
 		for (rs_index index = 0; index < RS_INDEX_COUNT && remedy == NULL; index++)
-			remedy = rs_missing_index(why->me->db->session, why->plan, index);
+		{
+			/* If no statement can create the index, the problem is the whole answer. */
+			if (!rs_missing_index(why->me->db->session, why->plan, index, &remedy))
+				break;
+		}
 	}
 	else if (is_equal(text_of(worker, "state"), "broken"))
 		problem = text_of(worker, "explanation");

@@ -36,7 +36,12 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		" CAST(~0 >> (CASE DATA_TYPE WHEN 'tinyint' THEN 56 WHEN 'smallint' THEN 48"
 		" WHEN 'mediumint' THEN 40 WHEN 'int' THEN 32 ELSE 0 END"
 		" + (COLUMN_TYPE NOT LIKE '%unsigned%' OR DATA_TYPE = 'bigint')) AS SIGNED), COLUMN_TYPE,"
-		" LOWER(EXTRA) LIKE '%on update%'"
+		" LOWER(EXTRA) LIKE '%on update%',"
+		" CAST(CASE WHEN RIGHT(DATA_TYPE, 4) IN ('text', 'blob', 'json') THEN 65535"
+		" WHEN DATA_TYPE IN ('char', 'varchar', 'binary', 'varbinary') THEN CHARACTER_OCTET_LENGTH"
+		" WHEN DATA_TYPE = 'bigint' THEN 8 WHEN DATA_TYPE IN ('int', 'datetime', 'timestamp') THEN "
+		"4"
+		" ELSE 1 END AS SIGNED)"
 		" FROM information_schema.COLUMNS" OF_TABLE " ORDER BY ORDINAL_POSITION";
 	const rs_mysql_session *session = rs_mysql_of(base);
 	const char *of_indexes = OF_INDEXES("IS_VISIBLE = 'YES'");
