@@ -17,7 +17,7 @@ use SchemaTools qw(in_project put);
 use Test::More;
 
 our @EXPORT =
-  qw(in_project put must block for_database on_databases deploy attach_invoices delivers check_enqueue check_migration);
+  qw(in_project put must block for_database on_databases deploy attach attach_invoices delivers check_enqueue check_migration);
 
 # The application and the servers are on opposite sides of UTC, so a local time of either one is wrong by hours.
 our $ZONE = 'America/Los_Angeles';
@@ -126,6 +126,15 @@ SQL
 	return;
 }
 
+# Attach a table of the application, and create its missing indexes.
+sub attach
+{
+	my ($db, $table) = @_;
+
+	return must('attach', $db->{url}, $table,
+		qw(--id id --retry-after due --locked-until locked_until --processed-at done_at --create-index));
+}
+
 # Create the application's table "invoices", and attach it.  check_migration then also compares that table.
 sub attach_invoices
 {
@@ -135,8 +144,7 @@ sub attach_invoices
 	$db->{sql}->(
 		"CREATE TABLE invoices (id INTEGER NOT NULL PRIMARY KEY, due $time NOT NULL, locked_until $time, done_at $time)"
 	);
-	must('attach', $db->{url},
-		qw(invoices --id id --retry-after due --locked-until locked_until --processed-at done_at --create-index));
+	attach($db, 'invoices');
 	$db->{schema} =~ s/= 'email'/IN ('email', 'invoices')/g;
 	return;
 }
