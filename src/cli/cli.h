@@ -206,7 +206,20 @@ extern bool is_new_problem(char *last, const char *message);
 extern bool must_report(char *last, ruststream_code code, const char *message);
 /* Pause after a full server has refused the first connection, and report the refusal. */
 extern void await_free_connection(const char *refusal);
-extern void init_condition(pthread_cond_t *condition); /* its waits use the monotonic clock */
+
+/* ticker.c */
+typedef struct ticker
+{
+	void (*tick)(void *arg);
+	void *arg;
+	pthread_t thread;
+	int pipe[2]; /* closing its writing end stops the thread */
+} ticker;
+
+/* Call a function once per second, in a new thread.  Return false if the thread cannot start. */
+extern bool start_ticker(ticker *me, void (*tick)(void *arg), void *arg);
+/* Wait for the thread of a started ticker, so that the function is not called afterwards. */
+extern void stop_ticker(ticker *me);
 
 /* work.c */
 extern int run_work(const request *asked, ruststream *db);

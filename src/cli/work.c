@@ -13,7 +13,6 @@
 #include "cli/cli.h"
 #include "client/catalog/catalog.h"
 
-#include <malloc.h>
 #include <signal.h>
 #include <sys/resource.h>
 #include <sys/time.h>
@@ -312,23 +311,23 @@ print_counts(const request *asked, bool is_final)
 				(long long) all_delivered, (long long) all_failed);
 }
 
+static void
+print_progress(void *first_thread)
+{
+	print_counts(((const work_thread *) first_thread)->asked, false);
+}
+
 /* Wait for a signal.  Return false if all workers have finished first. */
 static bool
-await_signal(const request *asked, sigset_t signals)
+await_signal(sigset_t signals)
 {
-	const struct timespec second = {.tv_sec = 1};
-	bool shows_progress = option_flag(asked, "drain") && !asked->json &&
-						  (option_flag(asked, "progress") || isatty(STDERR_FILENO));
-
 	sigaddset(&signals, SIGNAL_DONE);
 	while (running_count > 0)
 	{
-		int caught = sigtimedwait(&signals, NULL, &second);
+		int caught;
 
-		if (caught > 0 && caught != SIGNAL_DONE)
+		if (sigwait(&signals, &caught) == 0 && caught != SIGNAL_DONE)
 			return true;
-		if (caught < 0 && shows_progress)
-			print_counts(asked, false);
 	}
 	return false;
 }
@@ -346,17 +345,17 @@ exit_immediately(int caught)
 
 /* Stop the workers at the first signal, and interrupt them at the second or after grace. */
 static void
-supervise_workers(const request *asked, const sigset_t *signals, int64_t grace)
+supervise_workers(const sigset_t *signals, int64_t grace)
 {
 	/* A timer of zero would never expire. */
 	const struct itimerval timer = {.it_value = {grace / 1000, grace % 1000 * 1000 + 1}};
 
-	if (!await_signal(asked, *signals))
+	if (!await_signal(*signals))
 		return;
 	set_stage(STAGE_STOPPING);
 	fprintf(stderr, "ruststream: stopping; handlers have %lld ms to finish\n", (long long) grace);
 	(void) setitimer(ITIMER_REAL, &timer, NULL);
-	if (!await_signal(asked, *signals))
+	if (!await_signal(*signals))
 		return;
 
 	/* Exit from a signal handler, because set_stage can hang if a server does not answer. */
@@ -375,15 +374,12 @@ run_threads(const request *asked, int64_t grace)
 {
 	sigset_t signals;
 	struct sigaction hangup;
+	ticker progress;
+	bool shows_progress = option_flag(asked, "drain") && !asked->json &&
+						  (option_flag(asked, "progress") || isatty(STDERR_FILENO));
 	int result = EXIT_DONE;
 
-#ifdef M_TRIM_THRESHOLD
-	/*
-	 * Each delivery allocates and frees the same memory.  Returning it to the system would cost a
-	 * fifth of the speed.
-	 */
-	(void) mallopt(M_TRIM_THRESHOLD, 16 * 1024 * 1024);
-#endif
+	rs_keep_freed_memory();
 	sigemptyset(&signals);
 	sigaddset(&signals, SIGTERM);
 	sigaddset(&signals, SIGINT);
@@ -397,7 +393,7 @@ run_threads(const request *asked, int64_t grace)
 	sigdelset(&signals, SIGNAL_DONE);
 	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
-		one->is_started = pthread_create(&one->thread, NULL, run_thread, one) == 0;
+		one->is_started = rs_start_thread(&one->thread, run_thread, one);
 		if (one->is_started)
 			running_count++;
 		else
@@ -406,7 +402,10 @@ run_threads(const request *asked, int64_t grace)
 #ifdef RS_WITH_POSTGRES
 	start_heartbeats(threads);
 #endif
-	supervise_workers(asked, &signals, grace);
+	shows_progress = shows_progress && start_ticker(&progress, print_progress, threads);
+	supervise_workers(&signals, grace);
+	if (shows_progress)
+		stop_ticker(&progress);
 	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
 		if (one->is_started)
@@ -447,11 +446,11 @@ become_init(void)
 	}
 	for (;;)
 	{
-		int caught = sigwaitinfo(&all, NULL);
+		int caught;
 		int status;
 		pid_t ended;
 
-		if (caught > 0 && caught != SIGCHLD)
+		if (sigwait(&all, &caught) == 0 && caught != SIGCHLD)
 			(void) kill(workers, caught);
 		while ((ended = waitpid(-1, &status, WNOHANG)) > 0)
 		{
@@ -464,16 +463,22 @@ become_init(void)
 	}
 }
 
-/* Raise the soft limit for open files, often 1,024, because each request needs a socket. */
+/* Raise the soft limit for open files, often 1,024 or 256, because each request needs a socket. */
 static void
 raise_file_limit(void)
 {
 	struct rlimit limit;
 
-	if (getrlimit(RLIMIT_NOFILE, &limit) != 0 || limit.rlim_cur >= WANTED_FILES)
+	if (getrlimit(RLIMIT_NOFILE, &limit) != 0)
 		return;
-	limit.rlim_cur = MIN(limit.rlim_max, WANTED_FILES);
-	(void) setrlimit(RLIMIT_NOFILE, &limit);
+	/* macOS reports no hard limit, but refuses more files than its kernel allows per process. */
+	for (rlim_t wanted = MIN(limit.rlim_max, WANTED_FILES); wanted > limit.rlim_cur; wanted /= 2)
+	{
+		const struct rlimit raised = {.rlim_cur = wanted, .rlim_max = limit.rlim_max};
+
+		if (setrlimit(RLIMIT_NOFILE, &raised) == 0)
+			return;
+	}
 }
 
 int

@@ -7,7 +7,7 @@
 #
 # The build supports each engine whose client library pkg-config finds.  Set DRIVERS="sqlite" to choose fewer.
 # Other variables: CC, CFLAGS, CLIENT_CFLAGS (extra flags, such as -Werror, or -DRUSTSTREAM_FAILPOINTS for
-# tests), PREFIX, LIBDIR, BUILD, PKG_CONFIG, LDCONFIG.
+# tests), PREFIX, LIBDIR, BUILD, PKG_CONFIG, LDCONFIG, SYSTEM (the target's "uname -s", for a cross compiler).
 
 PREFIX ?= /usr/local
 LIBDIR ?= $(PREFIX)/lib
@@ -62,9 +62,22 @@ LIBRARIES = $(shell $(PKG_CONFIG) --libs $(PACKAGES)) -pthread
 
 objects = $(sources:%.c=$(BUILD)/%.o)
 program_objects = $(program:%.c=$(BUILD)/%.o)
-shared = libruststream.so.$(VERSION)
 
-all: $(BUILD)/libruststream.so $(BUILD)/libruststream.a $(BUILD)/ruststream $(BUILD)/ruststream.pc
+# The names of the shared library: its file, the link that programs load, and the link that the linker finds.
+SYSTEM := $(shell uname -s)
+ifeq ($(SYSTEM),Darwin)
+shared = libruststream.$(VERSION).dylib
+soname = libruststream.$(SOVERSION).dylib
+link_name = libruststream.dylib
+shared_flags = -dynamiclib -Wl,-install_name,$(LIBDIR)/$(soname) -Wl,-headerpad_max_install_names
+else
+shared = libruststream.so.$(VERSION)
+soname = libruststream.so.$(SOVERSION)
+link_name = libruststream.so
+shared_flags = -shared -Wl,-soname,$(soname) -Wl,--version-script=$(here)/exports.txt -Wl,--no-undefined
+endif
+
+all: $(BUILD)/$(link_name) $(BUILD)/libruststream.a $(BUILD)/ruststream $(BUILD)/ruststream.pc
 	@true
 
 ifeq ($(strip $(DRIVERS)),)
@@ -90,7 +103,7 @@ $(BUILD)/choice: always | $(BUILD)
 	@echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' | cmp -s - $@ || echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' > $@
 
 # Embed a file as an array of bytes, because C limits the length of string literals.  page.css becomes rs_page_css.
-embed = { echo 'static const char rs_$(subst .,_,$(<F))[] = {'; od -An -v -tx1 $< | sed 's/ \(..\)/(char)0x\1,/g'; echo '0};'; } > $@
+embed = { echo 'static const char rs_$(subst .,_,$(<F))[] = {'; od -An -v -tx1 $< | sed 's/[0-9a-f][0-9a-f]/(char)0x&,/g'; echo '0};'; } > $@
 $(schemas) $(pages): $(BUILD)/%.h: $(source)/%
 	@mkdir -p $(@D)
 	$(embed)
@@ -105,12 +118,16 @@ $(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shar
 	mv $@.new $@
 
 $(BUILD)/$(shared): $(objects) $(here)/exports.txt
-	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) -shared -Wl,-soname,libruststream.so.$(SOVERSION) \
-		-Wl,--version-script=$(here)/exports.txt -Wl,--no-undefined $(LDFLAGS) -o $@ $(objects) $(LIBRARIES)
+	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) $(shared_flags) $(LDFLAGS) -o $@ $(objects) $(LIBRARIES)
 
-$(BUILD)/libruststream.so: $(BUILD)/$(shared)
-	ln -sf $(shared) $(BUILD)/libruststream.so.$(SOVERSION)
-	ln -sf libruststream.so.$(SOVERSION) $@
+# On macOS, the library contains its installed path, and make install may be given another PREFIX.
+ifeq ($(SYSTEM),Darwin)
+$(BUILD)/$(shared): always
+endif
+
+$(BUILD)/$(link_name): $(BUILD)/$(shared)
+	ln -sf $(shared) $(BUILD)/$(soname)
+	ln -sf $(soname) $@
 
 $(BUILD)/libruststream.a: $(objects)
 	rm -f $@
@@ -130,8 +147,8 @@ install: all
 	$(INSTALL) -d $(DESTDIR)$(BINDIR) $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(INCLUDEDIR)
 	$(INSTALL) -m 755 $(BUILD)/ruststream $(DESTDIR)$(BINDIR)/ruststream
 	$(INSTALL) -m 755 $(BUILD)/$(shared) $(DESTDIR)$(LIBDIR)/$(shared)
-	ln -sf $(shared) $(DESTDIR)$(LIBDIR)/libruststream.so.$(SOVERSION)
-	ln -sf libruststream.so.$(SOVERSION) $(DESTDIR)$(LIBDIR)/libruststream.so
+	ln -sf $(shared) $(DESTDIR)$(LIBDIR)/$(soname)
+	ln -sf $(soname) $(DESTDIR)$(LIBDIR)/$(link_name)
 	$(INSTALL) -m 644 $(BUILD)/libruststream.a $(DESTDIR)$(LIBDIR)/libruststream.a
 	$(INSTALL) -m 644 $(here)/ruststream.h $(DESTDIR)$(INCLUDEDIR)/ruststream.h
 	$(INSTALL) -m 644 $(BUILD)/ruststream.pc $(DESTDIR)$(LIBDIR)/pkgconfig/ruststream.pc
@@ -141,7 +158,7 @@ endif
 
 uninstall:
 	rm -f $(DESTDIR)$(BINDIR)/ruststream $(DESTDIR)$(INCLUDEDIR)/ruststream.h \
-		$(DESTDIR)$(LIBDIR)/libruststream.a $(DESTDIR)$(LIBDIR)/libruststream.so* \
+		$(addprefix $(DESTDIR)$(LIBDIR)/,libruststream.a $(shared) $(soname) $(link_name)) \
 		$(DESTDIR)$(LIBDIR)/pkgconfig/ruststream.pc
 
 clean:

@@ -34,6 +34,9 @@
  *			may call ruststream_worker_stop.  A worker has a background thread for leases and
  *			timeouts, which blocks all signals.  Of your code, it calls only the callback of
  *			ruststream_on_connect.
+ * Stacks	A thread that calls the library needs 512 kB of free stack, because the library parses
+ *			JSON recursively.  Add what your callbacks need.  By default, a new thread has only
+ *			128 kB with musl and 512 kB on macOS, so call pthread_attr_setstacksize there.
  * Children	Handler programs are children of your process, and the library collects their exit
  *			status.  So do not ignore SIGCHLD, and wait for your own children by their pids, not
  *			with waitpid(-1, ..).  If a handler is a URL, ignore SIGPIPE.

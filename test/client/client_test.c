@@ -1036,6 +1036,47 @@ test_threads(void)
 	ruststream_close(db);
 }
 
+/* Publish and deliver the deepest JSON that jansson accepts. */
+static void *
+use_deep_json(void *arg)
+{
+	enum
+	{
+		DEPTH = 2048
+	};
+	static char deep[2 * DEPTH + 1];
+	const ruststream_subscription wanted = {.name = "s", .queue = "leased", .decode = "json"};
+	ruststream *db = begin();
+
+	memset(deep, '[', DEPTH);
+	memset(deep + DEPTH, ']', DEPTH);
+	must(db, ruststream_subscribe(db, &wanted));
+	must(db,
+		 ruststream_publish(
+			 db,
+			 &(ruststream_task){.table = "leased", .payload = deep, .payload_length = 2 * DEPTH},
+			 NULL, 0));
+	(void) drain_in_thread((void *) (uintptr_t) by_payload);
+	ruststream_close(db);
+	return arg;
+}
+
+static void
+test_documented_stack(void)
+{
+	pthread_attr_t attributes;
+	pthread_t thread;
+
+	if (pthread_attr_init(&attributes) != 0 ||
+		pthread_attr_setstacksize(&attributes, 512 * 1024) != 0 ||
+		pthread_create(&thread, &attributes, use_deep_json, NULL) != 0)
+		abort();
+	(void) pthread_join(thread, NULL);
+	(void) pthread_attr_destroy(&attributes);
+	is(sql("SELECT count(*) FROM effect"), "1",
+	   "the stack that the header asks for suffices for the deepest JSON");
+}
+
 /* Several workers deliver the rows of a group or key in order and one at a time. */
 static ruststream_outcome
 in_turn(ruststream_delivery *delivery, void *arg)
@@ -1505,6 +1546,7 @@ main(int argc, char **argv)
 	test_timeout();
 	test_sql_timeout();
 	test_threads();
+	test_documented_stack();
 	test_keys();
 	test_order(true);
 	test_order(false);

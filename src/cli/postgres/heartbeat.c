@@ -43,13 +43,11 @@ set_flag(bool *flag)
 static bool
 await_flag(bool *flag, int64_t time)
 {
-	const struct timespec until = {time / RS_SECOND, time % RS_SECOND * 1000};
-	int error = 0;
 	bool is_set;
 
 	pthread_mutex_lock(&mutex);
-	while (!*flag && error == 0)
-		error = pthread_cond_timedwait(&flag_changed, &mutex, &until);
+	while (!*flag && rs_await_condition(&flag_changed, &mutex, time))
+		continue;
 	is_set = *flag;
 	*flag = false;
 	pthread_mutex_unlock(&mutex);
@@ -220,8 +218,8 @@ start_heartbeats(work_thread *threads)
 	started_at = time(NULL);
 	if (!is_postgres(asked) || option_program(asked) == NULL)
 		return;
-	init_condition(&flag_changed);
-	is_started = pthread_create(&reporter, NULL, run_reporter, threads) == 0;
+	(void) rs_init_condition(&flag_changed);
+	is_started = rs_start_thread(&reporter, run_reporter, threads);
 }
 
 void

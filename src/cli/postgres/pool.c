@@ -83,15 +83,6 @@ static struct
 	int code;                   /* the exit code of a drain */
 } pool = {.mutex = PTHREAD_MUTEX_INITIALIZER};
 
-/* Release the mutex until a condition is signalled, or until the given time. */
-static void
-await_condition(pthread_cond_t *condition, int64_t until)
-{
-	const struct timespec time = {until / RS_SECOND, until % RS_SECOND * 1000};
-
-	(void) pthread_cond_timedwait(condition, &pool.mutex, &time);
-}
-
 /* ------------------------------------------------------- sharing the sessions */
 
 /*
@@ -374,7 +365,7 @@ drain_subscription(session *me)
 		{
 			is_done = recover_from_conflict(me);
 			needs_new_session = !is_done;
-			await_condition(&me->changed, rs_monotonic() + CONFLICT_TIME);
+			(void) rs_await_condition(&me->changed, &pool.mutex, rs_monotonic() + CONFLICT_TIME);
 			continue;
 		}
 		PQclear(last);
@@ -438,7 +429,7 @@ run_session(void *arg)
 		else if (!me->is_open || (me == pool.sessions && pool.keeps_first))
 			pthread_cond_wait(&me->changed, &pool.mutex);
 		else if (rs_monotonic() < me->closes_at)
-			await_condition(&me->changed, me->closes_at);
+			(void) rs_await_condition(&me->changed, &pool.mutex, me->closes_at);
 		else
 			disconnect_session(me);
 	}
@@ -459,7 +450,7 @@ open_pool(const worker *poller, const char *stop_key)
 	pool.stop_key = stop_key;
 	pool.drains = poller->drains;
 	pool.delivered_at = rs_monotonic();
-	if (pipe2(pool.slice_ended, O_CLOEXEC | O_NONBLOCK) != 0)
+	if (!rs_pipe(pool.slice_ended, O_NONBLOCK))
 		return false;
 	for (; pool.size < size; pool.size++)
 	{
@@ -467,8 +458,7 @@ open_pool(const worker *poller, const char *stop_key)
 
 		one->worker.thread = poller->thread;
 		one->worker.defers_cancel = true;
-		init_condition(&one->changed);
-		if (pthread_create(&one->thread, NULL, run_session, one) != 0)
+		if (!rs_init_condition(&one->changed) || !rs_start_thread(&one->thread, run_session, one))
 			return false;
 	}
 	return true;

@@ -92,13 +92,13 @@ cancel_statement(PGconn *connection)
 	pthread_t thread;
 	int ends[2];
 
-	if (asked == NULL || pipe2(ends, O_CLOEXEC) != 0)
+	if (asked == NULL || !rs_pipe(ends, 0))
 	{
 		free(asked);
 		return;
 	}
 	*asked = (cancel_request){.cancel = PQgetCancel(connection), .done = ends[1]};
-	if (pthread_create(&thread, NULL, send_cancel, asked) == 0)
+	if (rs_start_thread(&thread, send_cancel, asked))
 		(void) pthread_detach(thread);
 	else
 		(void) send_cancel(asked);

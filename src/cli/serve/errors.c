@@ -106,7 +106,7 @@ write_pattern(const char *message, char pattern[MAX_MESSAGE])
 		if (value > 0 || (status == 0 && is_id(next, word)))
 			*pattern++ = '#';
 		else
-			pattern = mempcpy(pattern, next, word);
+			pattern = (char *) memcpy(pattern, next, word) + word;
 		next += MAX(value, word);
 	}
 	*pattern = '\0';

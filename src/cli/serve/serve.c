@@ -22,6 +22,7 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/serve/serve.h"
+#include "client/base/base.h"
 
 #include "cli/serve/page.css.h"
 #include "cli/serve/page.html.h"
@@ -64,7 +65,9 @@ typedef struct server
 	const char *token; /* NULL: none is needed */
 	bool allows_actions;
 
-	pthread_mutex_t source_mutex; /* guards the next three */
+	pthread_mutex_t source_mutex; /* guards is_source_used */
+	pthread_cond_t source_freed;
+	bool is_source_used; /* the thread that has set this owns the next three */
 	source *source;
 	history *history;
 	json_t *shared; /* recent answers to pages, with their times, by question and arguments */
@@ -272,6 +275,22 @@ ask_shared(server *me, question asked, const char *name, const char *id)
 	return answer;
 }
 
+/* Reserve the connection.  Return false if another thread keeps it for too long. */
+static bool
+take_source(server *me)
+{
+	int64_t until = rs_monotonic() + MAX_WAIT_SECONDS * RS_SECOND;
+	bool is_free;
+
+	pthread_mutex_lock(&me->source_mutex);
+	while (me->is_source_used && rs_await_condition(&me->source_freed, &me->source_mutex, until))
+		continue;
+	is_free = !me->is_source_used;
+	me->is_source_used = true;
+	pthread_mutex_unlock(&me->source_mutex);
+	return is_free;
+}
+
 /*
  * Wait until the connection is free, and ask the database.  Return its answer, or an error answer.
  *
@@ -281,10 +300,9 @@ ask_shared(server *me, question asked, const char *name, const char *id)
 static json_t *
 ask(server *me, question asked, const char *name, const char *id, bool is_page)
 {
-	const struct timespec until = {.tv_sec = time(NULL) + MAX_WAIT_SECONDS};
 	json_t *answer;
 
-	if (pthread_mutex_timedlock(&me->source_mutex, &until) != 0)
+	if (!take_source(me))
 		return source_error("the database does not answer", NULL);
 	if (asked >= DO_PAUSE)
 		json_object_clear(me->shared);
@@ -292,6 +310,9 @@ ask(server *me, question asked, const char *name, const char *id, bool is_page)
 		answer = ask_shared(me, asked, name, id);
 	else
 		answer = ask_source(me, asked, name, id);
+	pthread_mutex_lock(&me->source_mutex);
+	me->is_source_used = false;
+	pthread_cond_signal(&me->source_freed);
 	pthread_mutex_unlock(&me->source_mutex);
 	return answer;
 }
@@ -565,7 +586,8 @@ listen_at(const request *asked, server *me, const char *host, const struct addri
 							   MHD_USE_ITC | (is_ipv6 ? MHD_USE_IPv6 : MHD_NO_FLAG),
 						   0, NULL, NULL, answer, me, MHD_OPTION_SOCK_ADDR, address->ai_addr,
 						   MHD_OPTION_CONNECTION_TIMEOUT, 60U, MHD_OPTION_NOTIFY_CONNECTION,
-						   track_connection, me, MHD_OPTION_END);
+						   track_connection, me, MHD_OPTION_THREAD_STACK_SIZE, RS_STACK_SIZE,
+						   MHD_OPTION_END);
 	if (web == NULL)
 		return fail_with(asked, EXIT_FAILED, "cannot listen on this address and port: %s",
 						 strerror(errno));
@@ -591,6 +613,7 @@ run_serve(const request *asked, ruststream *db)
 	int result = EXIT_NO_DATABASE;
 
 	(void) db;
+	(void) rs_init_condition(&me.source_freed);
 	if (host == NULL)
 		host = DEFAULT_ADDRESS;
 	address = find_address(asked, host, me.token);

@@ -27,7 +27,7 @@ print_remedy(const char *remedy)
 {
 	for (const char *label = "remedy: "; remedy != NULL; label = "")
 	{
-		const char *end = strchrnul(remedy, '\n');
+		const char *end = remedy + strcspn(remedy, "\n");
 		char line[MAX_LINE];
 
 		(void) snprintf(line, sizeof(line), "%.*s", (int) (end - remedy), remedy);

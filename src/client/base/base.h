@@ -13,10 +13,15 @@
 
 #include <assert.h>
 #include <locale.h>
+#include <pthread.h>
+#include <spawn.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h> /* MIN and MAX */
+#if __has_include(<xlocale.h>)
+#include <xlocale.h> /* uselocale on macOS */
+#endif
 
 #include "core/core.h"
 #include "client/ruststream.h"
@@ -235,6 +240,28 @@ extern int64_t rs_answer_time(void);
 #define RS_CONNECT_TIMEOUT_HINT                                                                    \
 	"Check the address, or raise connect_timeout in the URL if the server is slow to answer."
 #define RS_UNANSWERED "the server has not answered in time, so the worker has closed its connection"
+
+/* ----------------------------------------------------------------- system.c */
+
+/*
+ * The stack of each thread that we start.  The default of musl, 128 kB, is too small for the
+ * deepest JSON that jansson accepts.  This is the usual default of glibc.  Unused pages take no
+ * memory.
+ */
+#define RS_STACK_SIZE ((size_t) 8 * 1024 * 1024)
+
+extern bool rs_start_thread(pthread_t *thread, void *(*run)(void *), void *arg);
+/* Initialize a condition for rs_await_condition. */
+extern bool rs_init_condition(pthread_cond_t *condition);
+/* Wait for a condition, but at most until a time of rs_monotonic.  Return false after that time. */
+extern bool rs_await_condition(pthread_cond_t *condition, pthread_mutex_t *mutex, int64_t until);
+/* Create a pipe that is closed at exec.  The flags are 0 or O_NONBLOCK. */
+extern bool rs_pipe(int ends[2], int flags);
+/* Return a new unnamed file, or -1.  It is in memory if possible, or else in the directory. */
+extern int rs_anonymous_file(const char *directory);
+extern int rs_spawn_only_standard_files(posix_spawn_file_actions_t *actions, short *flags);
+extern void rs_detect_silent_peer(int socket);
+extern void rs_keep_freed_memory(void);
 
 /* -------------------------------------------------------------- failpoint.c */
 

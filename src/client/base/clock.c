@@ -9,6 +9,7 @@
 
 #include <sys/random.h>
 #include <time.h>
+#include <unistd.h>
 
 int64_t
 rs_monotonic(void)
@@ -45,7 +46,7 @@ rs_random(void)
 {
 	uint32_t random;
 
-	if (getrandom(&random, sizeof(random), GRND_NONBLOCK) != (ssize_t) sizeof(random))
+	if (getentropy(&random, sizeof(random)) != 0)
 		random = (uint32_t) rs_monotonic() * UINT32_C(2654435761);
 	return random;
 }

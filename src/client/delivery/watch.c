@@ -16,16 +16,8 @@
 bool
 rs_watch_init(rs_watch *watch, const ruststream *handle)
 {
-	pthread_condattr_t attributes;
-	bool done;
-
 	*watch = (rs_watch){.handle = handle, .mutex = PTHREAD_MUTEX_INITIALIZER};
-	if (pthread_condattr_init(&attributes) != 0)
-		return false;
-	done = pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC) == 0 &&
-		   pthread_cond_init(&watch->changed, &attributes) == 0;
-	pthread_condattr_destroy(&attributes);
-	return done;
+	return rs_init_condition(&watch->changed);
 }
 
 void
@@ -305,9 +297,7 @@ watch_main(void *arg)
 		else if (until == INT64_MAX)
 			pthread_cond_wait(&watch->changed, &watch->mutex);
 		else
-			pthread_cond_timedwait(&watch->changed, &watch->mutex,
-								   &(struct timespec){.tv_sec = until / RS_SECOND,
-													  .tv_nsec = until % RS_SECOND * 1000});
+			(void) rs_await_condition(&watch->changed, &watch->mutex, until);
 	}
 	pthread_mutex_unlock(&watch->mutex);
 	rs_session_close(watch->own);
@@ -333,7 +323,7 @@ wake_and_unlock(rs_watch *watch, int64_t time)
 		/* The application's threads handle signals. */
 		sigfillset(&all);
 		pthread_sigmask(SIG_SETMASK, &all, &before);
-		done = watch->is_started = pthread_create(&watch->thread, NULL, watch_main, watch) == 0;
+		done = watch->is_started = rs_start_thread(&watch->thread, watch_main, watch);
 		pthread_sigmask(SIG_SETMASK, &before, NULL);
 	}
 	else if (time < watch->sleeps_until)

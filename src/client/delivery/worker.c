@@ -202,7 +202,7 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	worker->log_limit = rs_log_limit_open(handle->url.display, name, "failures");
 	if (worker->log_limit == NULL)
 		(void) rs_out_of_memory(&handle->error);
-	else if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
+	else if (!rs_pipe(worker->stop_pipe, O_NONBLOCK))
 		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
 	else if (load(worker) || may_start_broken(worker))
 	{

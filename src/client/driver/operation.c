@@ -174,7 +174,8 @@ rs_execute_with_list(rs_session *session, rs_rows *rows, const rs_command *comma
 			all[count++] = values[i];
 			continue;
 		}
-		to = mempcpy(to, command->text + copied, statement->positions[i] - copied);
+		memcpy(to, command->text + copied, statement->positions[i] - copied);
+		to += statement->positions[i] - copied;
 		copied = statement->positions[i];
 		assert(command->text[copied] == '?');
 		for (int n = 1; n < length; n++)

@@ -27,9 +27,10 @@
 #include <signal.h>
 #include <spawn.h>
 #include <sys/ioctl.h>
-#include <sys/mman.h>
 #include <sys/wait.h>
 #include <unistd.h>
+
+extern char **environ;
 
 /* The time that a program has after a SIGTERM. */
 #define TERM_TIME (5 * RS_SECOND)
@@ -160,11 +161,11 @@ make_environment(rs_arena *arena, const rs_call *call, const char *outcome_path)
 }
 
 /*
- * Return a file in memory with the program's input, or -1.  Unlike a pipe, it raises no SIGPIPE if
+ * Return an unnamed file with the program's input, or -1.  Unlike a pipe, it raises no SIGPIPE if
  * the program does not read it, and it is complete even if the worker is killed.
  */
 static int
-make_input(const rs_call *call)
+make_input(const rs_call *call, const char *directory)
 {
 	size_t length = call->tasks[0]->payload_length;
 	const char *bytes = call->tasks[0]->payload;
@@ -177,7 +178,7 @@ make_input(const rs_call *call)
 		if (rows == NULL)
 			return -1;
 	}
-	file = memfd_create("ruststream", MFD_CLOEXEC);
+	file = rs_anonymous_file(directory);
 	for (size_t done = 0; file >= 0 && done < length;)
 	{
 		ssize_t written = pwrite(file, bytes + done, length - done, (off_t) done);
@@ -202,13 +203,12 @@ spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 	posix_spawn_file_actions_t actions;
 	posix_spawnattr_t attributes;
 	sigset_t signals;
+	short flags = POSIX_SPAWN_SETPGROUP | POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF;
 	int problem = 0;
 
 	/* These calls allocate nothing, and their arguments are valid. */
 	(void) posix_spawn_file_actions_init(&actions);
 	(void) posix_spawnattr_init(&attributes);
-	(void) posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETPGROUP | POSIX_SPAWN_SETSIGMASK |
-													 POSIX_SPAWN_SETSIGDEF);
 	sigemptyset(&signals);
 	(void) posix_spawnattr_setsigmask(&attributes, &signals);
 	sigaddset(&signals, SIGPIPE);
@@ -218,11 +218,9 @@ spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 
 	for (int i = 0; i < 3 && problem == 0; i++)
 		problem = posix_spawn_file_actions_adddup2(&actions, files[i], i);
-#if defined(__GLIBC__) && __GLIBC_PREREQ(2, 34)
-	/* A library in another thread may have opened a socket, and not yet set FD_CLOEXEC. */
 	if (problem == 0)
-		problem = posix_spawn_file_actions_addclosefrom_np(&actions, STDERR_FILENO + 1);
-#endif
+		problem = rs_spawn_only_standard_files(&actions, &flags);
+	(void) posix_spawnattr_setflags(&attributes, flags);
 	if (problem == 0)
 		problem = posix_spawn(pid, "/bin/sh", &actions, &attributes, arguments, environment);
 	posix_spawnattr_destroy(&attributes);
@@ -458,21 +456,21 @@ check_status(int status, const char *why, rs_error *error)
 
 /* Run a program, and set the answer's duration and detail.  Return true if it has succeeded. */
 static bool
-execute(const rs_call *call, const char *outcome_path, rs_answer *answer, bool *was_terminated,
+execute(const rs_call *call, const rs_outcome_file *file, rs_answer *answer, bool *was_terminated,
 		rs_error *error)
 {
 	rs_arena arena = {0};
 	const char *command = make_command(&arena, call->program);
-	char **environment = make_environment(&arena, call, outcome_path);
+	char **environment = make_environment(&arena, call, file->path);
 	stream output = {.call = call, .pipe = {-1, -1}};
 	stream errors = {.call = call, .pipe = {-1, -1}};
-	int input = make_input(call);
+	int input = make_input(call, file->directory);
 	bool done;
 	int problem = ENOMEM;
 	pid_t pid = 0;
 	int64_t started_at = rs_monotonic();
 
-	if (input < 0 || pipe2(output.pipe, O_CLOEXEC) != 0 || pipe2(errors.pipe, O_CLOEXEC) != 0)
+	if (input < 0 || !rs_pipe(output.pipe, 0) || !rs_pipe(errors.pipe, 0))
 		problem = errno;
 	else if (environment != NULL)
 		problem = spawn(command, environment, (int[]){input, output.pipe[1], errors.pipe[1]}, &pid);
@@ -520,7 +518,7 @@ rs_program_run(const rs_call *call, rs_error *error)
 
 	if (rs_outcome_file_create(&file, error))
 	{
-		if (execute(call, file.path, &common, &was_terminated, error))
+		if (execute(call, &file, &common, &was_terminated, error))
 		{
 			set_answers(call, &common);
 			done = rs_outcome_file_read(&file, call, was_terminated, error);
@@ -534,16 +532,23 @@ rs_program_run(const rs_call *call, rs_error *error)
 
 /* --------------------------------------------------------------- checking */
 
-/* Return true if the shell knows a command. */
+/* Return true if the shell knows a command, or if the shell cannot be asked. */
 static bool
 command_exists(const char *name)
 {
 	char text[2 * PATH_MAX];
-	FILE *shell;
+	int null = open("/dev/null", O_RDWR | O_CLOEXEC);
+	int status = 0;
+	pid_t pid;
 
-	(void) snprintf(text, sizeof(text), "command -v %s >/dev/null 2>&1", name);
-	shell = popen(text, "re");
-	return shell == NULL || pclose(shell) == 0;
+	(void) snprintf(text, sizeof(text), "command -v %s", name);
+	if (null >= 0 && spawn(text, environ, (int[]){null, null, null}, &pid) == 0)
+	{
+		while (waitpid(pid, &status, 0) < 0 && errno == EINTR)
+			continue;
+	}
+	close_file(&null);
+	return status == 0;
 }
 
 /*

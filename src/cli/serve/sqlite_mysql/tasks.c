@@ -10,8 +10,6 @@
 #include "cli/serve/sqlite_mysql/query.h"
 #include "cli/serve/sqlite_mysql/tasks.h"
 
-#include <semaphore.h>
-
 /* clang-format off */
 #define IS_OPEN "[processed_at:{processed_at} IS NULL][!processed_at:TRUE]"
 #define HAS_ENDED "[processed_at:{processed_at} IS NOT NULL][!processed_at:FALSE]"
@@ -51,46 +49,17 @@
 typedef struct watchdog
 {
 	rs_session *session;
-	pthread_t thread;
-	sem_t is_done;
 	int64_t deadline; /* monotonic */
 } watchdog;
 
 /* After the deadline, interrupt repeatedly, because an interrupt between two statements is lost. */
-static void *
+static void
 watch(void *arg)
 {
-	watchdog *dog = arg;
+	const watchdog *dog = arg;
 
-	for (;;)
-	{
-		struct timespec until;
-
-		(void) clock_gettime(CLOCK_REALTIME, &until);
-		until.tv_sec++;
-		if (sem_timedwait(&dog->is_done, &until) == 0)
-			return NULL;
-		if (rs_monotonic() >= dog->deadline)
-			dog->session->driver->interrupt(dog->session);
-	}
-}
-
-static bool
-start_watchdog(watchdog *dog, rs_session *session)
-{
-	dog->session = session;
-	dog->deadline = rs_monotonic() + LIST_SECONDS * RS_SECOND;
-	return sem_init(&dog->is_done, 0, 0) == 0 &&
-		   pthread_create(&dog->thread, NULL, watch, dog) == 0;
-}
-
-/* Wait for the thread, so that it cannot interrupt a later statement. */
-static void
-stop_watchdog(watchdog *dog)
-{
-	(void) sem_post(&dog->is_done);
-	(void) pthread_join(dog->thread, NULL);
-	(void) sem_destroy(&dog->is_done);
+	if (rs_monotonic() >= dog->deadline)
+		dog->session->driver->interrupt(dog->session);
 }
 
 /* ---------------------------------------------------------------- the query */
@@ -206,13 +175,14 @@ list_tasks(sqlite_mysql *me, const rs_plan *plan, const json_t *choice)
 	const json_t *failures = sqlite_mysql_failures(me, plan->subscription.name, NULL);
 	json_t *tasks;
 	bool is_late;
-	watchdog dog;
+	watchdog dog = {me->db->session, rs_monotonic() + LIST_SECONDS * RS_SECOND};
+	ticker timer;
 
-	if (!start_watchdog(&dog, me->db->session))
+	if (!start_ticker(&timer, watch, &dog))
 		return source_error("cannot start a thread", NULL);
 	tasks = json_array();
 	json_array_extend(tasks, find_newest_first(me, plan, choice));
-	stop_watchdog(&dog);
+	stop_ticker(&timer);
 
 	is_late = me->error != NULL && rs_monotonic() >= dog.deadline;
 	if (is_late)

@@ -12,8 +12,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <netinet/in.h>
-#include <netinet/tcp.h>
 #include <poll.h>
 #include <pthread.h>
 #include <sys/socket.h>
@@ -24,25 +22,12 @@ initialize_library(void)
 	(void) mysql_library_init(0, NULL, NULL);
 }
 
-/*
- * Keep child processes from inheriting the socket.  Turn on TCP keepalives, which detect an
- * unreachable server within a minute.  Unix sockets reject the TCP options, which is harmless.
- */
+/* Keep child processes from inheriting the socket, and notice if the server becomes unreachable. */
 static void
 prepare_socket(int socket)
 {
-	static const struct
-	{
-		int option;
-		int value;
-	} options[] = {
-		{TCP_KEEPIDLE, 30}, {TCP_KEEPINTVL, 10}, {TCP_KEEPCNT, 3}, {TCP_USER_TIMEOUT, 60000}};
-	const int on = 1;
-
 	(void) fcntl(socket, F_SETFD, FD_CLOEXEC);
-	(void) setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on));
-	for (size_t i = 0; i < sizeof(options) / sizeof(options[0]); i++)
-		(void) setsockopt(socket, IPPROTO_TCP, options[i].option, &options[i].value, sizeof(int));
+	rs_detect_silent_peer(socket);
 }
 
 /* Return true if a poll has waited too long since this time, and report that. */
