@@ -121,6 +121,7 @@ RUSTSTREAM_API const char *ruststream_drivers(void);
  * 				&busy_timeout=MS		the longest wait for a lock, 10000 by default
  * 				&foreign_keys=on|off	on by default
  * 				&dqs=on|off				on: read an unknown name in double quotes as a string
+ * 				&fullfsync=on|off		off: on macOS, a power failure can undo commits
  * 			mysql://user@host:port/database
  * 				?socket=PATH			instead of the host
  * 				&tls=off|on|verify		off by default; on: require encryption

@@ -232,7 +232,7 @@ typedef struct rs_driver
 {
 	rs_dialect dialect;
 	size_t session_size;
-	rs_url_rule url_rules[4];
+	rs_url_rule url_rules[5];
 	const char *url_hint; /* names these parameters */
 
 	/*

@@ -80,6 +80,23 @@ flags_of_mode(const char *mode)
 	return SQLITE_OPEN_READWRITE;
 }
 
+/*
+ * Make commits survive a power failure on macOS, too.  The callback of ruststream_on_connect runs
+ * later, so it can choose otherwise.
+ */
+static bool
+choose_flushes(rs_session *base)
+{
+	/* On macOS, fsync leaves the data in the drive's cache.  Other systems ignore this setting. */
+	if (strcmp(rs_url_parameter(base->url, "fullfsync", "on"), "on") == 0 &&
+		!run_script(base, "PRAGMA fullfsync = on"))
+		return false;
+	/* With this option, which Apple's library has, a commit in WAL mode would not flush at all. */
+	if (sqlite3_compileoption_used("DEFAULT_WAL_SYNCHRONOUS=1"))
+		return run_script(base, "PRAGMA synchronous = full");
+	return true;
+}
+
 static bool
 open_session(rs_session *base, bool is_brief)
 {
@@ -114,7 +131,7 @@ open_session(rs_session *base, bool is_brief)
 							 (int *) NULL);
 	(void) sqlite3_commit_hook(db, refuses_commit, base);
 	(void) sqlite3_rollback_hook(db, note_rollback, base);
-	if (!rs_prepare_connection(base))
+	if (!choose_flushes(base) || !rs_prepare_connection(base))
 		return false;
 	/* This reads the start of the file, so it fails if the file is not a database. */
 	return run_script(base, "SELECT 1 FROM sqlite_schema LIMIT 1");
@@ -319,9 +336,10 @@ const rs_driver rs_sqlite_driver = {
 	.url_rules = {{"mode", .words = "ro rw rwc"},
 				  {"busy_timeout", .most = INT_MAX},
 				  {"foreign_keys", .words = "on off"},
-				  {"dqs", .words = "on off"}},
-	.url_hint = "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS, foreign_keys=on|off and "
-				"dqs=on|off.",
+				  {"dqs", .words = "on off"},
+				  {"fullfsync", .words = "on off"}},
+	.url_hint = "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS, foreign_keys=on|off, "
+				"dqs=on|off and fullfsync=on|off.",
 	.open = open_session,
 	.close = close_session,
 	.begin = begin,
