@@ -1,4 +1,4 @@
-# Receive the tasks of the queue "job" on SQLite, and save each credit once.
+# Receive the group "credit" of the queue "job" on SQLite, and save each credit once.
 # See docs/editions/application-handlers.md.
 require "logger"
 require "active_record"
@@ -30,15 +30,19 @@ def receive(request)
   return 401 unless signed?(request)
 
   id = URI::DEFAULT_PARSER.unescape(request["Webhook-Id"])
-  task = JSON.parse(request.body)
   # Without joinable: false, an inner "transaction do" would join this transaction, and could not roll back.
   completed = Credit.transaction(joinable: false) do
-    # Complete the task first. No row changes if the task is no longer running.
+    # Complete the task first. No row changes if the task is not running, or is in another group.
     changed = Credit.connection.update(Credit.sanitize_sql([<<~SQL, id]))
       UPDATE job SET processed_at = datetime('now'), outcome = 'completed'
-      WHERE id = ? AND (processed_at IS NULL AND locked_until IS NOT NULL) IS TRUE
+      WHERE id = ? AND (group_name = 'credit'
+        AND processed_at IS NULL AND locked_until IS NOT NULL) IS TRUE
     SQL
     raise ActiveRecord::Rollback if changed.zero?
+
+    # The request may have been signed for another queue, so only the row has the right payload.
+    read = Credit.sanitize_sql(["SELECT payload FROM job WHERE id = ?", id])
+    task = JSON.parse(Credit.connection.select_value(read))
 
     Credit.create!(account: task["account"], amount: task["amount"])
     true
@@ -49,5 +53,13 @@ ensure
 end
 
 server = WEBrick::HTTPServer.new(BindAddress: "127.0.0.1", Port: ENV.fetch("PORT", 8000).to_i)
-server.mount_proc("/") { |request, response| response.status = receive(request) }
+server.mount_proc("/") do |request, response|
+  response.status = receive(request)
+rescue StandardError => error
+  # The worker records the beginning of the response's first line, so omit the frames of libraries.
+  warn error.full_message
+  frames = error.backtrace.grep(/#{Regexp.escape(__FILE__)}/).map { |frame| File.basename(frame) }
+  response.status = 500
+  response.body = "#{error.class}: #{error.message} #{frames.join(" ")}".tr("\r\n", " ")
+end
 server.start

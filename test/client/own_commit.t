@@ -13,8 +13,9 @@ use Test::More;
 use Text::ParseWords qw(shellwords);
 
 my $GUIDE = 'editions/application-handlers.md';
-my $KEY = 'the key of the queue job';
+my $KEY = 'the key of the application';
 my $TASKS = 40;
+my $EXAMPLES = "$FindBin::Bin/../../examples/receivers";
 my $place = tempdir(CLEANUP => 1);
 local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_' . encode_base64($KEY, '');
 local $ENV{no_proxy} = '*';
@@ -31,11 +32,13 @@ sub counters
 	return ask("SELECT acked, failed, lease_lost FROM ruststream_counter WHERE subscription = '$_[0]'");
 }
 
-# Return the guide's statement for a table and an id.
+# Return the guide's statement for a table and an id, without the test of the group.
 sub statement
 {
 	my ($table, $id) = @_;
 	my $text = documented($GUIDE, qr/^(UPDATE job .*?)\n```/ms) =~ s/job/$table/r =~ s/\?/$id/r;
+
+	$text =~ s/group_name = 'credit'\s+AND //;
 	return $server ? $text : $text =~ s/UTC_TIMESTAMP\(6\)/datetime('now')/r;
 }
 
@@ -150,9 +153,15 @@ sub restart_receiver
 	{
 		open(STDOUT, '>', "$place/log") or die "$place/log: $!";
 		open(STDERR, '>&', \*STDOUT) or die "dup: $!";
-		exec 'env', 'PORT=0', 'DATABASE_FILE=' . sqlite_file(), 'ruby', $file if !$server;
+		$ENV{PORT} = 0;
+		$ENV{DATABASE_FILE} = sqlite_file() if !$server;
+		exec 'ruby', $file if $file =~ /\.rb$/;
+		exec 'env', 'DATABASE_URL=mysql://root@localhost/app?socketPath=' . $server->socket, '/usr/bin/node', $file
+		  if $file =~ /\.mjs$/;
 		exec 'env', 'DATABASE_USER=root', 'DATABASE_DSN=mysql:dbname=app;unix_socket=' . $server->socket,
-		  qw(php -d display_errors=1 -S 127.0.0.1:0), $file;
+		  qw(php -d display_errors=1 -S 127.0.0.1:0), $file
+		  if $file =~ /\.php$/;
+		exec $file or die "$file: $!";
 	}
 	eventually
 	{
@@ -184,19 +193,43 @@ sub send_request
 
 sub status_of { return (split ' ', readline $_[0])[1]; }
 
-# Return a signed request.  The unsigned header names another task.
+# Accept a connection, and return it with its request.  A killed worker can leave an incomplete request.
+sub accept_request
+{
+	my ($listener) = @_;
+	my $from = $listener->accept // return;
+	my $head = do { local $/ = "\r\n\r\n"; readline $from };
+	my ($length) = ($head // '') =~ /^Content-Length: (\d+)/m or return;
+
+	return if (read($from, my $body, $length) // 0) < $length;
+	return ($from, $head . $body);
+}
+
+# Return a signed request.  Its body and its unsigned header belong to another task.
 sub request
 {
-	my ($id, $time, $amount) = @_;
-	my $body = qq({"account": 8, "amount": $amount});
+	my ($id, $time, $key) = @_;
+	my $body = '{"account": 8, "amount": 999}';
 
 	return join "\r\n", 'POST / HTTP/1.0', "Webhook-Id: $id", 'Idempotency-Key: 1', "Webhook-Timestamp: $time",
-	  'Webhook-Signature: v1,old v1,' . encode_base64(hmac_sha256("$id.$time.$body", $KEY), ''),
+	  'Webhook-Signature: v1,old v1,' . encode_base64(hmac_sha256("$id.$time.$body", $key // $KEY), ''),
 	  'Content-Type: application/json', 'Content-Length: ' . length($body), '', $body;
 }
 
-sub check_requests
+# Insert a task of the group credit that looks as if a worker had claimed it.
+sub insert_running
 {
+	my ($id, $amount) = @_;
+	ask(    'INSERT INTO job (id, group_name, payload, locked_until) '
+		  . qq{VALUES ($id, 'credit', '{"account": 8, "amount": $amount}', '2100-01-01')});
+	return;
+}
+
+# Run the guide's commands, and then a task whose write fails.
+sub check_guide
+{
+	my ($trace) = @_;
+
 	for my $line (documented($GUIDE, qr/(.*)/s) =~ /^ruststream (.*)/mg)
 	{
 		must(map { s/\$url/$url/r =~ s/:8000/:$port/r } shellwords($line));
@@ -204,24 +237,73 @@ sub check_requests
 	is(ask('SELECT account, amount FROM credits'), '7 100', "the guide's commands save a credit");
 	is(counters('credit'), '1 0 0', '.. and its task counts as acked');
 
-	ask(q{INSERT INTO job (id, payload, locked_until) VALUES (2, '1', '2100-01-01'), (3, '1', '2100-01-01'), (4, '1', NULL)}
-	);
+	must('subscribe', $url, qw(credit job --max-attempts 1 --url), "http://127.0.0.1:$port/");
+	must('publish', $url, 'job', '{"account": 7, "amount": null}', qw(--group credit));
+	run('work', $url, qw(credit --drain));
+	like(
+		ask(documented($GUIDE, qr/^(SELECT .* FROM ruststream_failure\n.*)/m)),
+		qr/^2 1 HTTP status 500: .*$trace/,
+		"the receiver's error reaches ruststream_failure");
+	return;
+}
+
+sub check_requests
+{
+	ask('DELETE FROM credits; DELETE FROM job');
+	insert_running($_, $_ == 5 ? 'null' : 5) for 2 .. 5;
+	ask('UPDATE job SET locked_until = NULL WHERE id = 4');
 	must('cancel', $url, qw(job 3));
 	for (
-		[ request(1, time, 5) =~ s/Webhook-Id: 1/Webhook-Id: 2/r, 401, 'a changed id' ],
-		[ request(2, time, 5) =~ s/5}/6}/r, 401, 'a changed body' ],
-		[ request(2, time, 5) =~ s/Webhook-Signature/Other/r, 401, 'a missing signature' ],
-		[ request(2, time - 3600, 5), 401, 'an old request' ],
-		[ request(2, time, 'null'), 500, 'a failing write' ],
-		[ request(2, time, 5), 204, 'the retry after that' ],
-		[ request(2, time, 5), 409, 'a repeated request' ],
-		[ request(3, time, 5), 409, 'a cancelled task' ],
-		[ request(4, time, 5), 409, 'a waiting task' ])
+		[ request(1, time) =~ s/Webhook-Id: 1/Webhook-Id: 2/r, 401, 'a changed id' ],
+		[ request(2, time) =~ s/9}/6}/r, 401, 'a changed body' ],
+		[ request(2, time) =~ s/Webhook-Signature/Other/r, 401, 'a missing signature' ],
+		[ request(2, time, 'the key of a third party'), 401, 'another secret' ],
+		[ request(2, time - 3600), 401, 'an old request' ],
+		[ request(5, time), 500, 'a failing write' ],
+		[ request(5, time), 500, 'its retry, which finds the task still running,' ],
+		[ request(2, time), 204, 'a valid request' ],
+		[ request(2, time), 409, 'a repeated request' ],
+		[ request(3, time), 409, 'a cancelled task' ],
+		[ request(4, time), 409, 'a waiting task' ])
 	{
 		my ($request, $status, $name) = @$_;
 		is(status_of(send_request($request)), $status, "$name gets $status");
 	}
-	is(ask('SELECT amount FROM credits WHERE account = 8'), 5, 'only one of these requests has an effect');
+	is(ask('SELECT amount FROM credits'), 5, 'only one of these requests has an effect');
+	return;
+}
+
+# A worker without names also serves another queue and another group.  Replay their requests to the receiver.
+sub check_replays
+{
+	my $listener = IO::Socket::INET->new(Listen => 10, LocalAddr => '127.0.0.1', Timeout => deadline() - time)
+	  or die "listen: $!";
+	my $foreign = q{'{"account": 8, "amount": 999}'};
+	my (%requests, @unanswered);
+
+	ask('DELETE FROM credits; DELETE FROM job; DELETE FROM other');
+	must('subscribe', $url, @$_, '--url', 'http://127.0.0.1:' . $listener->sockport . "/$_->[0]")
+	  for [qw(other other)], [qw(refund job)];
+	insert_running(1, 5);
+	ask(    "INSERT INTO other (id, payload) VALUES (1, $foreign), (2, $foreign);"
+		  . "INSERT INTO job (id, group_name, payload) VALUES (3, 'refund', $foreign)");
+	my $worker = start({}, 'work', $url);
+	for (1 .. 3)
+	{
+		my ($from, $request) = accept_request($listener) or die 'a request is missing';
+		$requests{ join ' ', $request =~ m{^POST /(\w+).*^Webhook-Id: (\d+)}ms } = $request;
+		push @unanswered, $from;
+	}
+	is(join(',', sort keys %requests), 'other 1,other 2,refund 3', 'one worker sends each subscription to its own URL');
+
+	my $replay = sub { return status_of(send_request($requests{ $_[0] })) };
+	is($replay->('refund 3'), 409, 'a request for another group is refused');
+	is($replay->('other 2'), 409, "a request for another queue is refused if the receiver's queue has no such task");
+	is($replay->('other 1'), 204, '.. and otherwise runs the running task with that id');
+	is(ask('SELECT amount FROM credits'), 5, ".. with the row's own payload");
+	is(ask('SELECT id FROM job WHERE processed_at IS NOT NULL'), 1, '.. and no other task finishes');
+	kill 'KILL', $worker->{pid};
+	finish($worker);
 	return;
 }
 
@@ -239,8 +321,8 @@ sub deliver_under_kills
 		$worker = start({}, 'work', $url, 'credit');
 	};
 
-	ask('DELETE FROM credits; DELETE FROM job; INSERT INTO job (payload) VALUES ' . join ', ',
-		map { qq{('{"account": $_, "amount": 1}')} } 1 .. $TASKS);
+	ask('DELETE FROM credits; DELETE FROM job; INSERT INTO job (group_name, payload) VALUES ' . join ', ',
+		map { qq{('credit', '{"account": $_, "amount": 1}')} } 1 .. $TASKS);
 	must(
 		'subscribe', $url,
 		qw(credit job --concurrency 3 --lease 2s --retry-delay 10ms --poll-interval 20ms --url),
@@ -250,12 +332,8 @@ sub deliver_under_kills
 	{
 		while (IO::Select->new($proxy)->can_read(0.1) && $count < 10 * $TASKS)
 		{
-			my $from = $proxy->accept // next;
-			my $head = do { local $/ = "\r\n\r\n"; readline $from };
-			# A killed worker can leave an incomplete request.
-			my ($length) = ($head // '') =~ /^Content-Length: (\d+)/m or next;
-			next if (read($from, my $body, $length) // 0) < $length;
-			my $to = send_request($head, $body);
+			my ($from, $request) = accept_request($proxy) or next;
+			my $to = send_request($request);
 
 			$count++;
 			$restart_worker->() if $count == 5;
@@ -298,9 +376,9 @@ RUBY
 		my ($name, $source, $open, $when) = @$_;
 
 		restart_receiver_with('inner.rb', $source);
-		ask('DELETE FROM credits; DELETE FROM job; INSERT INTO job (id, locked_until) VALUES ' . join ', ',
-			map { "($_, '2100-01-01')" } 1 .. 3);
-		is(join(' ', map { status_of(send_request(request($_, time, $_))) } 1 .. 3),
+		ask('DELETE FROM credits; DELETE FROM job');
+		insert_running($_, $_) for 1 .. 3;
+		is(join(' ', map { status_of(send_request(request($_, time))) } 1 .. 3),
 			'204 204 204', "with $name, a task completes although an inner transaction was abandoned");
 		is(ask('SELECT amount FROM credits'), 3, '.. whose writes are rolled back');
 		like(
@@ -311,19 +389,58 @@ RUBY
 	return;
 }
 
+# Build a receiver in a copy of its directory.
+sub build
+{
+	my ($directory, $command) = @_;
+	my $output = `(cp -R '$EXAMPLES/$directory' '$place' && cd '$place/$directory' && $command) 2>&1`;
+
+	die "$command: $output" if $?;
+	return;
+}
+
+# Check a receiver.  The pattern matches its answer to a failed write.
 sub check_receiver
 {
+	my ($file, $trace) = @_;
+
+	subtest(
+		$file =~ s{.*/(?=\w+/)}{}r => sub {
+			ask(documented($GUIDE, qr/^(CREATE TABLE credits .*)/m));
+			restart_receiver($file);
+			check_guide($trace);
+			check_requests();
+			check_replays();
+			is(deliver_under_kills($file), '0 0', 'the receiver neither loses nor repeats an effect');
+		});
+	return;
+}
+
+sub check_receivers
+{
 	my $name = $server ? 'receiver.php' : 'receiver.rb';
-	my $file = "$FindBin::Bin/../../examples/receivers/$name";
 
-	ask(documented($GUIDE, qr/^(CREATE TABLE credits .*)/m));
-	restart_receiver($file);
-	check_requests();
-	is(deliver_under_kills($file), '0 0', "$name neither loses nor repeats an effect");
-
-	restart_receiver_with($name, ClientTest::contents($file) =~ s/Complete the task first.*?\n\n/\n/sr);
+	must('create-queue', $url, qw(other --form lease));
+	check_receiver("$EXAMPLES/$name", qr/amount.*\Q$name\E:\d+/);
+	restart_receiver_with($name, ClientTest::contents("$EXAMPLES/$name") =~ s/Complete the task first.*?\n\n/\n/sr);
 	like(deliver_under_kills("$place/$name"), qr/^0 [1-9]/, 'without the statement, the same kills repeat effects');
-	check_inner_transactions($file) if !$server;
+	check_inner_transactions("$EXAMPLES/$name") if !$server;
+
+	# The guide's commands start again.
+	must('unsubscribe', $url, $_) for qw(credit refund);
+	must('detach', $url, 'job');
+	ask('DROP TABLE job; DROP TABLE credits');
+	if ($server)
+	{
+		build('node', '/usr/bin/npm ci --prefer-offline --ignore-scripts --no-audit');
+		check_receiver("$place/node/receiver.mjs", qr/amount.*receiver\.mjs:\d+/);
+	}
+	else
+	{
+		# The tag links the system's SQLite.  Compiling the driver's own copy would take a minute.
+		build('go', '/usr/bin/go build -modcacherw -tags libsqlite3');
+		check_receiver("$place/go/receiver", qr/save the credit: .*amount/);
+	}
 	kill_receiver();
 	return;
 }
@@ -333,7 +450,7 @@ on_each_engine
 	($url, $sql, $server) = @_;
 	check_answers();
 	check_kinds_of_queues();
-	check_receiver();
+	check_receivers();
 	undef $_ for $sql, $server;
 };
 
