@@ -1,5 +1,5 @@
 # Run all three runs of script/test on Debian's version of PostgreSQL, and a selection of their tests on each
-# supported version.  All jobs run in parallel.
+# supported version.  On macOS, run the README's examples.  All jobs run in parallel.
 name: test
 
 on:
@@ -61,3 +61,28 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
       - run: script/test ${{ matrix.run }}
+
+  # The other tests need Linux.  The commands for the build are those of docs/installing.md.
+  macos:
+    name: macOS
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install the libraries and PostgreSQL from Homebrew
+        run: |
+          brew update
+          brew install make pkgconf jansson curl openssl@3 sqlite libpq mariadb-connector-c libmicrohttpd postgresql@18
+          for name in curl openssl@3 sqlite libpq mariadb-connector-c; do
+            PKG_CONFIG_PATH="$(brew --prefix $name)/lib/pkgconfig:$PKG_CONFIG_PATH"
+          done
+          echo "PKG_CONFIG_PATH=$PKG_CONFIG_PATH" >>"$GITHUB_ENV"
+          echo "$(brew --prefix postgresql@18)/bin" >>"$GITHUB_PATH"
+          echo "$(brew --prefix sqlite)/bin" >>"$GITHUB_PATH"
+      # Name the optional parts, so that the build fails if it does not find one of their libraries.
+      - name: Build the client
+        run: gmake -j 3 install-client PREFIX="$(brew --prefix)" DRIVERS='sqlite mysql postgres' HTTP=libmicrohttpd
+      - name: Build the extensions
+        run: gmake -j 3 install
+      - name: Run the README's examples
+        run: test/ports/examples
