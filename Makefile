@@ -92,7 +92,8 @@ include $(PGXS)
 # The second library names the queue's, so the order in shared_preload_libraries does not matter.  The soname makes it
 # use the copy that the server has loaded, even if a newer file is installed.  On macOS, a module cannot name another.
 ifeq ($(PORTNAME),darwin)
-link_to_queue = -undefined dynamic_lookup
+# BE_DLLLIBS names the server.  Without it, the linker would take hash_create and hash_search from the C library.
+link_to_queue = $(BE_DLLLIBS) -undefined dynamic_lookup
 else
 SHLIB_LINK += -Wl,-soname,$(shlib)
 link_to_queue = $(shlib) -Wl,-rpath,'$$ORIGIN'
