@@ -39,9 +39,9 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		" LOWER(EXTRA) LIKE '%on update%',"
 		" CAST(CASE WHEN RIGHT(DATA_TYPE, 4) IN ('text', 'blob', 'json') THEN 65535"
 		" WHEN DATA_TYPE IN ('char', 'varchar', 'binary', 'varbinary') THEN CHARACTER_OCTET_LENGTH"
-		" WHEN DATA_TYPE = 'bigint' THEN 8 WHEN DATA_TYPE IN ('int', 'datetime', 'timestamp') THEN "
-		"4"
-		" ELSE 1 END AS SIGNED)"
+		" WHEN DATA_TYPE = 'datetime' THEN 5 + (DATETIME_PRECISION + 1) DIV 2"
+		" WHEN DATA_TYPE = 'timestamp' THEN 4 + (DATETIME_PRECISION + 1) DIV 2"
+		" WHEN DATA_TYPE = 'bigint' THEN 8 WHEN DATA_TYPE = 'int' THEN 4 ELSE 1 END AS SIGNED)"
 		" FROM information_schema.COLUMNS" OF_TABLE " ORDER BY ORDINAL_POSITION";
 	const rs_mysql_session *session = rs_mysql_of(base);
 	const char *of_indexes = OF_INDEXES("IS_VISIBLE = 'YES'");
