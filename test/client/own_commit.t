@@ -389,10 +389,12 @@ RUBY
 	return;
 }
 
-# Build a receiver in a copy of its directory.
+# Build a receiver in a copy of its directory, with the guide's command.  That command must not run in the background,
+# or the guide's worker would find no receiver.
 sub build
 {
-	my ($directory, $command) = @_;
+	my ($directory, $options) = @_;
+	my $command = '/usr/bin/' . documented($GUIDE, qr/^\(cd $directory && (.*)\)$/m) . " $options";
 	my $output = `(cp -R '$EXAMPLES/$directory' '$place' && cd '$place/$directory' && $command) 2>&1`;
 
 	die "$command: $output" if $?;
@@ -432,13 +434,13 @@ sub check_receivers
 	ask('DROP TABLE job; DROP TABLE credits');
 	if ($server)
 	{
-		build('node', '/usr/bin/npm ci --prefer-offline --ignore-scripts --no-audit');
+		build('node', '--prefer-offline --ignore-scripts --no-audit');
 		check_receiver("$place/node/receiver.mjs", qr/amount.*receiver\.mjs:\d+/);
 	}
 	else
 	{
 		# The tag links the system's SQLite.  Compiling the driver's own copy would take a minute.
-		build('go', '/usr/bin/go build -modcacherw -tags libsqlite3');
+		build('go', '-modcacherw -tags libsqlite3');
 		check_receiver("$place/go/receiver", qr/save the credit: .*amount/);
 	}
 	kill_receiver();
