@@ -40,7 +40,7 @@ rs_microseconds(int64_t milliseconds)
 	return MIN(milliseconds, RS_MAX_MILLISECONDS) * RS_MILLISECOND;
 }
 
-/* Only jitter uses these numbers, so the clock is sufficient if there is no entropy yet. */
+/* Only jitter uses these numbers, so the clock is sufficient if the system refuses the call. */
 uint32_t
 rs_random(void)
 {
