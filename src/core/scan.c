@@ -260,7 +260,7 @@ next_in_condition(const char **cursor)
 }
 
 bool
-rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE])
+rs_sqlite_null_condition(const char *index, bool is_negated, char column[RS_NAME_SIZE])
 {
 	rs_token token;
 
@@ -270,8 +270,14 @@ rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE])
 	if (!rs_token_name(next_in_condition(&index), column))
 		return false;
 	token = next_in_condition(&index);
-	if (!rs_is_keyword(token, "isnull") &&
-		!(rs_is_keyword(token, "is") && rs_is_keyword(next_in_condition(&index), "null")))
+	if (rs_is_keyword(token, "is"))
+	{
+		if (is_negated && !rs_is_keyword(next_in_condition(&index), "not"))
+			return false;
+		if (!rs_is_keyword(next_in_condition(&index), "null"))
+			return false;
+	}
+	else if (!rs_is_keyword(token, is_negated ? "notnull" : "isnull"))
 		return false;
 	return next_in_condition(&index).kind == RS_TOKEN_END;
 }

@@ -70,9 +70,10 @@ extern bool rs_mysql_commits(const char *text);
 
 /*
  * "index" is the text of an SQLite CREATE INDEX.  If its WHERE clause is "c IS NULL" for some
- * column c, copy that column's name into "column" and return true.
+ * column c, copy that column's name into "column" and return true.  With is_negated, the clause
+ * must be "c IS NOT NULL".
  */
-extern bool rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE]);
+extern bool rs_sqlite_null_condition(const char *index, bool is_negated, char column[RS_NAME_SIZE]);
 
 /*
  * Return true if the term of an SQLite CREATE INDEX at this position, counted from 0, is the given

@@ -138,6 +138,30 @@ scenario 'a migration tool rebuilds the index for claims' => sub {
 	}
 };
 
+scenario 'an index has our columns, but cannot serve our statements' => sub {
+	for my $case (
+		[ claim => '("group_name"', '("group_name" COLLATE NOCASE' ],
+		[ lease => 'IS NOT NULL', 'IS NOT NULL AND priority > 3' ],
+		[ outcome => 'IS NOT NULL', 'IS NULL' ])
+	{
+		my ($purpose, $old, $new) = @$case;
+
+		new_queue(qw(--groups --partition-key));
+		my $ours = sql("SELECT sql FROM sqlite_schema WHERE name LIKE 'ruststream_${purpose}_jobs%'");
+		my ($name) = $ours =~ /INDEX (\w+)/;
+		sql("DROP INDEX $name; " . $ours =~ s/\Q$old/$new/r);
+		my ($code, undef, $err) = run('subscribe', url(), qw(s jobs --group g --exec true));
+		is($code, 4, "with $new, the $purpose index does not count");
+		sql($1) if $err =~ /run: (.*)/;
+		must('subscribe', url(), qw(s jobs --group g --exec true));
+	}
+	new_database();
+	sql('CREATE TABLE jobs (id INTEGER PRIMARY KEY, g TEXT COLLATE NOCASE, lease DATETIME)');
+	must('attach', url(), qw(jobs --id id --group g --locked-until lease --delete-finished --create-index));
+	is((run('subscribe', url(), qw(s jobs --group g --exec true)))[0], 0,
+		"an index with its column's collation counts");
+};
+
 scenario 'the statement for an index is too long for a hint' => sub {
 	my $due = 'd' x 200;
 

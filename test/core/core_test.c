@@ -1142,7 +1142,8 @@ test_scan(void)
 		printf("%s -> %s\n", statements[i],
 			   rs_mysql_commits(statements[i]) ? "ends the transaction" : "no");
 	for (size_t i = 0; i < COUNT_OF(indexes); i++)
-		printf("%s -> %s\n", indexes[i], rs_sqlite_null_condition(indexes[i], name) ? name : "no");
+		printf("%s -> %s\n", indexes[i],
+			   rs_sqlite_null_condition(indexes[i], /* is_negated */ false, name) ? name : "no");
 }
 
 /* --------------------------------------------------------------- strategy */

@@ -20,7 +20,7 @@ enum
 	INDEX_IS_UNIQUE,
 	INDEX_COLUMN,
 	INDEX_IF_PARTIAL,
-	INDEX_IF_EXPRESSION /* SQLite only */
+	INDEX_IF_EXPRESSION /* SQLite only; also set for a column with a collation */
 };
 
 /* Read a table's structure, and replace *name by the database's spelling. */
@@ -164,12 +164,26 @@ is_column(const rs_value *part, const char *name)
 static bool
 sorts_by(rs_dialect dialect, rs_plan *plan, const rs_value *part, int position, rs_role role)
 {
-	if (dialect != RS_DIALECT_SQLITE || role != RS_ROLE_RETRY_AFTER)
+	char template[RS_NAME_SIZE];
+
+	if (dialect != RS_DIALECT_SQLITE)
 		return is_column(part, plan->table.column[role]);
-	/* SQLite shows an expression only as a part of the index's definition. */
-	return part[INDEX_IF_EXPRESSION].text != NULL &&
-		   rs_sqlite_index_has_term(part[INDEX_IF_EXPRESSION].text, position,
-									rs_render(dialect, plan, "{due}"));
+	if (part[INDEX_IF_EXPRESSION].text == NULL)
+		return role != RS_ROLE_RETRY_AFTER && is_column(part, plan->table.column[role]);
+	/* Only the definition shows an expression, or a collation that is not the column's own. */
+	(void) snprintf(template, sizeof(template), "{%s}",
+					role == RS_ROLE_RETRY_AFTER ? "due" : rs_role_word(role));
+	return rs_sqlite_index_has_term(part[INDEX_IF_EXPRESSION].text, position,
+									rs_render(dialect, plan, template));
+}
+
+/* Return true if the condition of a partial index is that a column IS NULL, or IS NOT NULL. */
+static bool
+tests_for_null(const char *partial, bool is_negated, const char *column)
+{
+	char tested[RS_NAME_SIZE];
+
+	return rs_sqlite_null_condition(partial, is_negated, tested) && strcasecmp(tested, column) == 0;
 }
 
 /* Return the number of columns of the index that starts at this row. */
@@ -197,7 +211,6 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 	const char *partial = parts[0][INDEX_IF_PARTIAL].text;
 	rs_role roles[RS_ROLE_COUNT];
 	int count = rs_index_columns(dialect, table, index, roles);
-	char tested[RS_NAME_SIZE];
 
 	for (int i = 0; i < count; i++)
 	{
@@ -210,12 +223,14 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 		if (roles[i] == RS_ROLE_PROCESSED_AT)
 			processed = NULL;
 	}
+	/* These indexes may omit only the rows in which their last column is NULL. */
 	if (index == RS_INDEX_LEASE || index == RS_INDEX_OUTCOME)
-		return true;
+		return partial == NULL ||
+			   tests_for_null(partial, /* is_negated */ true, table->column[roles[count - 1]]);
 	/* The index must exclude processed rows.  Otherwise they would accumulate at its start. */
 	if (processed == NULL || partial == NULL)
 		return processed == NULL && partial == NULL;
-	return rs_sqlite_null_condition(partial, tested) && strcasecmp(tested, processed) == 0;
+	return tests_for_null(partial, /* is_negated */ false, processed);
 }
 
 /* Return true if the index that starts at this row makes one column unique in all rows. */
@@ -269,7 +284,7 @@ has_followed_other_column(const rs_plan *plan, const rs_value *part)
 
 	return processed != NULL && part[INDEX_IF_PARTIAL].text != NULL &&
 		   strncmp(part[INDEX_NAME].text, prefix, strlen(prefix)) == 0 &&
-		   rs_sqlite_null_condition(part[INDEX_IF_PARTIAL].text, tested) &&
+		   rs_sqlite_null_condition(part[INDEX_IF_PARTIAL].text, /* is_negated */ false, tested) &&
 		   strcasecmp(tested, processed) != 0;
 }
 

@@ -266,7 +266,8 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	static const char of_indexes[] =
 		"SELECT l.name, l.\"unique\", iif(x.desc AND l.origin <> 'pk', NULL, x.name),"
 		" (SELECT sql FROM sqlite_schema WHERE l.partial AND type = 'index' AND name = l.name),"
-		" (SELECT sql FROM sqlite_schema WHERE x.cid = -2 AND NOT x.desc AND name = l.name),"
+		" (SELECT sql FROM sqlite_schema WHERE (x.cid = -2 OR x.coll <> 'BINARY')"
+		" AND NOT x.desc AND name = l.name),"
 		" x.seqno FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x WHERE x.key"
 		" UNION ALL SELECT '', 1, name, NULL, NULL, 0 FROM pragma_table_xinfo(?1) WHERE " IS_ROWID
 		" ORDER BY 1, 6";
