@@ -9,7 +9,7 @@ engines := $(shell $(MAKE) -s -C $(client) drivers)
 packages := jansson libcurl libcrypto $(patsubst sqlite,sqlite3,$(patsubst mysql,libmariadb,$(filter-out postgres,$(engines))))
 COMPILE := $(CC) -std=c11 -D_GNU_SOURCE -Wall -Wextra -pedantic -g -pthread -I../../src $(shell $(PKG_CONFIG) --cflags $(packages)) $(FLAGS)
 LIBRARIES := $(shell $(PKG_CONFIG) --libs $(packages))
-sources = $(filter-out prefault.c $(if $(filter sqlite,$(engines)),,other_system.c) $(if $(filter mysql,$(engines)),,mysql_%),$(wildcard *.c))
+sources = $(filter-out prefault.c $(if $(filter sqlite,$(engines)),,other_system.c log_flushes.c) $(if $(filter mysql,$(engines)),,mysql_%),$(wildcard *.c))
 
 all: $(sources:%.c=$(BUILD)/%)
 
@@ -19,8 +19,8 @@ $(BUILD)/%: %.c tap.h $(BUILD)/libruststream.a
 # Redirect the library's allocations to the wrappers in memory_test.c.
 $(BUILD)/memory_test: LIBRARIES += -Wl,--wrap=malloc,--wrap=calloc,--wrap=realloc,--wrap=strdup
 
-# A library for LD_PRELOAD.  It has no sanitizers, because the program that loads it links them statically.
-$(BUILD)/other_system: other_system.c
+# Libraries for LD_PRELOAD.  They have no sanitizers, because the program that loads them links these statically.
+$(BUILD)/other_system $(BUILD)/log_flushes: $(BUILD)/%: %.c
 	$(CC) -D_GNU_SOURCE -Wall -Wextra -Werror -shared -fPIC -o $@ $< $(shell $(PKG_CONFIG) --cflags --libs sqlite3)
 
 $(BUILD)/connect_call: COMPILE += $(if $(filter mysql,$(engines)),-DWITH_MYSQL)

@@ -195,6 +195,20 @@ check_lost_attempt(rs_row *row, bool has_expired)
 }
 
 /*
+ * Spare the next claim its flush if the handler is transactional SQL.  A loss of power that undoes
+ * the claim also undoes all that such a handler has done.  A callback may have other effects.
+ */
+static bool
+spare_flush(ruststream_worker *worker)
+{
+	rs_session *session = worker->handle->session;
+
+	if (session->driver->skip_flush == NULL || worker->sql == NULL || rs_is_beyond_rollback(worker))
+		return true;
+	return session->driver->skip_flush(session);
+}
+
+/*
  * Begin the transaction that takes rows.  On SQLite, it may have waited for a migration.  Check the
  * new schema inside this transaction, because the next one may wait for another migration.  If it
  * does not fit, fail as transient, so that the worker loads its subscription again.
@@ -204,7 +218,7 @@ begin_claim(ruststream_worker *worker, rs_purpose purpose)
 {
 	rs_session *session = worker->handle->session;
 
-	if (!worker->sharing.is_open && !rs_begin(worker, purpose))
+	if (!worker->sharing.is_open && (!spare_flush(worker) || !rs_begin(worker, purpose)))
 		return false;
 	if (!rs_notice_migration(worker) || rs_survives_migration(worker))
 		return true;

@@ -258,6 +258,12 @@ typedef struct rs_driver
 	bool (*rollback)(rs_session *session);
 	bool (*savepoint)(rs_session *session);
 	bool (*rollback_to)(rs_session *session);
+	/*
+	 * Let the next transaction commit without a flush, if a loss of power could then undo it only
+	 * together with all later commits.  The caller must call commit or rollback next, also if begin
+	 * fails.  NULL if a session cannot choose that.
+	 */
+	bool (*skip_flush)(rs_session *session);
 
 	/*
 	 * Execute a statement, and prepare it first if *prepared is NULL.  Pass each row of its result

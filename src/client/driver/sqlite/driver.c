@@ -177,6 +177,45 @@ interrupt(rs_session *base)
 
 /* ------------------------------------------------- transactions and times */
 
+/*
+ * With WAL, the level NORMAL cannot damage the file, and the next flush saves all earlier commits.
+ * Ask each time, because the application can turn WAL on while the connection is open.
+ */
+static bool
+skip_flush(rs_session *base)
+{
+	static const char level_with_flushes[] =
+		"SELECT synchronous FROM pragma_synchronous, pragma_journal_mode"
+		" WHERE synchronous > 1 AND journal_mode = 'wal'";
+
+	assert(rs_sqlite_of(base)->own_level == 0);
+	if (!rs_execute(base, NULL, level_with_flushes, NULL, 0))
+		return false;
+	if (base->found == 0)
+		return true;
+	rs_sqlite_of(base)->own_level = (int) base->number;
+	return run_script(base, "PRAGMA main.synchronous = normal");
+}
+
+/*
+ * Return to the connection's own level, which SQLite allows only outside of a transaction.  If that
+ * fails, give up the connection, so that no other commit goes without its flush.
+ */
+static bool
+restore_flushes(rs_session *base)
+{
+	rs_sqlite_session *session = rs_sqlite_of(base);
+	char text[48];
+
+	if (session->own_level == 0)
+		return true;
+	(void) snprintf(text, sizeof(text), "PRAGMA main.synchronous = %d", session->own_level);
+	if (!run_script(base, text))
+		return rs_fail_as(base, RS_LOST);
+	session->own_level = 0;
+	return true;
+}
+
 static bool
 begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 {
@@ -196,7 +235,7 @@ begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 static bool
 commit(rs_session *base)
 {
-	return rs_execute(base, NULL, "COMMIT", NULL, 0);
+	return rs_execute(base, NULL, "COMMIT", NULL, 0) && restore_flushes(base);
 }
 
 static const char *
@@ -214,7 +253,7 @@ rollback(rs_session *base)
 	if (left_open(base) != NULL)
 		(void) rs_execute(base, NULL, "ROLLBACK", NULL, 0);
 	if (left_open(base) == NULL)
-		return true;
+		return restore_flushes(base);
 	return rs_fail_as(base, RS_LOST);
 }
 
@@ -346,6 +385,7 @@ const rs_driver rs_sqlite_driver = {
 	.begin = begin,
 	.commit = commit,
 	.rollback = rollback,
+	.skip_flush = skip_flush,
 	.execute = rs_sqlite_execute,
 	.drop = rs_sqlite_drop,
 	.check_prepares = rs_sqlite_check_prepares,

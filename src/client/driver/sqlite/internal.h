@@ -29,6 +29,7 @@ typedef struct rs_sqlite_session
 	int64_t next_file_check;
 	int64_t data_version;
 	int64_t schema_version;
+	int own_level;        /* of PRAGMA synchronous, while skip_flush has lowered it; otherwise 0 */
 	bool has_dqs;         /* an unknown name in double quotes is a string */
 	bool has_rolled_back; /* SQLite has rolled back since we began a transaction */
 	bool denied_setting;  /* the authorizer has refused a PRAGMA */
