@@ -76,7 +76,7 @@ for (qw(django sqlalchemy))
 	put('settings.txt', documented($GUIDE, qr/^(DATABASES = .*?)^```/ms));
 	put('fields.txt', documented('queues/own-table.md', qr/^(class ReadOnly.*?)^```/ms));
 	put('model.txt', documented($GUIDE, qr/^(class Order.*?)^```/ms));
-	put('filter.txt', documented($GUIDE, qr/`(include_name=.*?)`/));
+	put('filter.txt', documented('editions/orms.md', qr/^(def include_name.*?)^```/ms));
 
 	must('install', "$url?mode=rwc", '--wal');
 	must('create-queue', $url, 'email');
