@@ -4,6 +4,7 @@ use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
+use Session;
 use Test::More;
 
 my $url = url();
@@ -84,6 +85,18 @@ sql("CREATE TRIGGER refuse BEFORE UPDATE ON leased WHEN new.id = 2 BEGIN SELECT 
 record_levels();
 like((run('work', $url, '--drain'))[2], qr/refused/, 'a claim fails');
 is_deeply(levels(), [ $NORMAL, $FULL ], ".. and the worker's later writes keep the connection's level");
+
+# Unlike after that error, the worker keeps its connection after a transient failure.
+prepare('leased', 2, '--handler', $insert);
+record_levels();
+my $writer = Session->new(qw(sqlite3 -batch -bail), $url =~ s/^sqlite://r);
+$writer->do('BEGIN IMMEDIATE');
+my $worker = start({}, 'work', "$url?busy_timeout=500", qw(--drain --trace));
+eventually { ClientTest::contents("$worker->{files}.out") =~ /rollback/i };
+$writer->do('COMMIT');
+is((finish($worker))[0], 0, 'a claim does not get the write lock at first');
+is_deeply(levels(), [ $NORMAL, $FULL ], ".. and the worker's later writes keep the connection's level");
+undef $writer;
 
 for my $options ([ '--handler', $insert, qw(--transactional off) ], [qw(--exec true)])
 {
