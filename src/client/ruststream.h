@@ -126,6 +126,7 @@ RUSTSTREAM_API const char *ruststream_drivers(void);
  * 				?socket=PATH			instead of the host
  * 				&tls=off|on|verify		off by default; on: require encryption
  * 				&tls_ca=PATH
+ * 				&pipeline=on|off		off: slower, but allows LOAD DATA LOCAL
  * 				&connect_timeout=SECONDS	10 by default; also how long the server may take
  * 										to begin a transaction
  * 			Characters may be written as %XX.  A password may be part of the URL, or

@@ -1,4 +1,4 @@
-# A proxy in front of a MysqlServer, which records the round trips of its clients.
+# A proxy in front of a MysqlServer, which records the round trips of its clients, and can disturb them.
 #
 #	my $proxy = CountingProxy->new($server);
 #	must('work', $proxy->url, '--drain');
@@ -6,9 +6,12 @@
 #
 # new takes these options after the server:
 #
-#	cut => PATTERN      the first request that matches gets only one packet of its answer
+#	gather => SECONDS   forward commands only when the client has been silent for this long.  Without that, the
+#	                    commands of one pipeline may count as several round trips
 #	delay => HASH       the seconds for which it holds back each kind of request, such as { ping => 0.1 }
 #	id => NUMBER        each client is told that its connection has this id
+#	change => FUNCTION  gets each command as it is recorded, such as "query COMMIT".  It returns nothing to forward the
+#	                    command, a statement to send instead, '' to swallow the command, or $CUT to close both connections
 package CountingProxy;
 use strict;
 use warnings;
@@ -19,35 +22,47 @@ use IO::Socket::UNIX;
 use POSIX qw(_exit);
 use Time::HiRes qw(sleep);
 
+our $CUT = 'cut';
+
 my %NAME = (0x02 => 'use', 0x03 => 'query', 0x0e => 'ping', 0x16 => 'prepare', 0x17 => 'execute', 0x1f => 'reset');
 # The server does not answer COM_QUIT, COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
 my %IS_UNANSWERED = map { $_ => 1 } 0x01, 0x18, 0x19;
 
-# Remove the complete packets from a client's buffer, and log and delay those that begin a request.
-sub record
+# Forward the complete packets of a client's buffer, and log their commands.  Return false to close the connection.
+sub forward
 {
-	my ($log, $buffer, $delay) = @_;
+	my ($buffer, $to, $log, %options) = @_;
+	my ($packets, $stays, @commands) = ('', 1);
 
-	while (length $$buffer >= 4)
+	while ($stays && length $$buffer >= 4)
 	{
 		my $size = 4 + (unpack('V', $$buffer) & 0xffffff);
 		last if length $$buffer < $size;
-		my ($sequence, $command, $text) = unpack 'x3 C C a*', substr($$buffer, 0, $size, '');
-		next if $sequence != 0 || $IS_UNANSWERED{$command};
-		my $name = $NAME{$command} // "command $command";
-		syswrite $log, "$name " . ($text =~ tr/ -~/ /cr) . "\n";
-		sleep $delay->{$name} if $delay->{$name};
+		my $packet = substr($$buffer, 0, $size, '');
+		my ($sequence, $command, $text) = unpack 'x3 C C a*', $packet;
+		if ($sequence == 0 && !$IS_UNANSWERED{$command})
+		{
+			my $name = $NAME{$command} // "command $command";
+			push @commands, "$name " . $text =~ tr/ -~/ /cr;
+			sleep $options{delay}{$name} if $options{delay}{$name};
+			my $changed = $options{change} && $options{change}->($commands[-1]);
+			$stays = ($changed // '') ne $CUT;
+			$packet = $stays && $changed ? pack('V C a*', 1 + length $changed, 0x03, $changed) : '' if defined $changed;
+		}
+		$packets .= $packet;
 	}
-	return;
+	syswrite $log, join("\t", @commands) . "\n" if @commands;
+	print {$to} $packets;
+	return $stays;
 }
 
 # Forward connections until the test has exited.
 sub serve
 {
 	my ($listening, $server, $log, $test, %options) = @_;
-	my ($cut, $delay, $id) = @options{qw(cut delay id)};
+	my ($gather, $id) = @options{qw(gather id)};
 	my $open = IO::Select->new($listening);
-	my (%other, %buffer, %cut_reads, %is_new);
+	my (%other, %buffer, %is_new);
 	local $SIG{PIPE} = 'IGNORE';
 
 	while (getppid() == $test)
@@ -61,31 +76,27 @@ sub serve
 				$buffer{ $ends[0] } = '';
 				$is_new{ $ends[1] } = 1;
 				$open->add(@ends);
+				next;
 			}
-			elsif ($other{$from} && sysread $from, my $bytes, 65536)
+			my $to = $other{$from} or next;
+			my $stays = sysread $from, my $bytes, 65536;
+			if ($stays && exists $buffer{$from})
 			{
-				record($log, \($buffer{$from} .= $bytes), $delay) if exists $buffer{$from};
+				1 while $gather && IO::Select->new($from)->can_read($gather) && sysread $from, $bytes, 65536,
+				  length $bytes;
+				$stays = forward(\($buffer{$from} .= $bytes), $to, $log, %options);
+			}
+			elsif ($stays)
+			{
 				# In the server's greeting, the id follows the version.
 				substr($bytes, index($bytes, "\0", 5) + 1, 4, pack 'V', $id) if delete $is_new{$from} && $id;
-				if ($cut && exists $buffer{$from} && $bytes =~ $cut)
-				{
-					$cut_reads{ $other{$from} } = 0;
-					undef $cut;
-				}
-				elsif (exists $cut_reads{$from})
-				{
-					next if $cut_reads{$from}++ > 0;
-					$bytes = substr $bytes, 0, 4 + (unpack('V', $bytes) & 0xffffff);
-				}
-				print { $other{$from} } $bytes;
+				print {$to} $bytes;
 			}
-			elsif (my $to = delete $other{$from})
-			{
-				delete $other{$to};
-				delete @buffer{ $from, $to };
-				delete @cut_reads{ $from, $to };
-				$open->remove($from, $to);
-			}
+			next if $stays;
+			delete @other{ $from, $to };
+			delete @buffer{ $from, $to };
+			$open->remove($from, $to);
+			close $_ for $from, $to;
 		}
 	}
 	return;
@@ -100,17 +111,29 @@ sub new
 
 	open(my $log, '>', "$directory/log") or die "$directory/log: $!\n";
 	open(my $reader, '<', "$directory/log") or die "$directory/log: $!\n";
-	if ((fork() // die "fork: $!\n") == 0)
+	my $pid = fork() // die "fork: $!\n";
+	if ($pid == 0)
 	{
 		serve($listening, $server, $log, $test, %options);
 		_exit(0);
 	}
-	return bless { socket => "$directory/socket", reader => $reader }, $class;
+	return bless { socket => "$directory/socket", reader => $reader, pid => $pid, test => $test }, $class;
+}
+
+sub DESTROY
+{
+	my ($self) = @_;
+
+	return if $$ != $self->{test};
+	local $?;
+	kill 'KILL', $self->{pid};
+	waitpid($self->{pid}, 0);
+	return;
 }
 
 sub url { return "mysql://root\@/app?socket=$_[0]{socket}"; }
 
-# Return one line per round trip since the last call, such as "query COMMIT".  Logins are not included.
+# Return one line per round trip since the last call.  Tabs separate its commands.  Logins are not included.
 sub take
 {
 	my ($self) = @_;

@@ -3,13 +3,14 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish eventually program);
+use ClientTest qw(run must said program);
 use CountingProxy;
+use File::Temp;
 use MysqlTest;
 use Test::More;
 
-my $proxy = CountingProxy->new($server);
-my %MOST = (row_lock => 10, lease => 12);
+my %TRIPS = (row_lock => 4, lease => 7);
+my %TRIPS_WITHOUT_PIPELINING = (row_lock => 16, lease => 19);
 my $TASKS = 15;
 
 sub default_queue
@@ -22,33 +23,43 @@ sub default_queue
 	return;
 }
 
-# Each task begins with a reset.  Check the median, because some tasks are followed by periodic work.
+# Each task begins with a reset.  Check the lower quartile, because periodic work adds to some tasks.
 sub check_trips
 {
-	my ($form, $name) = @_;
+	my ($trips, $name, $parameters) = @_;
+	my $proxy = CountingProxy->new($server, gather => $parameters ? 0 : 0.01);
 
-	sql("INSERT INTO jobs (id) SELECT seq FROM seq_1_to_$TASKS");
-	must('work', $proxy->url, '--drain');
-	my @tasks = grep { /^query .*INSERT INTO effect/m } split /^(?=reset)/m, join '', map { "$_\n" } $proxy->take;
-	is(@tasks . ' ' . sql('SELECT COUNT(*) FROM effect'), "$TASKS $TASKS", "$form, $name: each task has a new session");
-	my $median = (sort { $a =~ tr/\n// <=> $b =~ tr/\n// } @tasks)[ $TASKS / 2 ];
-	cmp_ok($median =~ tr/\n//, '<=', $MOST{$form}, ".. and at most $MOST{$form} round trips") or diag $median;
+	sql("DELETE FROM jobs; DELETE FROM effect; INSERT INTO jobs (id) SELECT seq FROM seq_1_to_$TASKS");
+	must('work', $proxy->url . ($parameters // ''), '--drain');
+	my @tasks = grep { /query INSERT INTO effect/ } split /^(?=reset)/m, join '', map { "$_\n" } $proxy->take;
+	is(@tasks . ' ' . sql('SELECT COUNT(*) FROM effect'), "$TASKS $TASKS", "$name: each task has a new session");
+	my $task = (sort { $a =~ tr/\n// <=> $b =~ tr/\n// } @tasks)[ $TASKS / 4 ];
+	cmp_ok($task =~ tr/\n//, '<=', $trips, ".. and at most $trips round trips") or diag $task;
 	return;
 }
 
-for my $form (sort keys %MOST)
+for my $form (sort keys %TRIPS)
 {
 	new_queue($form, qw(--priority priority --retry-after retry_after --isolation), 'repeatable read');
-	subscribe($EFFECT, $form eq 'lease' ? qw(--transactional off) : ());
-	check_trips($form, 'an attached table');
+	subscribe($EFFECT);
+	check_trips($TRIPS{$form}, "$form, an attached table");
+	default_queue($form, $EFFECT, qw(--transactional off));
+	check_trips($form eq 'lease' ? 10 : $TRIPS{$form}, "$form, not transactional");
 	default_queue($form, $EFFECT);
-	check_trips($form, 'the default queue');
+	check_trips($TRIPS{$form}, "$form, the default queue");
+	check_trips($TRIPS_WITHOUT_PIPELINING{$form}, "$form, pipeline=off", '&pipeline=off');
 
-	default_queue($form, $EFFECT, qw(--retry-delay 1h));
-	sql('INSERT INTO jobs (id) VALUES (1)');
+	default_queue($form, "$EFFECT; SET \@ruststream_acked = 1", qw(--retry-delay 1h));
+	sql('INSERT INTO jobs (id) VALUES (1), (2)');
 	sql('CREATE TRIGGER revive BEFORE UPDATE ON jobs FOR EACH ROW SET NEW.processed_at = NULL');
 	like((work())[2], qr/trigger/, "$form: the worker reports an ack that a trigger has undone");
-	is(left(), '10', ".. and undoes the handler's writes");
+	is(left(), '20', ".. and undoes the handler's writes");
+
+	# A claim first tries the priority of the previous task.
+	default_queue($form, "$EFFECT; INSERT INTO jobs (id, priority) SELECT 9, 1 FROM DUAL WHERE :id = 2");
+	sql('INSERT INTO jobs (id, priority) VALUES (1, 5), (2, 5), (3, 5), (4, 6)');
+	work();
+	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM effect'), '1,2,9,3,4', "$form: an urgent task goes first");
 }
 
 subtest 'no value adds a statement' => sub {
@@ -106,37 +117,83 @@ subtest 'connect_timeout does not limit a statement that shares a request' => su
 	is(left(), '01', '.. for a slow ack');
 };
 
-# The proxy imitates a server that gets KILL QUERY between two statements.  A timeout keeps sending that statement.
-for my $case ([ 'without a timeout', qr/;SELECT \@ruststream_outcome/ ],
-	[ 'with a timeout', qr/SAVEPOINT.*INSERT INTO effect/s, qw(--timeout 1s) ])
+subtest 'a pipeline does not block if the statement and its result are large' => sub {
+	new_queue('row_lock');
+	sql("INSERT INTO jobs (payload) SELECT REPEAT('x', 3000000) FROM seq_1_to_3");
+	subscribe('SELECT :payload FROM other LIMIT 5');
+	is((work())[2], "ruststream: delivered 3, of which 0 failed\n", 'the tasks succeed');
+};
+
+subtest 'a task finds the defaults that the previous task has changed' => sub {
+	new_queue('row_lock');
+	for
+	  my $change ("sql_mode = 'ANSI_QUOTES'", "time_zone = '+03:00'", 'sql_select_limit = 77', 'foreign_key_checks = 0')
+	{
+		my ($name) = split ' ', $change;
+		my $before = sql("SELECT QUOTE(\@\@GLOBAL.$name)") =~ s/^'(\d+)'$/$1/r;
+
+		sql('DELETE FROM effect; INSERT INTO jobs (id) VALUES (1), (2)');
+		subscribe(
+			"INSERT INTO effect (id) SELECT :id FROM DUAL WHERE \@\@$name = \@\@GLOBAL.$name; SET GLOBAL $change");
+		work();
+		sql("SET GLOBAL $name = $before");
+		is(left(), '02', $name);
+	}
+};
+
+# A proxy that cannot pipeline may drop the client, lose a command, or mix up the answers.
+my $TRIAL = 'query SELECT 1 LIMIT 1';
+for my $case (
+	[ 'the URL turns pipelining off', qr/pipeline=off/, '&pipeline=off' ],
+	[ 'a proxy has its own ids', qr/a proxy numbers/, '', id => 999999 ],
+	[
+		'the trial is dropped',
+		qr/a trial has failed/,
+		'', change => sub { $_[0] eq $TRIAL ? $CountingProxy::CUT : undef }
+	],
+	[
+		'the trial lacks an answer',
+		qr/a trial has failed/,
+		'&connect_timeout=2',
+		change => sub { $_[0] eq $TRIAL ? '' : undef }
+	],
+	[
+		'the trial gets a wrong answer',
+		qr/a trial has failed/,
+		'', change => sub { $_[0] eq $TRIAL ? 'SELECT 2' : undef }
+	])
 {
-	my ($name, $cut, @options) = @$case;
+	my ($name, $reason, $parameters, @options) = @$case;
 
-	subtest "$name, the worker gives up a request whose remaining results never come" => sub {
-		my $cutting = CountingProxy->new($server, cut => $cut);
+	subtest $name => sub {
+		my $limited = CountingProxy->new($server, gather => 0.001, @options);
 
-		new_queue('row_lock');
-		subscribe($EFFECT, @options);
-		sql('INSERT INTO jobs (id) VALUES (1)');
-		my $worker = start({}, 'work', $cutting->url);
-		ok(wait_for($LEFT, '01'), 'the task has its effect once');
-		stop_worker($worker);
-		cmp_ok(scalar(grep { /SAVEPOINT.*INSERT INTO effect/ } $cutting->take), '>', 1, '.. from a later delivery');
+		default_queue('row_lock', $EFFECT, qw(--workers 2));
+		sql('INSERT INTO jobs (id) SELECT seq FROM seq_1_to_6');
+		my (undef, undef, $err) = run('work', $limited->url . $parameters, '--drain');
+		is(left(), '66', 'the tasks run');
+		is(scalar(grep { /\t/ && !/SELECT [12] LIMIT 1/ } $limited->take), 0, '.. without pipelining');
+		like(
+			$err,
+			qr/\A[^\n]*without pipelining[^\n]*$reason[^\n]*\nruststream: delivered 6, of which 0 failed\n\z/,
+			'.. and the process says why, once');
 	};
 }
 
-subtest "a proxy's id of the connection may be that of an idle session" => sub {
-	my $idle = $server->session;
+subtest 'LOAD DATA LOCAL needs pipeline=off' => sub {
+	my $file = File::Temp->new;
 
+	print {$file} "7\n";
+	$file->close;
 	new_queue('row_lock');
-	$idle->do("INSERT INTO jobs (payload) VALUES (CONNECTION_ID()); DO GET_LOCK('gate', 0)");
-	subscribe("DO GET_LOCK('gate', 600); $EFFECT");
-	my $numbering = CountingProxy->new($server, id => sql('SELECT payload FROM jobs'));
-	my $worker = start({}, 'work', $numbering->url, '--drain');
-	my $checks = 0;
-	ok(eventually { ($checks += grep(/PROCESSLIST/, $numbering->take)) >= 2 }, 'the worker checks its session twice');
-	$idle->do("DO RELEASE_LOCK('gate')");
-	is((finish($worker))[2], "ruststream: delivered 1, of which 0 failed\n", '.. and waits for the slow handler');
+	sql('SET GLOBAL local_infile = 1; INSERT INTO jobs (id) VALUES (1), (2)');
+	subscribe("LOAD DATA LOCAL INFILE '$file' INTO TABLE effect (id)", qw(--on-error retry));
+	my $worker = start_worker();
+	ok(said($worker, qr/Add pipeline=off/), 'the hint says so');
+	stop_worker($worker);
+	is(left(), '20', '.. and nothing is loaded');
+	must('work', "$url&pipeline=off", '--drain');
+	is(sql('SELECT GROUP_CONCAT(id) FROM effect'), '7,7', 'with it, the handler reads the file');
 };
 
 subtest 'the worker returns to a database with an unusual name' => sub {

@@ -356,7 +356,7 @@ SKIP:
 {
 	my $place = tempdir(TMPDIR => 1, CLEANUP => 1);
 	my ($key, $certificate) = map { "$place/$_.pem" } qw(key certificate);
-	skip 'there is no openssl', 14
+	skip 'there is no openssl', 13
 	  if system(
 		"openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=here -addext subjectAltName=IP:127.0.0.1 -keyout $key -out $certificate >/dev/null 2>&1"
 	  ) != 0;
@@ -422,16 +422,13 @@ SKIP:
 	  or diag($err);
 	like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, '.. and to cancel a handler');
 
-	# mysql_round_trips.t has the purpose of this check, but its proxy cannot read encrypted requests.
-	my $gate = $server->session;
-	$gate->do("DO GET_LOCK('gate', 0); SET GLOBAL log_output = 'TABLE', general_log = 1");
-	must('subscribe', $url, qw(s jobs --timeout 1h --handler), "DO GET_LOCK('gate', 600)");
-	sql("DELETE FROM jobs; INSERT INTO jobs (group_name) VALUES ('s')");
-	my $encrypted = start({}, 'work', "$tcp?tls=on", '--drain');
-	ok( $server->wait_for("SELECT COUNT(*) > 0 FROM mysql.general_log WHERE argument LIKE 'SELECT 1 %PROCESSLIST%'", 1),
-		'with TLS too, a waiting worker checks that the server still runs its request');
-	$gate->do("DO RELEASE_LOCK('gate')");
-	is((finish($encrypted))[2], "ruststream: delivered 1, of which 0 failed\n", '.. and then gets the result');
+	# A worker would report a failed trial.  The large results and statements fill the sockets' buffers.
+	must('subscribe', $url, qw(s jobs --timeout 1h --handler), 'SELECT :payload FROM jobs LIMIT 3');
+	sql("DELETE FROM jobs; INSERT INTO jobs (group_name, payload) SELECT 's', REPEAT('x', POW(10, seq)) FROM seq_1_to_6"
+	);
+	is( (run('work', "$tcp?tls=on", '--drain'))[2],
+		"ruststream: delivered 6, of which 0 failed\n",
+		'pipelining works with TLS');
 	$server->stop;
 }
 

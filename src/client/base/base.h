@@ -261,15 +261,19 @@ extern bool rs_pipe(int ends[2], int flags);
 extern int rs_anonymous_file(const char *directory);
 extern int rs_spawn_only_standard_files(posix_spawn_file_actions_t *actions, short *flags);
 extern void rs_detect_silent_peer(int socket);
+extern void rs_hold_writes(int socket, bool holds);
 extern void rs_keep_freed_memory(void);
 
 /* -------------------------------------------------------------- failpoint.c */
 
 #ifdef RUSTSTREAM_FAILPOINTS
 extern void rs_failpoint(const char *name);
+extern bool rs_has_failpoint(const char *name);
 #define RS_FAILPOINT(name) rs_failpoint(name)
+#define RS_HAS_FAILPOINT(name) rs_has_failpoint(name)
 #else
 #define RS_FAILPOINT(name) ((void) 0)
+#define RS_HAS_FAILPOINT(name) false
 #endif
 
 /* A worker that cannot connect repeats the reason at this interval.  A test can shorten it. */

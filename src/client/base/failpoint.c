@@ -16,6 +16,17 @@
 #include <stdatomic.h>
 #include <unistd.h>
 
+/* Return true if the test has chosen this point. */
+bool
+rs_has_failpoint(const char *name)
+{
+	const char *wanted = getenv("RUSTSTREAM_FAILPOINT");
+	size_t length = strlen(name);
+
+	return wanted != NULL && strncmp(wanted, name, length) == 0 &&
+		   (wanted[length] == '\0' || wanted[length] == ':');
+}
+
 void
 rs_failpoint(const char *name)
 {
@@ -25,8 +36,7 @@ rs_failpoint(const char *name)
 	int number = 1;
 	const char *what;
 
-	if (wanted == NULL || strncmp(wanted, name, length) != 0 ||
-		(wanted[length] != '\0' && wanted[length] != ':'))
+	if (!rs_has_failpoint(name))
 		return;
 	if (wanted[length] == ':')
 		number = atoi(wanted + length + 1);

@@ -183,6 +183,21 @@ rs_detect_silent_peer(int socket)
 }
 
 /*
+ * Collect the writes to a socket, or send them in as few segments as possible.  That only saves
+ * work, so it may fail, as it does for Unix sockets.
+ */
+void
+rs_hold_writes(int socket, bool holds)
+{
+#if defined(__linux__) && !defined(RS_PORTABLE)
+	(void) setsockopt(socket, IPPROTO_TCP, TCP_CORK, &(int){holds}, sizeof(int));
+#else
+	(void) socket;
+	(void) holds;
+#endif
+}
+
+/*
  * Each delivery allocates and frees the same memory.  Returning it to the system would cost a fifth
  * of the speed.
  */

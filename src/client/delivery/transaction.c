@@ -68,7 +68,7 @@ rs_reset_session(ruststream_worker *worker)
 	if (!rs_resets_session(worker))
 		return true;
 	worker->has_handled = false;
-	if ((handle->session != NULL && handle->driver->reset(handle->session)) || rs_connect(handle))
+	if ((handle->session != NULL && handle->driver->reset(handle)) || rs_connect(handle))
 		return true;
 	worker->is_loaded = false;
 	return false;

@@ -264,6 +264,12 @@ typedef struct rs_driver
 	 * fails.  NULL if a session cannot choose that.
 	 */
 	bool (*skip_flush)(rs_session *session);
+	/*
+	 * Run RS_OP_ACK after an SQL handler, and set session->found.  If that ends the row, the driver
+	 * may commit in the same round trip, and then sets *is_committed.  The caller still calls
+	 * commit.  May be NULL.
+	 */
+	bool (*ack_and_commit)(struct rs_binding *with, bool *is_committed);
 
 	/*
 	 * Execute a statement, and prepare it first if *prepared is NULL.  Pass each row of its result
@@ -337,11 +343,11 @@ typedef struct rs_driver
 						 rs_answer *answer);
 	void (*forget_handler)(rs_session *session);
 	/*
-	 * Make the session like a new one, which releases its keys.  Return false if it must be
-	 * replaced instead.  This must precede each call_handler but the first.  NULL if handlers share
-	 * a session.
+	 * Make the handle's session like a new one, which releases its keys.  Return false if it must
+	 * be replaced instead.  This must precede each call_handler but the first.  NULL if handlers
+	 * share a session.
 	 */
-	bool (*reset)(rs_session *session);
+	bool (*reset)(ruststream *handle);
 	/* Make the native connection safe for the application's own statements.  May be NULL. */
 	void (*expose)(rs_session *session);
 	/* After a failed callback: fail if the connection's last error is transient. */
@@ -565,6 +571,14 @@ extern bool rs_run(rs_binding *with, rs_operation operation, rs_rows *rows);
 
 /* ------------------------------------------------------------- connection.c */
 
+/* MySQL: whether the sessions of a handle may send a command before the previous answer. */
+typedef enum rs_pipelining
+{
+	RS_PIPELINING_UNTRIED,
+	RS_PIPELINING_ON,
+	RS_PIPELINING_OFF
+} rs_pipelining;
+
 struct ruststream
 {
 	rs_arena arena; /* the URL */
@@ -573,7 +587,8 @@ struct ruststream
 	rs_session *session; /* NULL after a connection has failed */
 	bool is_brief;       /* see rs_driver.open */
 	bool starts_broken;  /* a worker opens even if its subscription cannot work yet */
-	rs_error error;      /* shared with the session */
+	rs_pipelining pipelining;
+	rs_error error; /* shared with the session */
 	rs_listener notices;
 	rs_preparer preparer;
 	ruststream_notice_callback trace;

@@ -113,7 +113,7 @@ sub available
 
 sub kind { return 'mariadb'; }
 
-sub url { return $_[0]{server}->url; }
+sub url { return $_[0]{server}->url . ($_[0]{parameters} // ''); }
 sub session { return $_[0]{server}->session; }
 
 sub handler

@@ -83,8 +83,10 @@ read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_row
 {
 	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
 	rs_cursor *cursor = &with->plan->cursor;
+	rs_value *first_priority = &rs_mysql_of(with->session)->first_priority;
 
 	cursor->empty_priorities = 0;
+	*first_priority = RS_VALUE_NULL;
 	for (int which = start; rows->count < wanted; which = NEXT_PRIORITY)
 	{
 		rs_rows level = {.arena = rows->arena};
@@ -103,6 +105,8 @@ read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_row
 			return false;
 		if (rows->count == found_before)
 			cursor->empty_priorities++;
+		else if (which == FIRST_PRIORITY && priority->kind == RS_INTEGER)
+			*first_priority = *priority;
 	}
 	return true;
 }
@@ -129,12 +133,45 @@ locks_all_reads(const rs_plan *plan)
 	return plan->form == RS_FORM_ROW_LOCK && plan->table.isolation == RS_ISOLATION_SERIALIZABLE;
 }
 
+/* If the session has the clock of the previous task, make the next statement read it again. */
+static void
+forget_lagging_clock(rs_binding *with)
+{
+	rs_mysql_session *session = rs_mysql_of(with->session);
+
+	if (!session->clock_lags)
+		return;
+	session->has_clock = session->clock_lags = false;
+	with->value[RS_PARAM_NOW] = RS_VALUE_NULL;
+}
+
 static bool
 claim_from_start(rs_binding *with, int limit, rs_rows *rows)
 {
 	if (locks_all_reads(with->plan))
 		return read_range(with, RS_OP_CLAIM_ROW, limit, rows);
 	return read_ranges(with, of_rows, limit, rows);
+}
+
+/*
+ * Try to claim one row in one round trip, with the clock and the priority of the previous task.
+ * That clock can hide only the newest rows of this priority, which would come last anyway.
+ */
+static bool
+claim_like_previous(rs_binding *with, rs_rows *rows)
+{
+	const ruststream_queue *queue = &with->plan->queue;
+
+	if (queue->retry_after_column == NULL)
+		return claim_from_start(with, 1, rows);
+	with->value[RS_PARAM_PRIORITY] = rs_mysql_of(with->session)->first_priority;
+	if (queue->priority_column != NULL &&
+		(with->value[RS_PARAM_PRIORITY].kind == RS_NULL || locks_all_reads(with->plan)))
+		return true;
+	if (rs_skipped(with->session, 0) != NULL || with->value[RS_PARAM_LOWER_BOUND].kind != RS_NULL)
+		return true;
+	with->plan->cursor.empty_priorities = 0;
+	return rs_run(with, RS_OP_CLAIM_FIRST, rows);
 }
 
 static bool
@@ -157,6 +194,15 @@ claim_unordered(rs_binding *with, int limit, rs_rows *rows)
 	int64_t began = rs_monotonic();
 
 	assert(rows->count == 0);
+	if (rs_mysql_of(with->session)->clock_lags && limit == 1 && !with->plan->cursor.is_set)
+	{
+		if (!claim_like_previous(with, rows))
+			return false;
+		if (rows->count > 0)
+			return rs_mysql_renew_cursor(with, rows, rs_monotonic() - began);
+		began = rs_monotonic();
+	}
+	forget_lagging_clock(with);
 	if (rs_mysql_bind_cursor(with))
 	{
 		if (!claim_from_cursor(with, limit, rows))
@@ -358,11 +404,12 @@ rs_mysql_search(rs_binding *with, int limit, rs_rows *rows)
 {
 	const rs_plan *plan = with->plan;
 
+	if (plan->form != RS_FORM_ADVISORY_LOCK && rs_table_ordering(&plan->table) == RS_ORDERING_NONE)
+		return claim_unordered(with, limit, rows);
+	forget_lagging_clock(with);
 	if (plan->form == RS_FORM_ADVISORY_LOCK)
 		return read_ranges(with, of_candidates, limit, rows);
 	if (plan->table.fifo)
 		return claim_fifo_head(with, rows);
-	if (plan->queue.partition_key_column != NULL)
-		return claim_by_partition_key(with, rows);
-	return claim_unordered(with, limit, rows);
+	return claim_by_partition_key(with, rows);
 }

@@ -16,6 +16,9 @@
 #include <pthread.h>
 #include <sys/socket.h>
 
+/* When the thread stops waiting for an answer (monotonic).  wait_for_socket gets no context. */
+_Thread_local int64_t rs_mysql_deadline = INT64_MAX;
+
 static void
 initialize_library(void)
 {
@@ -31,8 +34,8 @@ prepare_socket(int socket)
 }
 
 /* Return true if a poll has waited too long since this time, and report that. */
-bool
-rs_mysql_is_overdue(int64_t began)
+static bool
+is_overdue(int64_t began)
 {
 	if (rs_polling_listener == NULL || rs_monotonic() - began < rs_answer_time())
 		return false;
@@ -44,20 +47,22 @@ rs_mysql_is_overdue(int64_t began)
  * Wait for the socket on behalf of libmariadb.  Return 1 when it is ready, or 0 to give up, which
  * libmariadb reports as a lost connection.
  */
-int
-rs_mysql_wait(my_socket socket, my_bool is_read, int timeout)
+static int
+wait_for_socket(my_socket socket, my_bool is_read, int timeout)
 {
 	struct pollfd wanted = {.fd = (int) socket, .events = is_read ? POLLIN : POLLOUT};
+	bool has_limit = rs_polling_listener != NULL || rs_mysql_deadline != INT64_MAX;
 	int64_t began = rs_monotonic();
 
 	(void) timeout; /* only a brief session has one, and that does not use this function */
 	for (;;)
 	{
-		int ready = poll(&wanted, 1, rs_polling_listener != NULL ? 1000 : -1);
+		int ready = poll(&wanted, 1, has_limit ? 1000 : -1);
 
 		if (ready > 0)
 			return 1;
-		if ((ready < 0 && errno != EINTR) || rs_mysql_is_overdue(began))
+		if ((ready < 0 && errno != EINTR) || rs_monotonic() >= rs_mysql_deadline ||
+			is_overdue(began))
 			return 0;
 	}
 }
@@ -114,6 +119,10 @@ connect_session(rs_session *base, const rs_url *url, bool is_brief)
 	/* This is utf8mb3, which suffices for names.  rs_mysql_first_settings says why. */
 	(void) mysql_options(db, MYSQL_SET_CHARSET_NAME, "utf8");
 	(void) mysql_options(db, MYSQL_OPT_CONNECT_TIMEOUT, &timeout);
+	rs_mysql_of(base)->may_pipeline = strcmp(rs_url_parameter(url, "pipeline", "on"), "on") == 0;
+	/* In a pipeline, the server would take our next command for the contents of the file. */
+	if (rs_mysql_of(base)->may_pipeline)
+		(void) mysql_options(db, MYSQL_OPT_LOCAL_INFILE, &(unsigned){0});
 	if (is_brief)
 		(void) mysql_options(db, MYSQL_OPT_READ_TIMEOUT, &timeout);
 	if (wants_tls)
@@ -148,7 +157,7 @@ rs_mysql_connect(rs_session *base, bool is_brief)
 	if (is_brief)
 		return true;
 	socket = (int) mysql_get_socket(session->db);
-	(void) mysql_optionsv(session->db, MARIADB_OPT_IO_WAIT, rs_mysql_wait);
+	(void) mysql_optionsv(session->db, MARIADB_OPT_IO_WAIT, wait_for_socket);
 	/* Otherwise the library for TLS would wait in its own read. */
 	if (mysql_get_ssl_cipher(session->db) != NULL)
 		(void) fcntl(socket, F_SETFL, fcntl(socket, F_GETFL) | O_NONBLOCK);
@@ -168,38 +177,6 @@ connect_killer(rs_session *killer, const rs_mysql_session *session)
 	is_connected = connect_session(killer, &login, true);
 	rs_arena_free(&arena);
 	return is_connected;
-}
-
-/*
- * Ask through another connection whether the session is idle.  Return false if that fails.
- *
- * MariaDB shows an idle session as "Killed" after a further KILL QUERY, which the watch sends.
- * A proxy may number its connections itself, so that our id names another session on the server.
- * The other connection's own id shows that.
- */
-bool
-rs_mysql_is_idle(const rs_mysql_session *session)
-{
-	rs_error ignored;
-	rs_mysql_session other = {.base = {.url = session->base.url, .error = &ignored}};
-	MYSQL_RES *result = NULL;
-	char text[256];
-	bool is_idle;
-
-	if (connect_killer(&other.base, session))
-	{
-		(void) snprintf(text, sizeof(text),
-						"SELECT 1 FROM information_schema.PROCESSLIST"
-						" WHERE ID = %lu AND COMMAND IN ('Sleep', 'Killed') AND INFO IS NULL"
-						" AND CONNECTION_ID() = %lu LIMIT 1",
-						session->thread_id, mysql_thread_id(other.db));
-		if (mysql_query(other.db, text) == 0)
-			result = mysql_store_result(other.db);
-	}
-	is_idle = result != NULL && mysql_num_rows(result) > 0;
-	mysql_free_result(result);
-	mysql_close(other.db);
-	return is_idle;
 }
 
 /*

@@ -13,6 +13,7 @@
 /* Errors of MySQL that the headers of MariaDB do not name. */
 #define MYSQL_SESSION_KILLED 3169
 #define MYSQL_LOCK_NOWAIT 3572
+#define MYSQL_LOCAL_FILES_DISABLED 3948
 #define MYSQL_DISCONNECTED 4031
 
 rs_failure
@@ -50,9 +51,21 @@ rs_mysql_may_come_from_deployment(unsigned code)
 		   code == ER_NO_SUCH_USER;
 }
 
-static const char *
-hint_of(unsigned code)
+/* Return true for the error of LOAD DATA LOCAL if the client or the server has disabled it. */
+static bool
+refuses_local_file(const rs_mysql_session *session, unsigned code)
 {
+	if (session->is_mariadb)
+		return code == ER_LOAD_INFILE_CAPABILITY_DISABLED;
+	return code == MYSQL_LOCAL_FILES_DISABLED || code == ER_NOT_ALLOWED_COMMAND;
+}
+
+static const char *
+hint_of(const rs_mysql_session *session, unsigned code)
+{
+	if (refuses_local_file(session, code) && session->may_pipeline)
+		return "Add pipeline=off to the worker's URL, because LOAD DATA LOCAL cannot work with "
+			   "pipelining. The server also needs local_infile.";
 	if (code == ER_SP_WRONG_NO_OF_ARGS || code == ER_SP_NOT_VAR_ARG)
 		return RS_MYSQL_ARGUMENTS_HINT;
 	if (code == ER_BINLOG_STMT_MODE_AND_ROW_ENGINE)
@@ -116,9 +129,9 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 
 	/* All errors from a user's SIGNAL have the same number, so omit it. */
 	if (code == ER_SIGNAL_EXCEPTION)
-		rs_raise(base, ours, state, hint_of(code), "%.900s", message);
+		rs_raise(base, ours, state, hint_of(session, code), "%.900s", message);
 	else
-		rs_raise(base, ours, state, hint_of(code), "%.900s (error %u)", message, code);
+		rs_raise(base, ours, state, hint_of(session, code), "%.900s (error %u)", message, code);
 	if (kind == RS_LOST)
 		return rs_mysql_fail_as_lost(base);
 	return rs_fail_as(base, kind);

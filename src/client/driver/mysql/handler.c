@@ -15,13 +15,26 @@
  */
 #include "client/driver/mysql/internal.h"
 
-/* The columns of the query in read_answer. */
+/* The columns of the query find_answer. */
 enum
 {
 	ANSWER_OUTCOME,
 	ANSWER_DELAY, /* in microseconds, or -1 if it is invalid */
 	ANSWER_REASON,
+	ANSWER_GLOBALS,
 	ANSWER_CLOCK /* two columns */
+};
+
+/* The commands of the request for a handler's last statement. */
+enum
+{
+	LAST_STATEMENT,
+	LAST_WARNINGS,
+	LAST_SETTINGS,
+	LAST_DATABASE,
+	LAST_ANSWER,
+	LAST_PROBE, /* only in our transaction */
+	LAST_COUNT
 };
 
 /*
@@ -40,7 +53,8 @@ find_blame(rs_session *base, rs_arena *arena, const char *handler, int n)
 	bool is_suspect = false;
 	bool is_refused = false;
 
-	if (rs_mysql_split(base, arena, handler, NULL, &statements))
+	if (rs_mysql_split(base, arena, handler, NULL, &statements) &&
+		rs_mysql_run(base, rs_mysql_of(base)->handler_settings))
 	{
 		if (rs_mysql_is_call(statements.text[n]))
 			is_suspect = rs_mysql_refuses_call(code);
@@ -57,23 +71,76 @@ find_blame(rs_session *base, rs_arena *arena, const char *handler, int n)
 	return RS_BLAME_TASK;
 }
 
-/* Run a handler's statements until one fails. */
-static bool
-run_statements(rs_session *base, rs_arena *arena, const char *handler,
-			   const rs_mysql_statements *statements)
+/* Send a request that begins with a handler's statement.  The result is as for rs_mysql_request. */
+static int
+request(rs_session *base, const rs_mysql_command *commands, int count)
 {
-	for (int n = 0; n < statements->count; n++)
-	{
-		if (rs_mysql_run(base, statements->text[n]))
-			continue;
-		/* After a deadlock, the server has rolled back, and only this statement has the warning. */
-		if (base->error->kind == RS_TRANSIENT)
-			rs_mysql_note_kept_writes(base);
-		else if (base->error->kind == RS_FAILED)
-			base->blame = find_blame(base, arena, handler, n);
+	/* A deferred statement may be what turns autocommit off, so trust only the last answer. */
+	if (rs_mysql_has_status(base, SERVER_STATUS_IN_TRANS) &&
+		!rs_mysql_has_status(base, SERVER_STATUS_AUTOCOMMIT))
+		return rs_mysql_request_undoable(base, commands, count);
+	return rs_mysql_request(base, commands, count);
+}
+
+/*
+ * Run a handler's last statement, restore our settings, and read the handler's answer.  If that
+ * fails, set *has_run to whether the statement itself has succeeded.
+ *
+ * Releasing the savepoint ruststream_probe shows that the handler has not ended our transaction.
+ * We could not release the claim's savepoint here, because the handler may have failed.
+ */
+static bool
+run_last(rs_session *base, const char *text, rs_rows *variables, bool *has_run)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	rs_rows warnings = {.arena = variables->arena};
+	const rs_mysql_command commands[LAST_COUNT] = {
+		[LAST_STATEMENT] = {text, .read = rs_mysql_read_texts},
+		[LAST_WARNINGS] = {"SHOW WARNINGS", rs_mysql_read_texts, .rows = &warnings},
+		[LAST_SETTINGS] = {session->our_settings, .read = rs_mysql_read_texts},
+		[LAST_DATABASE] = {session->use_database, .read = rs_mysql_read_texts},
+		[LAST_ANSWER] = {session->find_answer, rs_mysql_read_texts, .rows = variables},
+		[LAST_PROBE] = {.text = "RELEASE SAVEPOINT ruststream_probe"},
+	};
+	int count = base->forbids_commit ? LAST_COUNT : LAST_PROBE;
+	int succeeded = request(base, commands, count);
+
+	*has_run = succeeded > LAST_STATEMENT;
+	session->is_intact = succeeded > LAST_PROBE;
+	/* rs_mysql_check_writes finds out what a missing savepoint means. */
+	if (succeeded == count || (succeeded == LAST_PROBE && session->code == ER_SP_DOES_NOT_EXIST))
+		return true;
+	if (base->error->kind == RS_TRANSIENT)
+		rs_mysql_note_warnings(base, &warnings);
+	return false;
+}
+
+/* Run a handler's statements until one fails.  If none does, read the variables of its answer. */
+static bool
+run_statements(rs_session *base, const char *handler, const rs_mysql_statements *statements,
+			   rs_rows *variables)
+{
+	int last = statements->count - 1;
+	bool has_run = false;
+	int n = 0;
+
+	assert(last >= 0); /* subscribe and the worker refuse an empty handler */
+	if (base->forbids_commit && !rs_mysql_defer(base, "SAVEPOINT ruststream_probe"))
 		return false;
-	}
-	return true;
+	if (!rs_mysql_use_handler_settings(base))
+		return false;
+	while (n < last &&
+		   request(base, &(rs_mysql_command){statements->text[n], .read = rs_mysql_read_texts},
+				   1) == 1)
+		n++;
+	if (n == last && run_last(base, statements->text[n], variables, &has_run))
+		return true;
+	/* After a deadlock, the server has rolled back, and only this statement has the warning. */
+	if (n < last && base->error->kind == RS_TRANSIENT)
+		rs_mysql_note_kept_writes(base);
+	else if (!has_run && base->error->kind == RS_FAILED)
+		base->blame = find_blame(base, variables->arena, handler, n);
+	return false;
 }
 
 static bool
@@ -102,29 +169,13 @@ parse_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
 					rs_outcome_word(answer->outcome));
 }
 
-static bool
-read_answer(rs_session *base, rs_arena *arena, rs_answer *answer)
-{
-	/* Check the delay's syntax, because the multiplication would treat invalid text as 0. */
-	static const char query[] =
-		"SELECT @ruststream_outcome, IF(@ruststream_delay IS NULL OR"
-		" CAST(@ruststream_delay AS CHAR) REGEXP '^ *[0-9.]+(e[+-]?[0-9]+)? *$',"
-		" CAST(@ruststream_delay * 1000000 AS SIGNED), -1), @ruststream_reason, " RS_MYSQL_CLOCK
-		" LIMIT 1";
-	rs_rows variables = {.arena = arena};
-
-	if (!rs_mysql_read(base, query, &variables))
-		return false;
-	rs_mysql_note_clock(base, &variables.row[0][ANSWER_CLOCK]);
-	return parse_answer(base, variables.row[0], answer);
-}
-
 bool
 rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 					  rs_answer *answer)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 	rs_arena arena = {0};
+	rs_rows variables = {.arena = &arena};
 	rs_mysql_statements statements;
 	bool done = rs_mysql_split(base, &arena, handler, arguments, &statements);
 
@@ -132,9 +183,17 @@ rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arg
 	if (done)
 	{
 		session->may_be_open = session->is_used = true;
-		done = rs_mysql_use_handler_settings(base) &&
-			   run_statements(base, &arena, handler, &statements);
-		done = rs_mysql_use_our_settings(base, done) && read_answer(base, &arena, answer);
+		done = run_statements(base, handler, &statements, &variables) ||
+			   rs_mysql_use_our_settings(base, false);
+	}
+	if (done)
+	{
+		const rs_value *columns = variables.row[0];
+
+		rs_mysql_note_clock(base, &columns[ANSWER_CLOCK]);
+		session->has_same_globals =
+			session->has_clock && rs_same_text(columns[ANSWER_GLOBALS].text, session->globals);
+		done = parse_answer(base, columns, answer);
 	}
 	rs_arena_free(&arena);
 	return done;

@@ -20,24 +20,27 @@ typedef struct rs_mysql_product
 	unsigned long oldest_version;   /* the first with SKIP LOCKED and with these variables */
 	const char *transaction_prefix; /* of the variables for the isolation level and READ ONLY */
 	const char *limits; /* an expression for the part of a SET that restores limits and time zone */
+	const char *timeout;       /* the variable that limits the time of a statement */
 	const char *begin_writing; /* turns off autocommit and READ ONLY */
 } rs_mysql_product;
 
-/* Whether a connection accepts several statements in one request (request.c). */
-typedef enum rs_mysql_joining
+/* A statement of a request (request.c). */
+typedef struct rs_mysql_command
 {
-	RS_JOINING_NOT_YET,
-	RS_JOINING_ON,
-	RS_JOINING_NEVER
-} rs_mysql_joining;
+	const char *text;
+	/* Reads the answer after its first packets.  May be NULL if the statement returns no rows. */
+	bool (*read)(rs_session *base, rs_rows *rows);
+	rs_rows *rows; /* may be NULL */
 
-/* The statements that go to the server in front of the next one.  None of them returns rows. */
-typedef struct rs_mysql_deferred
-{
-	char text[2048]; /* separated by ";" */
-	int count;
-	int control_count; /* the number of statements up to the last one of transaction control */
-} rs_mysql_deferred;
+	/*
+	 * The statement waits for no lock.  So if its answer takes longer than connect_timeout, the
+	 * connection is lost, for example because a load balancer has dropped it.
+	 */
+	bool is_prompt;
+} rs_mysql_command;
+
+#define RS_MYSQL_MAX_COMMANDS 6
+#define RS_MYSQL_MAX_DEFERRED 8
 
 typedef struct rs_mysql_session
 {
@@ -46,8 +49,9 @@ typedef struct rs_mysql_session
 	bool is_mariadb;
 	const rs_mysql_product *product;
 	unsigned long thread_id;
-	MYSQL *killer; /* the connection of rs_driver.interrupt, opened when it is first needed */
-	rs_url login;  /* the URL with the credentials of this connection */
+	bool has_foreign_id; /* thread_id is not the server's CONNECTION_ID(), so it is a proxy's */
+	MYSQL *killer;       /* the connection of rs_driver.interrupt, opened when it is first needed */
+	rs_url login;        /* the URL with the credentials of this connection */
 	rs_arena login_arena;
 
 	/* The session as the server has made it (settings.c). */
@@ -56,12 +60,15 @@ typedef struct rs_mysql_session
 	const char *use_database;     /* a USE statement for that database */
 	const char *handler_settings; /* a SET statement that restores its first settings */
 	const char *our_settings;     /* a SET statement for all other statements */
-	const char *find_defaults; /* a query for the defaults as one text, autocommit and the clock */
-	const char *defaults;      /* the first such text */
-	rs_mysql_quoting quoting;  /* in the first SQL mode */
-	size_t max_packet;         /* max_allowed_packet */
-	bool has_own_collation;    /* the first collation is not the default of utf8mb4 */
-	bool has_fixed_offset;     /* its time zone is UTC or an offset */
+	const char *after_reset;      /* the same, but it also turns autocommit on */
+	const char *find_defaults;    /* a query for the defaults as one text, and the clock */
+	const char *defaults;         /* the first such text */
+	const char *find_answer;      /* a query for a handler's answer, the globals and the clock */
+	const char *globals; /* the first text of the server's settings from which the defaults come */
+	rs_mysql_quoting quoting; /* in the first SQL mode */
+	size_t max_packet;        /* max_allowed_packet */
+	bool has_own_collation;   /* the first collation is not the default of utf8mb4 */
+	bool has_fixed_offset;    /* its time zone is UTC or an offset */
 	bool has_init_connect;
 	int64_t opened_at; /* monotonic */
 
@@ -72,15 +79,26 @@ typedef struct rs_mysql_session
 	char *group_lock;  /* the named lock of a partition key, held until the transaction ends */
 	int fifo_misses;   /* consecutive claims of a FIFO group that found one of its rows locked */
 	rs_error loss;     /* if is_lost, the error that has shown it */
+	bool has_lost_transaction; /* one was open when rs_mysql_refresh_status failed */
 
 	/* The state that saves round trips. */
-	rs_mysql_joining joining;
-	rs_mysql_deferred deferred;
+	bool may_pipeline; /* the URL does not say pipeline=off */
+	bool pipelines;    /* a command need not wait for the previous answer */
+	bool is_exposed;   /* the application has the connection */
+	const char *deferred[RS_MYSQL_MAX_DEFERRED]; /* statements that have not been sent yet */
+	int deferred_count;
+	char set_level[64];  /* the text of a deferred SET TRANSACTION */
 	bool is_reset_often; /* it serves an SQL handler, so a prepared statement would run only once */
 	bool has_floats;     /* a result had a FLOAT column, which loses digits as text */
 	bool has_clock;      /* rs_mysql_note_clock has set the next two, and they are still unused */
 	int64_t clock;       /* the server's time */
-	int64_t clock_read_at; /* monotonic */
+	int64_t clock_read_at;   /* monotonic */
+	bool clock_lags;         /* that reading is from the previous task */
+	rs_value first_priority; /* of the queue, if the last search found a row in it; or NULL */
+
+	/* What the last SQL handler's request has shown.  rs_mysql_rollback clears both. */
+	bool is_intact;        /* the open transaction is the one in which the handler began */
+	bool has_same_globals; /* a reset will bring back the defaults that we know */
 
 	/* Since the session was opened or reset. */
 	bool is_used;            /* an SQL handler has run */
@@ -98,6 +116,15 @@ typedef struct rs_mysql_session
 	"TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))"                                   \
 	" + TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)),"                                           \
 	" TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))"
+
+/*
+ * The columns of find_answer before the globals.  Check the delay's syntax, because the
+ * multiplication would treat invalid text as 0.
+ */
+#define RS_MYSQL_ANSWER                                                                            \
+	"@ruststream_outcome, IF(@ruststream_delay IS NULL OR"                                         \
+	" CAST(@ruststream_delay AS CHAR) REGEXP '^ *[0-9.]+(e[+-]?[0-9]+)? *$',"                      \
+	" CAST(@ruststream_delay * 1000000 AS SIGNED), -1) AS delay, @ruststream_reason"
 
 #define RS_MYSQL_ARGUMENTS_HINT                                                                    \
 	"Make the handler's CALL fit the procedure, and subscribe again. Arguments go by position."
@@ -122,18 +149,15 @@ extern void rs_mysql_close(rs_session *base);
 extern bool rs_mysql_check_primary(rs_session *base);
 
 /* connect.c */
+extern _Thread_local int64_t rs_mysql_deadline;
 extern bool rs_mysql_connect(rs_session *base, bool is_brief);
-extern bool rs_mysql_is_overdue(int64_t began);
-extern int rs_mysql_wait(my_socket socket, my_bool is_read, int timeout);
-extern bool rs_mysql_is_idle(const rs_mysql_session *session);
 extern rs_interruption rs_mysql_interrupt(rs_session *base);
 
 /* settings.c */
 extern bool rs_mysql_first_settings(rs_session *base);
-extern bool rs_mysql_set_up(rs_session *base);
 extern bool rs_mysql_use_handler_settings(rs_session *base);
 extern bool rs_mysql_use_our_settings(rs_session *base, bool done);
-extern bool rs_mysql_reset(rs_session *base);
+extern bool rs_mysql_reset(ruststream *handle);
 
 /* error.c */
 extern rs_failure rs_mysql_kind_of(unsigned code);
@@ -144,7 +168,10 @@ extern bool rs_mysql_fail_as_lost(rs_session *base);
 extern bool rs_mysql_check_usable(rs_session *base);
 
 /* statement.c */
+extern bool rs_mysql_has_status(rs_session *base, unsigned flag);
 extern bool rs_mysql_check_failure(rs_session *base);
+extern bool rs_mysql_read_texts(rs_session *base, rs_rows *rows);
+extern bool rs_mysql_read_values(rs_session *base, rs_rows *rows);
 extern bool rs_mysql_read(rs_session *base, const char *text, rs_rows *rows);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern void rs_mysql_refresh_status(rs_session *base);
@@ -154,14 +181,15 @@ extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text
 extern void rs_mysql_drop(void *prepared);
 
 /* request.c */
-extern void rs_mysql_note_autocommit(rs_session *base);
+extern int rs_mysql_request(rs_session *base, const rs_mysql_command *commands, int count);
+extern int rs_mysql_request_undoable(rs_session *base, const rs_mysql_command *commands, int count);
 extern bool rs_mysql_flush(rs_session *base);
-extern bool rs_mysql_send(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
-extern bool rs_mysql_defer_setting(rs_session *base, const char *text);
-extern bool rs_mysql_defer_control(rs_session *base, const char *text);
-extern void rs_mysql_start_joining(rs_session *base);
+extern bool rs_mysql_defer(rs_session *base, const char *text);
 extern void rs_mysql_expose(rs_session *base);
+
+/* trial.c */
+extern bool rs_mysql_choose_pipelining(ruststream *handle);
 
 /* time.c */
 extern void rs_mysql_note_clock(rs_session *base, const rs_value *columns);
@@ -174,6 +202,7 @@ extern bool rs_mysql_execute_in_zone(rs_session *base, void **prepared, rs_sql s
 /* transaction.c */
 extern bool rs_mysql_begin(rs_session *base, rs_purpose purpose, const rs_table *table);
 extern bool rs_mysql_commit(rs_session *base);
+extern bool rs_mysql_ack_and_commit(rs_binding *with, bool *is_committed);
 extern bool rs_mysql_commit_and_chain(rs_session *base);
 extern bool rs_mysql_rollback(rs_session *base);
 extern bool rs_mysql_savepoint(rs_session *base);
@@ -181,6 +210,7 @@ extern bool rs_mysql_rollback_to(rs_session *base);
 extern const char *rs_mysql_left_open(rs_session *base);
 extern bool rs_mysql_check_writes(rs_session *base);
 extern rs_ending rs_mysql_find_ending(rs_session *base, bool had_transient_failure);
+extern void rs_mysql_note_warnings(rs_session *base, const rs_rows *warnings);
 extern void rs_mysql_note_kept_writes(rs_session *base);
 
 /* claim.c */

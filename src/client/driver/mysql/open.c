@@ -16,6 +16,7 @@ static const rs_mysql_product mysql = {
 	.oldest_version = 80001,
 	.transaction_prefix = "transaction",
 	.limits = LIMITS("max_execution_time"),
+	.timeout = "max_execution_time",
 	.begin_writing = "SET SESSION autocommit = 0, transaction_read_only = 0",
 };
 
@@ -24,6 +25,7 @@ static const rs_mysql_product mariadb = {
 	.oldest_version = 110102,
 	.transaction_prefix = "transaction",
 	.limits = LIMITS("max_statement_time"),
+	.timeout = "max_statement_time",
 	.begin_writing = "SET SESSION autocommit = 0, transaction_read_only = 0",
 };
 
@@ -33,6 +35,7 @@ static const rs_mysql_product old_mariadb = {
 	.oldest_version = 100600,
 	.transaction_prefix = "tx",
 	.limits = LIMITS("max_statement_time"),
+	.timeout = "max_statement_time",
 	.begin_writing = "SET SESSION autocommit = 0, tx_read_only = 0",
 };
 

@@ -29,7 +29,9 @@ enum
 	FIRST_HAS_FIXED_OFFSET,
 	FIRST_MAX_PACKET,
 	FIRST_HAS_INIT_CONNECT,
-	FIRST_DEFAULTS
+	FIRST_DEFAULTS,
+	FIRST_GLOBALS,
+	FIRST_CONNECTION_ID
 };
 
 /*
@@ -50,6 +52,19 @@ enum
 #define DEFAULTS                                                                                   \
 	"CONCAT_WS(' ', %s, " GUARDS ", @@sql_mode, @@max_allowed_packet,"                             \
 	" LENGTH(@@init_connect), CURRENT_ROLE())"
+
+/*
+ * The sources of these defaults, which a used session can read too.  This is a format, whose
+ * argument is rs_mysql_product.timeout.
+ */
+#define GLOBALS                                                                                    \
+	"CONCAT_WS(' ', @@GLOBAL.%s, @@GLOBAL.foreign_key_checks, @@GLOBAL.time_zone,"                 \
+	" @@GLOBAL.sql_select_limit, @@GLOBAL.sql_safe_updates, @@GLOBAL.sql_big_selects,"             \
+	" @@GLOBAL.max_join_size, @@GLOBAL.sql_mode, @@GLOBAL.max_allowed_packet,"                     \
+	" LENGTH(@@init_connect), CURRENT_ROLE()) AS globals"
+
+/* For how long a handler's answer can replace the check of the defaults after a reset. */
+#define GLOBALS_LIFETIME (RS_SECOND / 2)
 
 static bool
 is_true(const rs_value *value)
@@ -73,6 +88,9 @@ remember(rs_mysql_session *session, const rs_value *first)
 	session->max_packet = strtoull(first[FIRST_MAX_PACKET].text, NULL, 10);
 	session->has_init_connect = is_true(&first[FIRST_HAS_INIT_CONNECT]);
 	session->defaults = first[FIRST_DEFAULTS].text;
+	session->globals = first[FIRST_GLOBALS].text;
+	session->has_foreign_id =
+		strtoul(first[FIRST_CONNECTION_ID].text, NULL, 10) != session->thread_id;
 	session->opened_at = rs_monotonic();
 
 	/* A claim can insert a failure, and so set LAST_INSERT_ID(). */
@@ -89,19 +107,16 @@ remember(rs_mysql_session *session, const rs_value *first)
 				 " /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
 				 " idle_write_transaction_timeout = 0 */",
 				 transaction, transaction, first[FIRST_LIMITS].text);
+	/* After a login or reset, MySQL's status flags show autocommit even if it is off. */
+	if (session->our_settings != NULL)
+		session->after_reset =
+			rs_print(&session->arena, "%s, autocommit = 1", session->our_settings);
+	session->find_answer = rs_print(
+		&session->arena, "SELECT " RS_MYSQL_ANSWER ", " GLOBALS ", " RS_MYSQL_CLOCK " LIMIT 1",
+		session->product->timeout);
 	session->find_defaults =
-		rs_print(&session->arena, "SELECT " DEFAULTS ", @@autocommit, " RS_MYSQL_CLOCK " LIMIT 1",
+		rs_print(&session->arena, "SELECT " DEFAULTS ", " RS_MYSQL_CLOCK " LIMIT 1",
 				 session->product->limits);
-}
-
-/*
- * Turn autocommit on.  The server's status flags cannot show whether that is needed: in a new or
- * reset session, MySQL reports autocommit even if its default is off.
- */
-static bool
-use_autocommit(rs_session *base)
-{
-	return rs_mysql_defer_control(base, RS_MYSQL_AUTOCOMMIT_ON);
 }
 
 /*
@@ -126,54 +141,62 @@ rs_mysql_first_settings(rs_session *base)
 				 " NULLIF(@@collation_connection, COLLATION(_utf8mb4 'a')), NULL), %s, " GUARDS ","
 				 " LEFT(@@time_zone, 1) IN ('+', '-')"
 				 " OR IF(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone) = 'UTC',"
-				 " @@max_allowed_packet, LENGTH(@@init_connect) > 0, " DEFAULTS " LIMIT 1",
-				 session->product->limits, session->product->limits);
+				 " @@max_allowed_packet, LENGTH(@@init_connect) > 0, " DEFAULTS ", " GLOBALS
+				 ", CONNECTION_ID() LIMIT 1",
+				 session->product->limits, session->product->limits, session->product->timeout);
 
 	if (!rs_check_memory(base, &session->arena) || !rs_mysql_read(base, query, &first))
 		return false;
 	remember(session, first.row[0]);
-	if (!rs_check_memory(base, &session->arena) || !use_autocommit(base))
+	if (!rs_check_memory(base, &session->arena))
 		return false;
 	/* The library must know the character set too, because a callback may use it to quote text. */
 	if (mysql_set_character_set(session->db, "utf8mb4") != 0)
 		return rs_mysql_fail(base, NULL);
-	return rs_mysql_run(base, session->our_settings);
-}
-
-/* Select our database, and set the settings that our statements need. */
-bool
-rs_mysql_set_up(rs_session *base)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-
-	session->needs_set_up = true;
-	if (!rs_mysql_defer_setting(base, session->our_settings))
-		return false;
-	/* This also makes the session notice a GRANT or REVOKE on the database. */
-	if (!rs_mysql_defer_setting(base, session->use_database))
-		return false;
-	session->needs_set_up = false;
-	return true;
+	return rs_mysql_run(base, session->after_reset);
 }
 
 bool
 rs_mysql_use_handler_settings(rs_session *base)
 {
-	return rs_mysql_defer_setting(base, rs_mysql_of(base)->handler_settings);
+	return rs_mysql_defer(base, rs_mysql_of(base)->handler_settings);
 }
 
-/* Switch back after a handler or its check, whose result is "done".  Keep its error if possible. */
+/*
+ * Switch back after a handler or its check, whose result is "done".  Keep its error if possible.
+ * Defer nothing, so that a repeated KILL QUERY for the handler's timeout cannot cost the
+ * connection.
+ */
 bool
 rs_mysql_use_our_settings(rs_session *base, bool done)
 {
+	rs_mysql_session *session = rs_mysql_of(base);
+	const rs_mysql_command set_up[] = {{session->our_settings, .read = rs_mysql_read_texts},
+									   {session->use_database, .read = rs_mysql_read_texts}};
 	rs_error error = *base->error;
-	/* After a failure, the caller needs current status flags, which an error does not carry. */
-	bool is_set_up = rs_mysql_set_up(base) && (done || rs_mysql_flush(base));
 
-	if (!is_set_up && (done || base->error->kind == RS_LOST))
+	session->needs_set_up =
+		rs_mysql_request(base, set_up, RS_COUNT_OF(set_up)) < RS_COUNT_OF(set_up);
+	if (!rs_mysql_check_usable(base) || (done && session->needs_set_up))
 		return false;
 	*base->error = error;
 	return done;
+}
+
+/* Return true if a session that was just reset has the defaults that it had at first. */
+static bool
+check_defaults(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	rs_arena arena = {0};
+	rs_rows found = {.arena = &arena};
+	bool is_same = rs_mysql_read(base, session->find_defaults, &found) &&
+				   strcmp(found.row[0][0].text, session->defaults) == 0;
+
+	if (is_same)
+		rs_mysql_note_clock(base, &found.row[0][1]);
+	rs_arena_free(&arena);
+	return is_same;
 }
 
 /*
@@ -182,13 +205,12 @@ rs_mysql_use_our_settings(rs_session *base, bool done)
  * init_connect, and keeps the role that a handler has chosen.
  */
 bool
-rs_mysql_reset(rs_session *base)
+rs_mysql_reset(ruststream *handle)
 {
+	rs_session *base = handle->session;
 	rs_mysql_session *session = rs_mysql_of(base);
-	rs_arena arena = {0};
-	rs_rows found = {.arena = &arena};
-	bool is_same;
-	bool has_autocommit;
+	bool follows_task = session->has_same_globals && !session->is_exposed &&
+						rs_monotonic() - session->clock_read_at < GLOBALS_LIFETIME;
 
 	assert(session->group_lock == NULL);
 	if (session->has_init_connect)
@@ -196,16 +218,18 @@ rs_mysql_reset(rs_session *base)
 	if (session->is_lost || mysql_reset_connection(session->db) != 0)
 		return false;
 	rs_forget_statements(base);
-	session->deferred = (rs_mysql_deferred){0};
-	rs_mysql_start_joining(base);
-	session->is_used = session->has_set_autocommit = false;
+	session->deferred_count = 0;
+	session->is_used = session->has_set_autocommit = session->has_same_globals = false;
+	session->needs_set_up = false;
 	session->own_commits = session->own_rollbacks = 0;
-	is_same = rs_prepare_connection(base) && rs_mysql_read(base, session->find_defaults, &found) &&
-			  strcmp(found.row[0][0].text, session->defaults) == 0;
-	has_autocommit = is_same && is_true(&found.row[0][1]);
-	if (is_same)
-		rs_mysql_note_clock(base, &found.row[0][2]);
+	if (!rs_mysql_choose_pipelining(handle) || !rs_prepare_connection(base))
+		return false;
 	session->is_reset_often = true;
-	rs_arena_free(&arena);
-	return is_same && (has_autocommit || use_autocommit(base)) && rs_mysql_set_up(base);
+	/* USE also makes the session notice a GRANT or REVOKE on the database. */
+	if (!follows_task)
+		return check_defaults(base) && rs_mysql_defer(base, session->after_reset) &&
+			   rs_mysql_defer(base, session->use_database);
+	/* The last handler's request has read the globals and the clock, and selected our database. */
+	session->has_clock = session->clock_lags = true;
+	return rs_mysql_defer(base, session->after_reset);
 }

@@ -11,23 +11,59 @@
 
 /* ----------------------------------------------------------------- status */
 
+/* Return true if the server's last answer, to us or to a handler, had this status flag. */
+bool
+rs_mysql_has_status(rs_session *base, unsigned flag)
+{
+	unsigned flags = 0;
+
+	(void) mariadb_get_infov(base->native, MARIADB_CONNECTION_SERVER_STATUS, &flags);
+	return (flags & flag) != 0;
+}
+
 /*
  * Get current status flags.  An error carries none, although a procedure may have begun a
  * transaction before it failed.  Keep the session's error.
  *
- * If the connection is lost, keep the last flags, too.  libmariadb clears them, but we must know
- * that a handler's transaction was open, because its writes are gone.
+ * If the connection is lost, libmariadb clears the flags.  But we must know that a handler's
+ * transaction was open, because its writes are gone.
  */
 void
 rs_mysql_refresh_status(rs_session *base)
 {
-	MYSQL *db = base->native;
-	unsigned flags = db->server_status;
+	rs_mysql_session *session = rs_mysql_of(base);
+	bool was_open = rs_mysql_has_status(base, SERVER_STATUS_IN_TRANS);
 	rs_error error = *base->error;
 
-	if (!rs_mysql_run_promptly(base, "DO 0"))
-		db->server_status = flags;
+	if (!rs_mysql_run_promptly(base, "DO 0") && session->is_lost && was_open)
+		session->has_lost_transaction = true;
 	*base->error = error;
+}
+
+/*
+ * Remember if the last result reports that the running handler has set autocommit.  No counter
+ * shows that, but the server tracks this variable by default.  After an error, it reports the
+ * change with the next result.
+ */
+static void
+note_autocommit(rs_session *base)
+{
+	static const char name[] = "autocommit";
+	rs_mysql_session *session = rs_mysql_of(base);
+	const char *text;
+	size_t length;
+
+	if (!base->in_handler || !rs_mysql_has_status(base, SERVER_SESSION_STATE_CHANGED))
+		return;
+	/* Names and values alternate. */
+	for (int status = mysql_session_track_get_first(session->db, SESSION_TRACK_SYSTEM_VARIABLES,
+													&text, &length);
+		 status == 0; status = mysql_session_track_get_next(
+						  session->db, SESSION_TRACK_SYSTEM_VARIABLES, &text, &length))
+	{
+		if (length == strlen(name) && memcmp(text, name, length) == 0)
+			session->has_set_autocommit = true;
+	}
 }
 
 bool
@@ -47,6 +83,8 @@ rs_mysql_check_failure(rs_session *base)
 static bool
 read_text_rows(rs_session *base, rs_rows *rows)
 {
+	/* The library clears an error only when it sends, so an earlier command may have left one. */
+	unsigned earlier = mysql_errno(base->native);
 	MYSQL_RES *result = mysql_use_result(base->native);
 	int count = (int) mysql_field_count(base->native);
 	bool done = true;
@@ -65,28 +103,34 @@ read_text_rows(rs_session *base, rs_rows *rows)
 			values[i] = rs_text(row[i]);
 		done = rs_receive_row(base, rows, values, count);
 	}
-	if (mysql_errno(base->native) != 0)
+	if (mysql_errno(base->native) != earlier)
 		done = rs_mysql_fail(base, NULL);
 	mysql_free_result(result);
 	return done;
+}
+
+/* Read all results of a command, and append their rows as text.  rows may be NULL. */
+bool
+rs_mysql_read_texts(rs_session *base, rs_rows *rows)
+{
+	/* A procedure has a result for each of its queries, and then one of its own. */
+	for (int status = 0; status == 0; status = mysql_next_result(base->native))
+	{
+		if (mysql_field_count(base->native) > 0 && !read_text_rows(base, rows))
+			return false;
+		note_autocommit(base);
+		if (!mysql_more_results(base->native))
+			return true;
+	}
+	return rs_mysql_fail(base, NULL);
 }
 
 /* Run one statement without parameters, and append its rows as text.  rows may be NULL. */
 bool
 rs_mysql_read(rs_session *base, const char *text, rs_rows *rows)
 {
-	if (!rs_mysql_send(base, text))
-		return false;
-	/* A procedure has a result for each of its queries, and then one of its own. */
-	for (int status = 0; status == 0; status = mysql_next_result(base->native))
-	{
-		if (mysql_field_count(base->native) > 0 && !read_text_rows(base, rows))
-			return false;
-		rs_mysql_note_autocommit(base);
-		if (!mysql_more_results(base->native))
-			return true;
-	}
-	return rs_mysql_fail(base, NULL);
+	return rs_mysql_request(base, &(rs_mysql_command){text, rs_mysql_read_texts, .rows = rows},
+							1) == 1;
 }
 
 /* Run one statement without parameters, and ignore its results. */
@@ -267,7 +311,7 @@ fetch_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
 	if (count > RS_MAX_COLUMNS)
 		return rs_refuse(base, NULL, "a result has too many columns");
 	for (int i = 0; i < count; i++)
-		binds[i] = bind_column(&prepared->fields[i], &columns[i]);
+		binds[i] = bind_column(&mariadb_stmt_fetch_fields(prepared)[i], &columns[i]);
 	if (mysql_stmt_bind_result(prepared, binds) != 0)
 		return rs_mysql_fail(base, prepared);
 	while ((code = mysql_stmt_fetch(prepared)) != MYSQL_NO_DATA)
@@ -333,13 +377,14 @@ static bool
 convert_rows(rs_session *base, MYSQL_RES *result, rs_rows *rows)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
+	const MYSQL_FIELD *fields = mysql_fetch_fields(result);
 	int count = (int) mysql_num_fields(result);
 	MYSQL_ROW row;
 
 	if (count > RS_MAX_COLUMNS)
 		return rs_refuse(base, NULL, "a result has too many columns");
 	for (int i = 0; i < count; i++)
-		session->has_floats |= result->fields[i].type == MYSQL_TYPE_FLOAT;
+		session->has_floats |= fields[i].type == MYSQL_TYPE_FLOAT;
 	if (session->has_floats)
 		return true;
 	while ((row = mysql_fetch_row(result)) != NULL)
@@ -348,7 +393,7 @@ convert_rows(rs_session *base, MYSQL_RES *result, rs_rows *rows)
 		rs_value values[RS_MAX_COLUMNS];
 
 		for (int i = 0; i < count; i++)
-			values[i] = value_of_text(&result->fields[i], row[i], lengths[i]);
+			values[i] = value_of_text(&fields[i], row[i], lengths[i]);
 		if (!rs_receive_row(base, rows, values, count))
 			return false;
 	}
@@ -370,16 +415,14 @@ note_changes(rs_session *base, rs_rows *rows, uint64_t generated_id, uint64_t ch
 	return true;
 }
 
-/* Execute a statement with literals.  If that sets has_floats, the caller must repeat the query. */
-static bool
-execute_text(rs_session *base, const char *text, rs_rows *rows)
+/* Read a command's only result as that of a prepared statement, or else set has_floats. */
+bool
+rs_mysql_read_values(rs_session *base, rs_rows *rows)
 {
 	MYSQL *db = base->native;
 	MYSQL_RES *result;
 	bool done;
 
-	if (!rs_mysql_send(base, text))
-		return false;
 	if (mysql_field_count(db) == 0)
 		return note_changes(base, rows, mysql_insert_id(db), mysql_affected_rows(db));
 	result = mysql_store_result(db);
@@ -388,6 +431,18 @@ execute_text(rs_session *base, const char *text, rs_rows *rows)
 	done = convert_rows(base, result, rows);
 	mysql_free_result(result);
 	return done;
+}
+
+/* Execute a statement with literals.  If that sets has_floats, the caller must repeat the query. */
+static bool
+execute_text(rs_session *base, const char *text, rs_rows *rows)
+{
+	const rs_mysql_command command = {text, rs_mysql_read_values, .rows = rows};
+
+	/* Our queries at most take locks, which end with the connection. */
+	if (strncmp(text, "SELECT ", strlen("SELECT ")) == 0)
+		return rs_mysql_request_undoable(base, &command, 1) == 1;
+	return rs_mysql_request(base, &command, 1) == 1;
 }
 
 /* Prepare a statement if necessary, and execute it.  If a table has changed, do both once more. */

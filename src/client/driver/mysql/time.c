@@ -46,14 +46,15 @@ is_stopped(int64_t running, int64_t of_statement)
 /*
  * Keep the columns of RS_MYSQL_CLOCK, which another query has returned as text.  They save the next
  * rs_mysql_now a round trip.  That time lags by the latency of the answer, so a later claim could
- * miss a new task.  Therefore a commit or rollback discards the reading.
+ * miss a new task.  Therefore a commit or rollback discards the reading.  If a reset revives it,
+ * clock_lags makes the claim search again before it gives up (claim.c).
  */
 void
 rs_mysql_note_clock(rs_session *base, const rs_value *columns)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 
-	session->has_clock = false;
+	session->has_clock = session->clock_lags = false;
 	if (columns[0].kind == RS_NULL)
 		return;
 	session->clock = strtoll(columns[0].text, NULL, 10);
@@ -124,10 +125,10 @@ rs_mysql_execute_in_zone(rs_session *base, void **prepared, rs_sql sql, const rs
 
 	if (rs_mysql_of(base)->has_fixed_offset || !sql.uses_session_offset)
 		return rs_mysql_execute(base, prepared, sql.text, values, count, rows);
-	if (!rs_mysql_defer_setting(base, fix_offset))
+	if (!rs_mysql_defer(base, fix_offset))
 		return false;
 	done = rs_mysql_execute(base, prepared, sql.text, values, count, rows);
-	if (rs_mysql_defer_setting(base, "SET time_zone = @ruststream_zone"))
+	if (rs_mysql_defer(base, "SET time_zone = @ruststream_zone"))
 		return done;
 	rs_mysql_of(base)->needs_set_up = true;
 	return false;

@@ -18,44 +18,43 @@
 /* These statements commit, unless their table is temporary. */
 #define TABLE_COUNTERS "IN ('Com_create_table', 'Com_drop_table')"
 
-/* Return true if the server's last response, to us or to a handler, had this status flag. */
+/* Like rs_mysql_has_status, but include the effect of the deferred statements. */
 static bool
 has_status(rs_session *base, unsigned flag)
 {
 	/* If this fails, the connection is lost, and the next statement reports that. */
-	if (rs_mysql_of(base)->deferred.control_count > 0)
-		(void) rs_mysql_flush(base);
-	return (rs_mysql_of(base)->db->server_status & flag) != 0;
+	(void) rs_mysql_flush(base);
+	return rs_mysql_has_status(base, flag);
 }
 
 bool
 rs_mysql_savepoint(rs_session *base)
 {
-	return rs_mysql_defer_control(base, "SAVEPOINT ruststream_claim");
+	return rs_mysql_defer(base, "SAVEPOINT ruststream_claim");
 }
 
 bool
 rs_mysql_begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	char level[64];
+	char *level = session->set_level;
 
-	if (session->needs_set_up && !rs_mysql_set_up(base))
+	if (session->needs_set_up && !rs_mysql_use_our_settings(base, true))
 		return false;
 	session->may_be_open = true;
 	if (purpose == RS_FOR_US)
 	{
 		session->own_commits++;
-		return rs_mysql_defer_control(base, "START TRANSACTION READ WRITE");
+		return rs_mysql_defer(base, "START TRANSACTION READ WRITE");
 	}
 	assert(table != NULL);
-	(void) snprintf(level, sizeof(level), "SET TRANSACTION ISOLATION LEVEL %s",
+	(void) snprintf(level, sizeof(session->set_level), "SET TRANSACTION ISOLATION LEVEL %s",
 					rs_isolation_word(table->isolation));
 	if (table->isolation != RS_ISOLATION_DEFAULT &&
-		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_defer_control(base, level))
+		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_defer(base, level))
 		return false;
 	/* The next statement starts a transaction that can write, even if a handler set READ ONLY. */
-	if (!rs_mysql_defer_control(base, session->product->begin_writing))
+	if (!rs_mysql_defer(base, session->product->begin_writing))
 		return false;
 	/* In the row lock form, the savepoint is set later, after the claim. */
 	return rs_table_form(table) == RS_FORM_ROW_LOCK || rs_mysql_savepoint(base);
@@ -64,18 +63,24 @@ rs_mysql_begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 bool
 rs_mysql_commit(rs_session *base)
 {
-	/* Turning autocommit on commits the transaction. */
-	const char *text = RS_MYSQL_AUTOCOMMIT_ON;
+	rs_mysql_session *session = rs_mysql_of(base);
 
-	rs_mysql_of(base)->has_clock = false;
-	if (has_status(base, SERVER_STATUS_AUTOCOMMIT))
+	session->has_clock = session->is_intact = false;
+	/* An ack may have committed already. */
+	if (session->may_be_open)
 	{
-		rs_mysql_of(base)->own_commits++;
-		text = "COMMIT";
+		/* Turning autocommit on commits the transaction. */
+		const char *text = RS_MYSQL_AUTOCOMMIT_ON;
+
+		if (has_status(base, SERVER_STATUS_AUTOCOMMIT))
+		{
+			session->own_commits++;
+			text = "COMMIT";
+		}
+		if (!rs_mysql_run(base, text))
+			return false;
 	}
-	if (!rs_mysql_run(base, text))
-		return false;
-	rs_mysql_of(base)->may_be_open = false;
+	session->may_be_open = false;
 	rs_mysql_release_group_lock(base);
 	return true;
 }
@@ -84,8 +89,87 @@ bool
 rs_mysql_commit_and_chain(rs_session *base)
 {
 	rs_mysql_of(base)->own_commits++;
-	rs_mysql_of(base)->has_clock = false;
+	rs_mysql_of(base)->has_clock = rs_mysql_of(base)->is_intact = false;
 	return rs_mysql_run(base, "COMMIT AND CHAIN");
+}
+
+/*
+ * Set *text to an operation's statement with literals, or to NULL if the statement cannot run as
+ * one text.  The caller frees the text.
+ */
+static bool
+render(rs_binding *with, rs_operation operation, char **text)
+{
+	const rs_mysql_session *session = rs_mysql_of(with->session);
+	rs_value values[RS_MAX_PARAMETERS];
+	const rs_command *command = rs_bind(with, operation, 0, values);
+
+	*text = NULL;
+	if (command == NULL)
+		return false;
+	/* Leave room for the statement around it. */
+	if (session->has_fixed_offset || !command->statement.uses_session_offset)
+		*text = rs_mysql_with_literals(command->text, values, command->statement.parameter_count,
+									   session->max_packet / 2);
+	return true;
+}
+
+/*
+ * Run an ack, and let the server commit if the ack has changed one row, and the query "claimable"
+ * does not find that row.  Without this query, the ack is a DELETE, which no trigger can undo.
+ *
+ * Turning autocommit on commits, and its value can be an expression.  ROW_COUNT() is the number of
+ * rows that the previous statement has changed, 0 after a SET, and -1 after an error.  So the
+ * failure of any statement withholds the commit, whatever a handler has left in our variable.
+ */
+static bool
+commit_if_acked(rs_session *base, const char *ack, const char *claimable)
+{
+	rs_arena arena = {0};
+	rs_mysql_command commands[3] = {{ack, .read = rs_mysql_read_values}};
+	int count = 1;
+	bool done;
+
+	if (claimable == NULL)
+		commands[count++].text = "SET SESSION autocommit = (ROW_COUNT() = 1)";
+	else
+	{
+		commands[count++].text = rs_print(
+			&arena, "SET @ruststream_acked = IF(ROW_COUNT() = 1, NOT EXISTS (%s), 0)", claimable);
+		commands[count++].text =
+			"SET SESSION autocommit = IF(ROW_COUNT() = 0, @ruststream_acked, 0)";
+	}
+	base->found = base->number = 0;
+	done = rs_check_memory(base, &arena) && rs_mysql_request(base, commands, count) == count;
+	rs_arena_free(&arena);
+	return done;
+}
+
+bool
+rs_mysql_ack_and_commit(rs_binding *with, bool *is_committed)
+{
+	rs_session *base = with->session;
+	rs_mysql_session *session = rs_mysql_of(base);
+	bool updates = rs_table_keeps_ended(&with->plan->table);
+	char *ack = NULL;
+	char *claimable = NULL;
+	bool done;
+
+	*is_committed = false;
+	if (!session->is_intact)
+		return rs_run(with, RS_OP_ACK, NULL);
+	done = render(with, RS_OP_ACK, &ack) && (!updates || render(with, RS_OP_CLAIMABLE, &claimable));
+	if (done && (ack == NULL || (updates && claimable == NULL)))
+		done = rs_run(with, RS_OP_ACK, NULL);
+	else if (done)
+	{
+		done = commit_if_acked(base, ack, claimable);
+		*is_committed = done && has_status(base, SERVER_STATUS_AUTOCOMMIT);
+		session->may_be_open = !*is_committed;
+	}
+	free(ack);
+	free(claimable);
+	return done;
 }
 
 /* Return the sum of the session's counters that a condition selects, or 0 after an error. */
@@ -105,20 +189,15 @@ read_counters(rs_session *base, const char *condition)
 	return sum;
 }
 
-/* Set base->undone if the last statement has warned about its rollback.  Keep the session's error.
- */
+/* Set base->undone if rows of SHOW WARNINGS warn about a rollback.  Keep the session's error. */
 void
-rs_mysql_note_kept_writes(rs_session *base)
+rs_mysql_note_warnings(rs_session *base, const rs_rows *warnings)
 {
 	rs_error error = *base->error;
-	rs_arena arena = {0};
-	rs_rows warnings = {.arena = &arena};
 	bool has_warned = false;
 
-	(void) rs_mysql_read(base, "SHOW WARNINGS", &warnings);
-	for (int i = 0; i < warnings.count; i++)
-		has_warned |= atoi(warnings.row[i][1].text) == ER_WARNING_NOT_COMPLETE_ROLLBACK;
-	rs_arena_free(&arena);
+	for (int i = 0; i < warnings->count; i++)
+		has_warned |= atoi(warnings->row[i][1].text) == ER_WARNING_NOT_COMPLETE_ROLLBACK;
 
 	/*
 	 * A new temporary table causes the same warning, on MySQL only with the engine MEMORY.  MySQL
@@ -132,6 +211,20 @@ rs_mysql_note_kept_writes(rs_session *base)
 	*base->error = error;
 }
 
+/* Do the same for the warnings of the last statement. */
+void
+rs_mysql_note_kept_writes(rs_session *base)
+{
+	rs_error error = *base->error;
+	rs_arena arena = {0};
+	rs_rows warnings = {.arena = &arena};
+
+	(void) rs_mysql_read(base, "SHOW WARNINGS", &warnings);
+	*base->error = error;
+	rs_mysql_note_warnings(base, &warnings);
+	rs_arena_free(&arena);
+}
+
 const char *
 rs_mysql_left_open(rs_session *base)
 {
@@ -139,9 +232,9 @@ rs_mysql_left_open(rs_session *base)
 	 * An error carries no status flags.  If the application has the connection, it may also have
 	 * closed a failed statement, which clears the error number.
 	 */
-	if (mysql_errno(base->native) != 0 || rs_mysql_of(base)->joining == RS_JOINING_NEVER)
+	if (mysql_errno(base->native) != 0 || rs_mysql_of(base)->is_exposed)
 		rs_mysql_refresh_status(base);
-	if (has_status(base, SERVER_STATUS_IN_TRANS))
+	if (has_status(base, SERVER_STATUS_IN_TRANS) || rs_mysql_of(base)->has_lost_transaction)
 		return "25000";
 	return NULL;
 }
@@ -152,7 +245,7 @@ rs_mysql_rollback(rs_session *base)
 	rs_mysql_session *session = rs_mysql_of(base);
 	bool done;
 
-	session->has_clock = false;
+	session->has_clock = session->is_intact = session->has_same_globals = false;
 	session->own_rollbacks++;
 	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
 	if (session->may_be_open || has_status(base, SERVER_STATUS_IN_TRANS))
@@ -204,6 +297,8 @@ rs_mysql_check_writes(rs_session *base)
 			base, RUSTSTREAM_DATABASE, "55000",
 			"A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() does.",
 			"the handler has released the lock of its partition key");
+	if (session->is_intact)
+		return rs_mysql_check_usable(base);
 	return use_savepoint(base, "RELEASE SAVEPOINT ruststream_claim");
 }
 
