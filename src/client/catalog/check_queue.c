@@ -212,6 +212,9 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 	rs_role roles[RS_ROLE_COUNT];
 	int count = rs_index_columns(dialect, table, index, roles);
 
+	/* For example, a queue without leases has no index of them. */
+	if (count == 0)
+		return false;
 	for (int i = 0; i < count; i++)
 	{
 		bool is_implied = ends_with_id && roles[i] == RS_ROLE_ID;
