@@ -39,8 +39,8 @@ on_each_engine
 		'attach', $url,
 		qw(jobs --id id --group kind --attempt attempt --retry-after due),
 		qw(--locked-until lease --delete-finished --create-index));
-	must('subscribe', $url, $_, qw(jobs --exec true)) for qw(running paused no_workers);
-	must('subscribe', $url, qw(degraded jobs --dead-letter grave --exec true));
+	must('subscribe', $url, $_, qw(jobs --poll-interval 50ms --exec true)) for qw(running paused no_workers);
+	must('subscribe', $url, qw(degraded jobs --dead-letter grave --poll-interval 50ms --exec true));
 	must('subscribe', $url, qw(failing jobs --retry-delay 1h --exec false));
 	must('subscribe', $url, $_, qw(jobs --max-wait 1h --exec), $HANG) for qw(behind stalled broken);
 	must('pause', $url, 'paused');
@@ -110,6 +110,21 @@ on_each_engine
 		  . " VALUES ('@{[hostname()]}:$worker->{pid}:1', 'running', $PAST, $PAST, 'running')");
 	$both_show->('no_workers', 'running');
 	is($view->('running', 'workers'), 0, 'a worker does not revive the row of an earlier process with its pid');
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+
+	# mysql_idle.t has the same case for MySQL, where such a worker sends no heartbeats.
+	return if $server;
+	must('subscribe', $url, qw(patient jobs --poll-interval 1h --exec true));
+	$worker = start({}, 'work', $url, 'patient');
+	eventually { $view->('patient', 'workers') };
+	my $is_missed;
+	eventually
+	{
+		$is_missed ||= !$view->('patient', 'workers');
+		$sql->(q{SELECT seen_at > started_at FROM ruststream_worker WHERE subscription = 'patient'});
+	};
+	ok(!$is_missed, 'a worker with a long poll_interval is not missed between its heartbeats');
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 };

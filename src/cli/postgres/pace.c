@@ -16,13 +16,6 @@
 
 #include <poll.h>
 
-/* An idle worker pauses for a tenth of its idle time.  After this time, only the limit applies. */
-#ifdef RUSTSTREAM_FAILPOINTS
-#define ATTENTIVE_TIME (getenv("RUSTSTREAM_RESTS_EARLY") != NULL ? 0 : 10 * RS_SECOND)
-#else
-#define ATTENTIVE_TIME (10 * RS_SECOND)
-#endif
-
 /* Return true if the worker may rest.  After an error, the caller's next statement reports it. */
 bool
 may_rest(worker *me)
@@ -99,7 +92,7 @@ plan_poll(pace *self, int64_t pause, int64_t limit, int64_t idle, bool has_found
 {
 	if (!self->rests)
 		idle = 0;
-	if (idle > ATTENTIVE_TIME)
+	if (idle > rs_attentive_time())
 		pause = limit;
 	else
 		pause = MIN(MIN(MAX(pause, idle / 10), RS_SECOND), limit);

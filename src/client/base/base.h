@@ -235,6 +235,8 @@ extern int64_t rs_monotonic(void);
 #define RS_MAX_MILLISECONDS (INT64_MAX / (4 * RS_MILLISECOND))
 extern int64_t rs_microseconds(int64_t milliseconds);
 extern uint32_t rs_random(void);
+/* An idle worker pauses for a tenth of its idle time.  Return the idle time at which that ends. */
+extern int64_t rs_attentive_time(void);
 /* Return the time after which a worker gives up a connection whose poll gets no answer. */
 extern int64_t rs_answer_time(void);
 #define RS_CONNECT_TIMEOUT_HINT                                                                    \

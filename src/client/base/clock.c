@@ -21,6 +21,16 @@ rs_monotonic(void)
 }
 
 int64_t
+rs_attentive_time(void)
+{
+#ifdef RUSTSTREAM_FAILPOINTS
+	if (getenv("RUSTSTREAM_RESTS_EARLY") != NULL)
+		return 0;
+#endif
+	return 10 * RS_SECOND;
+}
+
+int64_t
 rs_answer_time(void)
 {
 #ifdef RUSTSTREAM_FAILPOINTS

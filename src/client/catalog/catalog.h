@@ -30,6 +30,11 @@ extern bool rs_store_subscription(rs_session *session, rs_plan *plan);
 extern const char *rs_queue_as_insert(rs_dialect dialect, rs_plan *plan);
 /* Check the values that a caller has given, and add the defaults. */
 extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);
+/*
+ * MySQL: hash a subscription, its queue's description, the version of our tables, and whether the
+ * server is read-only.
+ */
+extern bool rs_hash_settings(rs_session *session, const char *name, int64_t *hash);
 /* Return true if two loaded subscriptions and their descriptions are equal. */
 extern bool rs_same_settings(const rs_plan *a, const rs_plan *b);
 /* The same for only the descriptions. */

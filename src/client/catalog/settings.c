@@ -196,7 +196,7 @@ rs_same_settings(const rs_plan *a, const rs_plan *b)
 /* A statement, or a part of it.  It names only the columns above, so the buffer is large enough. */
 typedef struct sql
 {
-	char text[1024];
+	char text[2048];
 } sql;
 
 /* Return the columns of a list, separated by commas.  The format gets a name and its suffix. */
@@ -221,8 +221,9 @@ join(const setting *list, const char *format)
 static bool
 load(rs_session *session, rs_plan *plan, const char *table, const setting *list, const char *name)
 {
+	/* MySQL's answer describes a plain column by five names, but an expression by one alias. */
 	const char *query = rs_print(&plan->arena, "SELECT %s FROM %s WHERE name = ?",
-								 join(list, "`%s%s`").text, table);
+								 join(list, "IFNULL(`%s%s`, NULL) AS c").text, table);
 	rs_rows rows = {.arena = &plan->arena};
 	bool done = rs_check_memory(session, &plan->arena) &&
 				rs_execute(session, &rows, query, RS_VALUES(rs_text(name)));
@@ -275,6 +276,27 @@ rs_load_subscription(rs_session *session, rs_plan *plan, const char *name)
 	if (!rs_check_found(session, "subscription", name))
 		return false;
 	return rs_load_queue(session, plan, plan->subscription.queue);
+}
+
+bool
+rs_hash_settings(rs_session *session, const char *name, int64_t *hash)
+{
+	rs_arena arena = {0};
+	/* The alias keeps the server from returning the whole expression as the column's name. */
+	const char *query =
+		rs_print(&arena,
+				 "SELECT CAST(CONV(LEFT(SHA2(CONCAT_WS(' ', JSON_ARRAY(%s), JSON_ARRAY(%s),"
+				 " (SELECT MAX(version) FROM ruststream_version), @@read_only, @@innodb_read_only),"
+				 " 256), 15), 16, 10) AS SIGNED) AS hash FROM ruststream_subscription AS s"
+				 " JOIN ruststream_queue AS q ON q.name = s.queue WHERE s.name = ?",
+				 join(of_subscription, "`%s%s`").text, join(of_queue, "`%s%s`").text);
+	bool done = rs_check_memory(session, &arena) &&
+				rs_execute(session, NULL, query, RS_VALUES(rs_text(name))) &&
+				rs_check_found(session, "subscription", name);
+
+	*hash = session->number;
+	rs_arena_free(&arena);
+	return done;
 }
 
 bool

@@ -110,8 +110,12 @@ static bool
 find_wait(rs_binding *with, const ruststream_status *status, int64_t *waited)
 {
 	rs_plan *plan = with->plan;
+	int64_t interval = rs_microseconds(plan->subscription.poll_interval);
 
 	*waited = MAX(longest_wait(plan, status, with->now), 0);
+	/* If no commit wakes the workers, a user who sets a long poll_interval accepts that wait. */
+	if (with->session->driver->has_new_commits == NULL && interval > RS_SECOND)
+		*waited = MAX(*waited - interval, 0);
 	/* Without leases, running tasks count as ready. */
 	if (plan->form != RS_FORM_LEASE &&
 		status->ready <= status->workers * MAX(plan->subscription.batch_size, 1))
@@ -129,16 +133,18 @@ find_wait(rs_binding *with, const ruststream_status *status, int64_t *waited)
 
 /*
  * Find the task that has been running longest, or NULL.  Also count the start of the oldest worker
- * as progress, so that new workers with an old backlog are not stalled.
+ * as progress, so that new workers with an old backlog are not stalled.  If all workers rest, set
+ * *waited to 0, because none of them can have seen the waiting task.
  */
 static bool
-read_workers(rs_binding *with, rs_health *health, const char **task)
+read_workers(rs_binding *with, rs_health *health, int64_t *waited, const char **task)
 {
 	static const char query[] =
-		"SELECT task, MIN(started_at) OVER () FROM ruststream_worker"
+		"SELECT task, MIN(started_at) OVER (), MIN(seen_at) OVER () FROM ruststream_worker"
 		" WHERE subscription = ? AND seen_at >= ? ORDER BY task IS NULL, task_since LIMIT 1";
 	rs_rows found = {.arena = &with->plan->arena};
 	int64_t started;
+	int64_t seen;
 
 	*task = NULL;
 	if (!rs_bind_until(with, -SILENCE) ||
@@ -150,6 +156,10 @@ read_workers(rs_binding *with, rs_health *health, const char **task)
 	*task = found.row[0][0].text;
 	if (rs_time_parse(found.row[0][1].text, found.row[0][1].length, &started))
 		health->progress_at = MAX(health->progress_at, started);
+	/* A worker that does not rest may have written its heartbeat since we have read the clock. */
+	if (rs_time_parse(found.row[0][2].text, found.row[0][2].length, &seen) &&
+		seen > with->now + RS_SECOND)
+		*waited = 0;
 	return true;
 }
 
@@ -247,8 +257,8 @@ check_health(rs_binding *with, ruststream_status *status, named_tasks *tasks)
 	if (strcmp(status->state, "running") != 0)
 		return true;
 	if (!rs_read_health(with->session, status->subscription, &health) ||
-		!read_workers(with, &health, &tasks->longest_running) ||
 		!find_wait(with, status, &waited) ||
+		!read_workers(with, &health, &waited, &tasks->longest_running) ||
 		!find_bad_task(with, status, tasks->dead, health.score, &problem))
 		return false;
 	if (with->plan->subscription.schedule != NULL &&

@@ -38,6 +38,16 @@ trace_claim(const ruststream_worker *worker, int count)
 	rs_trace(worker, RS_STEP_CLAIM, number);
 }
 
+void
+rs_note_search_time(ruststream_worker *worker, int64_t duration)
+{
+	worker->search_time = duration;
+	if (duration < SLOW_SEARCH)
+		worker->slow_searches = 0;
+	else if (worker->slow_searches < SLOW_SEARCHES)
+		worker->slow_searches++;
+}
+
 /* Return the duration of the last search if searches are slow, otherwise 0. */
 int64_t
 rs_search_cost(const ruststream_worker *worker)
@@ -69,11 +79,7 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	session->skipped = NULL;
 	session->passed.count = 0;
 	session->reads_ahead = false;
-	worker->search_time = rs_monotonic() - started;
-	if (worker->search_time < SLOW_SEARCH)
-		worker->slow_searches = 0;
-	else if (worker->slow_searches < SLOW_SEARCHES)
-		worker->slow_searches++;
+	rs_note_search_time(worker, rs_monotonic() - started);
 	/* If a look has found a row, the claim that follows is the step. */
 	if (done && (!session->only_looks || found->count == 0))
 		trace_claim(worker, found->count - before);

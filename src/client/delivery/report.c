@@ -11,12 +11,6 @@
 #define FLUSH_INTERVAL RS_SECOND
 #define INSPECTION_INTERVAL (5 * RS_SECOND)
 
-/*
- * A worker counts as gone after 30 seconds without a heartbeat, so one heartbeat may fail.  More of
- * them would do harm on SQLite, where each commit can make a transaction of the application fail.
- */
-#define HEARTBEAT_INTERVAL (10 * RS_SECOND)
-
 /* Run apply in a transaction, and preserve the handle's error.  Callers retry later on failure. */
 static bool
 report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
@@ -86,7 +80,7 @@ unregister(rs_session *session, void *arg)
 
 /* Write the counters once per second, and report every few seconds that the worker is running. */
 void
-rs_report_if_due(ruststream_worker *worker, ruststream_work_mode how)
+rs_report_without_inspection(ruststream_worker *worker, ruststream_work_mode how)
 {
 	int64_t now = rs_monotonic();
 
@@ -103,9 +97,19 @@ rs_report_if_due(ruststream_worker *worker, ruststream_work_mode how)
 		bool is_written = report(worker, write_state);
 
 		worker->is_registered |= is_written;
-		worker->next_heartbeat = now + (is_written ? HEARTBEAT_INTERVAL : HEARTBEAT_INTERVAL / 2);
+		worker->next_heartbeat = now + RS_HEARTBEAT_INTERVAL / (is_written ? 1 : 2);
 		worker->next_inspection = now;
 	}
+}
+
+/* Do the same, and also store the subscription's state every few seconds. */
+void
+rs_report_if_due(ruststream_worker *worker, ruststream_work_mode how)
+{
+	int64_t now;
+
+	rs_report_without_inspection(worker, how);
+	now = rs_monotonic();
 	/* The row of a broken worker already decides the state. */
 	if (how == RUSTSTREAM_FOREVER && now >= worker->next_inspection && worker->is_registered &&
 		worker->problem[0] == '\0' && worker->handle->session != NULL)
@@ -113,6 +117,21 @@ rs_report_if_due(ruststream_worker *worker, ruststream_work_mode how)
 		rs_refresh_state(worker->handle->session, worker->name);
 		worker->next_inspection = now + INSPECTION_INTERVAL;
 	}
+}
+
+/*
+ * Date the worker's heartbeat ahead, so that it does not count as gone while it sends nothing for
+ * this long.  Return false on failure.
+ */
+bool
+rs_announce_rest(ruststream_worker *worker, int64_t duration)
+{
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+
+	return rs_bind_until(&with, duration) &&
+		   rs_query(with.session, NULL, "UPDATE ruststream_worker SET seen_at = ? WHERE id = ?",
+					RS_VALUES(with.value[RS_PARAM_UNTIL], rs_text(worker->id))) &&
+		   with.session->found > 0;
 }
 
 /* Set the worker's state to running, or to broken by the handle's error.  Report changes now. */

@@ -11,8 +11,6 @@
 #include <fcntl.h>
 #include <unistd.h>
 
-/* The interval at which a worker checks for migrations, unless its database reports them. */
-
 /* ---------------------------------------------------------------- loading */
 
 /* Check that the worker's handler fits a subscription. */
@@ -88,9 +86,14 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	/* Earlier failures must not bring back the state that resume has ended. */
 	if (plan->resumed != previous.resumed)
 		worker->recent_count = 0;
-	/* After resume or with other settings, the skipped rows may succeed. */
 	if (!rs_same_settings(plan, &previous))
+	{
+		/* After resume or with other settings, the skipped rows may succeed. */
 		rs_forget_skipped(&worker->skipped);
+		worker->active_at = rs_monotonic();
+		/* The last hash may be that of the previous settings, which a user can bring back. */
+		worker->settings_hash = 0;
+	}
 	rs_forget_statements(session);
 	worker->limit = MAX(plan->subscription.batch_size, 1);
 	worker->next_reload = worker->candidates_until = worker->slow_searches = 0;
@@ -288,48 +291,6 @@ ruststream_worker_counts(const ruststream_worker *worker, int64_t *delivered, in
 	*failed = worker->failed;
 }
 
-/* ---------------------------------------------------------------- waiting */
-
-/* Return the time until the next known row is due, or INT64_MAX. */
-static int64_t
-time_until_due(ruststream_worker *worker)
-{
-	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
-	rs_rows next = {.arena = &worker->arena};
-	int64_t due;
-
-	rs_arena_reset(&worker->arena);
-	if (!rs_run(&with, RS_OP_NEXT_DUE, &next))
-		(void) rs_roll_back(with.session);
-	if (next.count == 0 || next.row[0][0].kind == RS_NULL ||
-		!rs_time_parse(next.row[0][0].text, next.row[0][0].length, &due))
-		return INT64_MAX;
-	/* Wait at least a millisecond, the precision of stored times, to avoid a busy loop. */
-	return MAX(due - with.now, RS_MILLISECOND);
-}
-
-/* Return the wait after a step that has delivered nothing, which is at most the poll interval. */
-static int64_t
-idle_time(ruststream_worker *worker, rs_progress progress)
-{
-	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
-	int64_t time = 60 * RS_SECOND;
-
-	/* A worker that has started broken has no settings yet. */
-	if (most == 0)
-		return RS_RELOAD_INTERVAL;
-	if (progress != RS_PROGRESS_BROKEN)
-	{
-		int64_t skips = rs_skipped_until(&worker->skipped) - rs_monotonic();
-		int64_t prunes = rs_prune_due(worker) - rs_monotonic();
-
-		time = time_until_due(worker);
-		time = MIN(time, skips);
-		time = MIN(time, prunes);
-	}
-	return MIN(time, most);
-}
-
 /* ---------------------------------------------------------------- running */
 
 /* Like rs_deliver, but if a failed retry has yielded this claim, try less urgent rows first. */
@@ -445,6 +406,7 @@ step(ruststream_worker *worker, int64_t may_wait)
 static int64_t
 refill(ruststream_worker *worker)
 {
+	int64_t began = rs_monotonic();
 	rs_progress progress;
 
 	rs_report_if_due(worker, worker->drains ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER);
@@ -454,9 +416,10 @@ refill(ruststream_worker *worker)
 	if (progress == RS_PROGRESS_TRANSIENT)
 		return 0;
 	rs_set_state(worker, progress == RS_PROGRESS_BROKEN);
-	if (progress == RS_PROGRESS_DELIVERED)
-		return 0;
-	return idle_time(worker, progress);
+	if (progress != RS_PROGRESS_DELIVERED)
+		return rs_idle_time(worker, progress, began);
+	worker->active_at = rs_monotonic();
+	return 0;
 }
 
 ruststream_code
@@ -495,12 +458,15 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_work_mode how)
 	rs_report_if_due(worker, how);
 	while (!atomic_load(&worker->stops))
 	{
+		int64_t step_began = rs_monotonic();
 		bool is_idle;
 
 		progress = step(worker, may_wait);
 		rs_finish_requests(worker, refill);
 		if (progress == RS_PROGRESS_RELEASED)
 			break;
+		if (progress == RS_PROGRESS_DELIVERED)
+			worker->active_at = rs_monotonic();
 		is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
 		if (is_idle && how == RUSTSTREAM_DRAIN)
 			break;
@@ -510,10 +476,9 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_work_mode how)
 		if (is_idle || progress == RS_PROGRESS_SKIPPED)
 		{
 			int64_t began = rs_monotonic();
-			int64_t time = idle_time(worker, progress);
 			int64_t waited;
 
-			rs_wait(worker, time - rs_cool_down(worker));
+			rs_idle(worker, progress, step_began);
 			waited = rs_monotonic() - began;
 			may_wait = MAX(may_wait - waited, 0);
 		}

@@ -268,7 +268,7 @@ install(ruststream *handle, bool with_wal)
 	return done;
 }
 
-/* The server does not report commits, so workers find new rows when the poll interval ends. */
+/* The server does not report commits, so workers poll for new rows (delivery/idle.c). */
 const rs_driver rs_mysql_driver = {
 	.dialect = RS_DIALECT_MYSQL,
 	.session_size = sizeof(rs_mysql_session),

@@ -157,7 +157,8 @@ CREATE TABLE IF NOT EXISTS ruststream_counter (
 	counted_at BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- The running workers.  Each one updates its row every few seconds.
+-- The running workers.  Each one updates its row every few seconds.  Before a longer rest, it sets seen_at to the
+-- end of that rest.
 CREATE TABLE IF NOT EXISTS ruststream_worker (
 	id VARCHAR(190) NOT NULL PRIMARY KEY COMMENT 'host:pid:number',
 	subscription VARCHAR(190) NOT NULL,
