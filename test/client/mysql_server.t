@@ -356,7 +356,7 @@ SKIP:
 {
 	my $place = tempdir(TMPDIR => 1, CLEANUP => 1);
 	my ($key, $certificate) = map { "$place/$_.pem" } qw(key certificate);
-	skip 'there is no openssl', 13
+	skip 'there is no openssl', 14
 	  if system(
 		"openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=here -addext subjectAltName=IP:127.0.0.1 -keyout $key -out $certificate >/dev/null 2>&1"
 	  ) != 0;
@@ -429,6 +429,12 @@ SKIP:
 	is( (run('work', "$tcp?tls=on", '--drain'))[2],
 		"ruststream: delivered 6, of which 0 failed\n",
 		'pipelining works with TLS');
+	# A Unix socket has a small buffer.  No answer arrives while the worker writes the handler's second statement.
+	must('subscribe', $url, qw(s jobs --handler), 'DO 1; DO LENGTH(:payload)');
+	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', REPEAT('x', 4000000))");
+	is( (run('work', "$socket&tls=on", '--drain'))[2],
+		"ruststream: delivered 1, of which 0 failed\n",
+		'.. also if a statement fills the socket\'s buffer');
 	$server->stop;
 }
 

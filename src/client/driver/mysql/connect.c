@@ -15,6 +15,7 @@
 #include <poll.h>
 #include <pthread.h>
 #include <sys/socket.h>
+#include <sys/time.h>
 
 /* When the thread stops waiting for an answer (monotonic).  wait_for_socket gets no context. */
 _Thread_local int64_t rs_mysql_deadline = INT64_MAX;
@@ -158,9 +159,13 @@ rs_mysql_connect(rs_session *base, bool is_brief)
 		return true;
 	socket = (int) mysql_get_socket(session->db);
 	(void) mysql_optionsv(session->db, MARIADB_OPT_IO_WAIT, wait_for_socket);
-	/* Otherwise the library for TLS would wait in its own read. */
+	/*
+	 * The library for TLS waits in its own read, and calls wait_for_socket only if that times out.
+	 * Writes must block, because libmariadb would wait for input when the socket's buffer is full.
+	 */
 	if (mysql_get_ssl_cipher(session->db) != NULL)
-		(void) fcntl(socket, F_SETFL, fcntl(socket, F_GETFL) | O_NONBLOCK);
+		(void) setsockopt(socket, SOL_SOCKET, SO_RCVTIMEO, &(struct timeval){.tv_usec = 100000},
+						  sizeof(struct timeval));
 	return true;
 }
 
