@@ -185,12 +185,17 @@ rs_detect_silent_peer(int socket)
 /*
  * Collect the writes to a socket, or send them in as few segments as possible.  That only saves
  * work, so it may fail, as it does for Unix sockets.
+ *
+ * Then acknowledge each answer at once.  A relay without TCP_NODELAY forwards the next answer only
+ * after that, and the kernel would wait 40 ms for a request to carry the acknowledgement.
  */
 void
 rs_hold_writes(int socket, bool holds)
 {
 #if defined(__linux__) && !defined(RS_PORTABLE)
 	(void) setsockopt(socket, IPPROTO_TCP, TCP_CORK, &(int){holds}, sizeof(int));
+	if (!holds)
+		(void) setsockopt(socket, IPPROTO_TCP, TCP_QUICKACK, &(int){1}, sizeof(int));
 #else
 	(void) socket;
 	(void) holds;
