@@ -118,6 +118,20 @@ for my $queue ([qw(row_lock 1h)], [qw(lease 0)])
 	is(left(), '01', ".. so the handler's writes commit only once");
 }
 
+{
+	my $deletes = 0;
+	my $proxy = CountingProxy->new($server,
+		change => sub { $_[0] =~ /^query DELETE FROM \S*jobs/ && !$deletes++ ? 'DO 0' : undef });
+
+	$server->reset(qw(effect other));
+	must('create-queue', $url, qw(jobs --partition-key --retention 0));
+	subscribe($HANDLER, qw(--coalescing --create-index));
+	sql("INSERT INTO jobs (id, partition_key) VALUES (1, 'a'), (2, 'a')");
+	run('work', $proxy->url, '--drain');
+	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM effect'),
+		'1,2', 'a replaced task that silently stays does not run after the newest one');
+}
+
 # Kill queries, sessions and workers as fast as possible, and keep the workers supplied with tasks.
 for my $queue ([qw(row_lock 1h)], [qw(lease 1h)], [qw(row_lock 0)])
 {

@@ -50,7 +50,12 @@ static bool
 end_replaced(rs_binding with)
 {
 	if (rs_run(&with, RS_OP_END_REPLACED, NULL))
+	{
+		/* On MariaDB, KILL QUERY can make a DELETE skip its row, which would then run last. */
+		if (with.session->found == 0 && with.session->driver->dialect == RS_DIALECT_MYSQL)
+			return rs_refuse(with.session, NULL, "a replaced row was not ended");
 		return true;
+	}
 	/* Only MySQL limits a column's length.  An ordinary error undoes only its statement there. */
 	if (with.session->driver->dialect != RS_DIALECT_MYSQL || with.session->error->kind != RS_FAILED)
 		return false;
