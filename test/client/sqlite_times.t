@@ -244,4 +244,21 @@ subtest 'the types of times' => sub {
 	}
 };
 
+subtest 'an idle worker meets the due times of all priorities' => sub {
+	new_database();
+	sql('CREATE TABLE ranked (id INTEGER PRIMARY KEY, priority INTEGER, attempt INTEGER, due TEXT, lease TEXT)');
+	must(
+		'attach', url(),
+		qw(ranked --id id --priority priority --attempt attempt --retry-after due),
+		qw(--locked-until lease --delete-finished --create-index));
+	must('subscribe', url(), qw(s ranked --poll-interval 1h --handler), 'INSERT INTO effect (id) VALUES (:id)');
+	sql(    q{INSERT INTO ranked (priority, due) VALUES (0, datetime('now', '+1 day')),}
+		  . q{ (1, datetime('now', '+2 seconds')), (NULL, datetime('now', '+3 seconds'))});
+	my $worker = start({ RUSTSTREAM_SKIPS_HEARTBEATS => 1 }, 'work', url());
+
+	ok(eventually { sql('SELECT count(*) FROM effect') == 2 }, 'a later task of a more urgent priority hides none');
+	kill 'TERM', $worker->{pid};
+	finish($worker);
+};
+
 done_testing();

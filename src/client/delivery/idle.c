@@ -200,6 +200,11 @@ rs_idle_time(ruststream_worker *worker, rs_progress progress, int64_t step_began
 		return RS_RELOAD_INTERVAL;
 	if (progress != RS_PROGRESS_BROKEN)
 		time = choose_pause(worker, time_until_due(worker, step_began));
+#ifdef RUSTSTREAM_FAILPOINTS
+	/* The step before a heartbeat would keep a test from noticing a missed due time. */
+	if (getenv("RUSTSTREAM_SKIPS_HEARTBEATS") != NULL)
+		return time;
+#endif
 	return MIN(time, RS_HEARTBEAT_INTERVAL);
 }
 
