@@ -279,6 +279,20 @@ subtest 'a worker with a long poll_interval' => sub {
 	sql(q{SET GLOBAL time_zone = DEFAULT});
 };
 
+subtest 'a worker that stops after its connection has ended during a rest' => sub {
+	my $last_session = sql('SELECT CONNECTION_ID()');
+	my $worker = start({ RUSTSTREAM_RESTS_EARLY => 1 }, 'work', $url, add_queue('dropped', '', '--poll-interval 1h'));
+	my $sessions = "SELECT ID FROM information_schema.PROCESSLIST WHERE ID > $last_session AND COMMAND = 'Sleep'";
+
+	rests('dropped');
+	my $session;
+	eventually { ($session = sql($sessions)) =~ /\A\d+\z/ };
+	sql("KILL $session");
+	wait_for("SELECT COUNT(*) FROM ($sessions) AS remaining", 0);
+	stop_worker($worker);
+	is(state_of('dropped'), 'no_workers', 'removes its heartbeat');
+};
+
 subtest 'a handler that breaks while its worker is idle' => sub {
 	sql('CREATE PROCEDURE fragile () DO 1');
 	add_queue('fragile', $TIMED, '');

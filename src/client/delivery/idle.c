@@ -240,6 +240,19 @@ next_forced_step(const ruststream_worker *worker)
 	return MIN(checks, MIN(prunes, skips));
 }
 
+/*
+ * Replace a connection that a proxy or a restart has ended during a long rest.  Otherwise a worker
+ * that stops could not remove its heartbeat, and would seem to run until the end of that rest.
+ */
+static void
+reconnect_if_lost(ruststream_worker *worker)
+{
+	if (rs_roll_back(worker->handle->session))
+		return;
+	worker->is_loaded = false;
+	(void) rs_connect(worker->handle);
+}
+
 /* Poll until the worker needs another step, or must stop. */
 static void
 poll_quietly(ruststream_worker *worker, int64_t step_began)
@@ -256,6 +269,8 @@ poll_quietly(ruststream_worker *worker, int64_t step_began)
 		if (pause > RS_HEARTBEAT_INTERVAL && !rs_announce_rest(worker, pause))
 			pause = RS_HEARTBEAT_INTERVAL;
 		rs_wait(worker, pause - rs_cool_down(worker));
+		if (pause > RS_HEARTBEAT_INTERVAL && atomic_load(&worker->stops))
+			reconnect_if_lost(worker);
 		now = rs_monotonic();
 		if (atomic_load(&worker->stops) || now >= quiet_until)
 			return;
