@@ -132,6 +132,28 @@ let_program_finish();
 completes('outside', $id, '.. and the program continues');
 stop($worker);
 
+# The server has replaced the lease's token, but the worker cannot know that.
+app(q{SELECT ruststream.alter_subscription('outside', lease => '8 s')});
+for my $arguments (\@EXEC, \@URL)
+{
+	my $is_url = $arguments == \@URL;
+
+	$worker = start({}, 'work', $relayed, @$arguments);
+	$id = publish('outside', 0);
+	my $running = $is_url ? receive() : await_program();
+	# The first heartbeat commits too.
+	eventually { app("SELECT count(*) FROM ruststream.external_workers WHERE pid = $worker->{pid}") > 0 };
+	$relay->lose('COMMIT\b', 1);
+	my $lease = "SELECT locked_until FROM outside WHERE id = $id";
+	said($worker, $UNANSWERED);
+	my $before = app($lease);
+	eventually { app($lease) ne $before };
+	$is_url ? answer($running) : let_program_finish();
+	completes('outside', $id, "$arguments->[1]: a renewal whose commit gets no answer does not end the handler");
+	stop($worker);
+}
+app(q{SELECT ruststream.alter_subscription('outside', lease => '4 s')});
+
 $worker = start({}, 'work', $relayed, @URL);
 $relay->lose('CALL', 1);
 $id = publish('outside', 0);

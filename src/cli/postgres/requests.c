@@ -241,7 +241,11 @@ extend_together(worker *me, rs_slot **slots, int count)
 		" FROM (SELECT ruststream.extend($1, id, lease) AS token" HELD ") AS extended";
 
 	if (!run_for_slots(me, sql, slots, count))
+	{
+		for (int i = 0; i < count; i++)
+			note_failed_extension(me, task_of(slots[i]), i);
 		return false;
+	}
 	for (int i = 0; i < count; i++)
 		read_lease(me, task_of(slots[i]), i, 0);
 	me->slots.lease = me->lease;
@@ -258,7 +262,8 @@ extend(void *arg, rs_slot **slots, int count)
 		return;
 	for (int i = 0; i < count; i++)
 	{
-		if (extend_together(me, &slots[i], 1))
+		if (extend_together(me, &slots[i], 1) ||
+			(try_renewed_lease(me, task_of(slots[i])) && extend_together(me, &slots[i], 1)))
 			continue;
 		if (me->error.code == RUSTSTREAM_UNAVAILABLE)
 			return;

@@ -50,6 +50,7 @@ typedef struct task
 	ruststream_delivery delivery;
 	rs_answer answer;
 	char lease[64];    /* the lease's token; empty in the row lock form */
+	char renewed[64];  /* the token of an extension that may have committed, or empty */
 	bool is_whole_row; /* it has no payload, so the handler gets the row */
 	bool has_expired;  /* the claim has replaced the lease of an earlier attempt */
 	bool is_ordered;   /* it has a partition key or a FIFO group */

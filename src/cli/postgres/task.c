@@ -28,6 +28,25 @@ read_lease(worker *me, task *one, int row, int column)
 	me->lease = MIN(me->lease, MAX(remaining, RS_SECOND));
 }
 
+/* If only the COMMIT of an extension has failed, keep its token: the answer may have been lost. */
+void
+note_failed_extension(const worker *me, task *one, int row)
+{
+	if (row < PQntuples(me->result))
+		(void) snprintf(one->renewed, sizeof(one->renewed), "%s", PQgetvalue(me->result, row, 0));
+}
+
+/* If the server has refused a task's token, switch to that kept one.  Return false without any. */
+bool
+try_renewed_lease(const worker *me, task *one)
+{
+	if (!has_state(me, RS_STATE_LEASE_LOST) || one->renewed[0] == '\0')
+		return false;
+	strcpy(one->lease, one->renewed);
+	one->renewed[0] = '\0';
+	return true;
+}
+
 /* Begin a transaction, which may stay open as long as a program runs. */
 static bool
 begin(worker *me)
@@ -288,6 +307,8 @@ try_answer(worker *me, task *one)
 									delay, answer->reason, state, detail, process, duration,
 									one->lease)))
 			return true;
+		if (try_renewed_lease(me, one))
+			continue;
 		/* The database's encoding may lack a character. */
 		if (!has_state(me, UNTRANSLATABLE) || !make_ascii(answer))
 			return false;
@@ -348,13 +369,18 @@ conclude_task(worker *me, task *one, bool is_settled)
 
 /* Hand back an interrupted task.  With row locks, the caller's rollback does it. */
 void
-release_task(worker *me, const task *one)
+release_task(worker *me, task *one)
 {
-	if (is_leased(one) && !run_for_task(me, one, "SELECT ruststream.release($1, $2, $3)",
-										PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
+	while (is_leased(one) &&
+		   !run_for_task(me, one, "SELECT ruststream.release($1, $2, $3)",
+						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
+	{
+		if (try_renewed_lease(me, one))
+			continue;
 		report_task(me, one, "could not be released", me->error.message);
-	else
-		report_task(me, one, "was released", "the worker stops");
+		return;
+	}
+	report_task(me, one, "was released", "the worker stops");
 }
 
 /* Return false if the type json surely refuses a text.  Asking the server would log an error. */

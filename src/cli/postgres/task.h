@@ -19,6 +19,8 @@
 	" (extract(epoch FROM pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1000000)"
 
 extern void read_lease(worker *me, task *one, int row, int column);
+extern void note_failed_extension(const worker *me, task *one, int row);
+extern bool try_renewed_lease(const worker *me, task *one);
 extern bool is_leased(const task *one);
 extern bool is_throttled(worker *me);
 extern bool await_task(worker *me, const char *name);
@@ -31,7 +33,7 @@ extern bool is_transient(const worker *me, const task *one);
 extern bool try_answer(worker *me, task *one);
 extern bool write_answer(worker *me, task *one);
 extern bool conclude_task(worker *me, task *one, bool is_settled);
-extern void release_task(worker *me, const task *one);
+extern void release_task(worker *me, task *one);
 extern void report_task(const worker *me, const task *one, const char *what, const char *why);
 
 #endif /* RUSTSTREAM_POSTGRES_TASK_H */

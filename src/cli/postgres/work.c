@@ -17,6 +17,23 @@
 
 /* --------------------------------------------------------------- programs */
 
+static bool
+extend_lease(worker *me, task *one)
+{
+	/* Do not wait long for a locked row, because this thread also watches the handler. */
+	bool is_done = run_for_task(
+		me, one,
+		"SELECT token," REMAINING_LEASE " FROM (SELECT ruststream.extend($1, $2, $3) AS token"
+		" FROM pg_catalog.set_config('lock_timeout', '1s', true)) AS extended",
+		PARAMETERS(me->thread->name, one->delivery.id, one->lease));
+
+	if (is_done)
+		read_lease(me, one, 0, 0);
+	else
+		note_failed_extension(me, one, 0);
+	return is_done;
+}
+
 /* Extend the leases of tasks[first] and later tasks if needed, and note each lost lease. */
 static void
 extend_leases(worker *me, int first)
@@ -27,14 +44,9 @@ extend_leases(worker *me, int first)
 		return;
 	for (task *one = &me->tasks[first]; one < &me->tasks[me->count]; one++)
 	{
-		/* Do not wait long for a locked row, because this thread also watches the handler. */
-		if (run_for_task(me, one,
-						 "SELECT token," REMAINING_LEASE
-						 " FROM (SELECT ruststream.extend($1, $2, $3) AS token"
-						 " FROM pg_catalog.set_config('lock_timeout', '1s', true)) AS extended",
-						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
-			read_lease(me, one, 0, 0);
-		else if (has_state(me, RS_STATE_LEASE_LOST))
+		if (extend_lease(me, one) || (try_renewed_lease(me, one) && extend_lease(me, one)))
+			continue;
+		if (has_state(me, RS_STATE_LEASE_LOST))
 			one->is_lost = true;
 		else if (me->error.code == RUSTSTREAM_UNAVAILABLE)
 			break;
