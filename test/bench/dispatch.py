@@ -7,6 +7,7 @@ import signal
 import sys
 import time
 from contextlib import contextmanager
+from functools import cache
 from operator import truediv
 from statistics import median
 
@@ -24,6 +25,7 @@ CASES = {
     "empty, 16 at a time": ("empty", 16, 4000),
     "empty, 200 at a time": ("empty", 200, 10000),
     "one `INSERT`, 16 at a time": ("insert", 16, 1000),
+    "the same with a separate commit": ("separate", 16, 1000),
 }
 POOL = 10
 ROUNDS, SCALE = (1, 0.2) if "--quick" in sys.argv else (3, 1)
@@ -39,7 +41,7 @@ class Progress:
 
     async def handle(self, kind, insert):
         """Do the work of one task, which is the same on each side."""
-        if kind == "insert":
+        if kind != "empty":
             await insert("INSERT INTO result VALUES (1)")
         self.done.value += 1
 
@@ -57,8 +59,17 @@ def run_ours(side, progress, concurrency):
         connection = await pg_ruststream.begin_async()
         await connection.execute(statement)
 
+    @cache
+    def own_pool():
+        """Return a future of a pool like PgQueuer's, on the worker's event loop."""
+        pool = asyncpg.create_pool(database=side, min_size=0, max_size=POOL)
+        return asyncio.ensure_future(pool)
+
+    async def insert_separately(statement):
+        await (await own_pool()).execute(statement)
+
     async def handle(kind):
-        await progress.handle(kind, insert)
+        await progress.handle(kind, insert_separately if kind == "separate" else insert)
 
     pg_ruststream.task(name="default")(handle)
     pg_ruststream.Worker(
