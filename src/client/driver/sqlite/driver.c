@@ -20,6 +20,9 @@
 /* The oldest version with RETURNING. */
 #define OLDEST_VERSION 3035000
 
+/* The lowest value of PRAGMA synchronous at which each commit is flushed. */
+#define SYNCHRONOUS_FULL 2
+
 static bool
 run_script(rs_session *base, const char *text)
 {
@@ -184,14 +187,16 @@ interrupt(rs_session *base)
 static bool
 skip_flush(rs_session *base)
 {
-	static const char level_with_flushes[] =
-		"SELECT synchronous FROM pragma_synchronous, pragma_journal_mode"
-		" WHERE synchronous > 1 AND journal_mode = 'wal'";
+	rs_arena arena = {0};
+	rs_rows mode = {.arena = &arena};
+	bool done = rs_execute(base, &mode, "PRAGMA main.journal_mode", NULL, 0);
+	bool has_wal = done && rs_same_text(mode.row[0][0].text, "wal");
 
 	assert(rs_sqlite_of(base)->own_level == 0);
-	if (!rs_execute(base, NULL, level_with_flushes, NULL, 0))
+	rs_arena_free(&arena);
+	if (!done || !rs_execute(base, NULL, "PRAGMA main.synchronous", NULL, 0))
 		return false;
-	if (base->found == 0)
+	if (!has_wal || base->number < SYNCHRONOUS_FULL)
 		return true;
 	rs_sqlite_of(base)->own_level = (int) base->number;
 	return run_script(base, "PRAGMA main.synchronous = normal");
