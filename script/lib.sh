@@ -214,6 +214,14 @@ want_debian_tools() {
 	want libsqlite3-dev /usr/include/sqlite3.h
 	want build-essential /usr/share/build-essential/list
 	want debhelper /usr/bin/dh
+	# Newer versions of postgresql-common, such as PGDG's, have moved pg_buildext to a package of its own.
+	[ ! -e /usr/bin/pg_buildext ] || return 0
+	apt_update
+	if grep -q '^Version:' < <(apt-cache show postgresql-common-dev 2>/dev/null); then
+		want postgresql-common-dev /usr/bin/pg_buildext
+	else
+		want postgresql-common /usr/bin/pg_buildext
+	fi
 }
 
 # The packages for everything that a release publishes.
