@@ -83,6 +83,16 @@ request(rs_session *base, const rs_mysql_command *commands, int count)
 }
 
 /*
+ * Read the answer to our own SET.  After a handler's error, it can report that the handler has set
+ * autocommit.  Otherwise ignore it, because MariaDB 11.8 reports that variable after each SET.
+ */
+static bool
+read_after_error(rs_session *base, rs_rows *rows)
+{
+	return rs_mysql_of(base)->code == 0 || rs_mysql_read_texts(base, rows);
+}
+
+/*
  * Run a handler's last statement, restore our settings, and read the handler's answer.  If that
  * fails, set *has_run to whether the statement itself has succeeded.
  *
@@ -97,7 +107,7 @@ run_last(rs_session *base, const char *text, rs_rows *variables, bool *has_run)
 	const rs_mysql_command commands[LAST_COUNT] = {
 		[LAST_STATEMENT] = {text, .read = rs_mysql_read_texts},
 		[LAST_WARNINGS] = {"SHOW WARNINGS", rs_mysql_read_texts, .rows = &warnings},
-		[LAST_SETTINGS] = {session->our_settings, .read = rs_mysql_read_texts},
+		[LAST_SETTINGS] = {session->our_settings, .read = read_after_error},
 		[LAST_DATABASE] = {session->use_database, .read = rs_mysql_read_texts},
 		[LAST_ANSWER] = {session->find_answer, rs_mysql_read_texts, .rows = variables},
 		[LAST_PROBE] = {.text = "RELEASE SAVEPOINT ruststream_probe"},
