@@ -9,6 +9,9 @@ use File::Temp;
 use MysqlTest;
 use Test::More;
 
+# With this newer default, leases do not support repeatable read.
+sql('/*M!110600 SET GLOBAL innodb_snapshot_isolation = OFF */');
+
 my %TRIPS = (row_lock => 4, lease => 7);
 my %TRIPS_WITHOUT_PIPELINING = (row_lock => 16, lease => 19);
 my $TASKS = 15;
