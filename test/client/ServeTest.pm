@@ -4,18 +4,21 @@ package ServeTest;
 use strict;
 use warnings;
 
-use ClientTest qw(must start finish deadline);
+use ClientTest qw(must start finish deadline appears);
 use Exporter 'import';
+use File::Temp qw(tempdir);
+use IPC::Run ();
 use PostgresServer;
 use Test::More;
 use Time::HiRes qw(sleep time);
 
-our @EXPORT = qw(has_extension add_views server app serve stop becomes);
+our @EXPORT = qw(has_extension add_views disable_extension_workers start_pooler server app serve stop becomes);
 
 my $server =
 	 PostgresServer->new(conf => has_extension() ? "shared_preload_libraries = 'ruststream, ruststream_derive'" : '')
   or plan skip_all => 'there is no PostgreSQL server';
 my %running;    # the pids of running programs
+my $pooler;
 
 # Stop the programs even if a test dies.
 END
@@ -45,6 +48,44 @@ sub server { return $server; }
 
 # Tests begin without this extension, to show that queues do not need it.
 sub add_views { return $server->sql('postgres', 'CREATE EXTENSION ruststream_derive'); }
+
+# Leave no process for the workers inside the server, because they would take the tasks.
+sub disable_extension_workers
+{
+	return unless has_extension();
+	$server->sql('postgres', 'ALTER SYSTEM SET max_worker_processes = 0');
+	$server->stop;
+	$server->start;
+	return;
+}
+
+# Start PgBouncer in transaction mode with this number of connections, and return its URL for the role app.
+sub start_pooler
+{
+	my ($size) = @_;
+	my $place = tempdir(CLEANUP => 1);
+
+	open(my $ini, '>', "$place/ini") or die "$place/ini: $!";
+	print $ini <<"INI";
+[databases]
+* = host=$server->{directory} user=app
+[pgbouncer]
+unix_socket_dir = $place
+auth_type = any
+pool_mode = transaction
+default_pool_size = $size
+INI
+	close $ini;
+	$pooler = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$place/ini" ]);
+	appears("$place/.s.PGSQL.6432");
+	return "postgres://app@/postgres?host=$place&port=6432";
+}
+
+END
+{
+	local $?;
+	$pooler->kill_kill if $pooler;
+}
 
 # Execute statements as the role app, which owns its schema, and return their output.
 sub app { return join "\n", $server->sql('dbname=postgres user=app', @_); }

@@ -4,9 +4,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish eventually said appears);
-use File::Temp qw(tempdir);
-use IPC::Run ();
+use ClientTest qw(run must start finish eventually said);
 use ServeTest;
 use Test::More;
 use Time::HiRes qw(time);
@@ -16,21 +14,9 @@ my $OURS = "FROM pg_stat_activity WHERE application_name = 'ruststream' AND back
 # The gates at which handlers are waiting.
 my $WAITING =
   "SELECT string_agg(objid::text, ' ' ORDER BY objid) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-my ($worker, $pooler);
+my $worker;
 
-END
-{
-	local $?;
-	$pooler->kill_kill if $pooler;
-}
-
-# Leave no process for the workers inside the server, because they would take the tasks.
-if (has_extension())
-{
-	server()->sql('postgres', 'ALTER SYSTEM SET max_worker_processes = 0');
-	server()->stop;
-	server()->start;
-}
+disable_extension_workers();
 my $gate = server()->session('postgres');
 
 sub shows
@@ -326,21 +312,7 @@ if (!has_extension())
 
 # ------------------------------------------------------- timeouts and PgBouncer
 
-my $place = tempdir(CLEANUP => 1);
-open(my $ini, '>', "$place/ini") or die "$place/ini: $!";
-print $ini <<"INI";
-[databases]
-* = host=@{[ server()->{directory} ]} user=app
-[pgbouncer]
-unix_socket_dir = $place
-auth_type = any
-pool_mode = transaction
-default_pool_size = 2
-INI
-close $ini;
-$pooler = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$place/ini" ]);
-appears("$place/.s.PGSQL.6432");
-my $pooled = "postgres://app@/postgres?host=$place&port=6432";
+my $pooled = start_pooler(2);
 
 for my $route ([ directly => $url ], [ 'through PgBouncer' => $pooled ])
 {

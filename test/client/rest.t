@@ -6,10 +6,8 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(start finish eventually said appears);
-use File::Temp qw(tempdir);
+use ClientTest qw(start finish eventually said);
 use IO::Socket::INET;
-use IPC::Run ();
 use ServeTest;
 use Test::More;
 use Time::HiRes qw(time);
@@ -26,13 +24,7 @@ my %OPTIONS = (
 	exec => [ '--workers', 3, '--exec', 'test "$(cat)$RUSTSTREAM_ATTEMPT" != 11' ],
 	url => [ '--url', $target ]);
 my @KINDS = sort keys %OPTIONS;
-my (%worker, $pooler);
-
-END
-{
-	local $?;
-	$pooler->kill_kill if $pooler;
-}
+my %worker;
 
 sub work
 {
@@ -187,29 +179,16 @@ for my $kind (@KINDS)
 
 # ----------------------------------------------------------------------- pooler
 
-my $place = tempdir(CLEANUP => 1);
-open(my $ini, '>', "$place/ini") or die "$place/ini: $!";
-print $ini <<"INI";
-[databases]
-* = host=@{[ server()->{directory} ]} user=app
-[pgbouncer]
-unix_socket_dir = $place
-auth_type = any
-pool_mode = transaction
-default_pool_size = 1
-INI
-close $ini;
-$pooler = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$place/ini" ]);
-appears("$place/.s.PGSQL.6432");
+my $pooled = start_pooler(1);
 app(map { "SELECT ruststream.alter_subscription('$_', poll_interval => '10 ms')" } @KINDS);
 for my $kind (@KINDS)
 {
-	work($kind, "postgres://app@/postgres?host=$place&port=6432");
+	work($kind, $pooled);
 	eventually { polls($kind) > 5 };
 	kill 'TERM', $worker{$kind}{pid};
 	is(scalar(() = (finish($worker{$kind}))[2] =~ /not listening/g), 1, "$kind: behind a pooler, it says once that it");
 }
-my @channels = server()->sql("host=$place port=6432 dbname=postgres user=app", 'SELECT pg_listening_channels()');
+my @channels = server()->sql($pooled, 'SELECT pg_listening_channels()');
 is("@channels", '', '.. does not listen');
 
 done_testing();

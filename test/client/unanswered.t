@@ -7,7 +7,6 @@ use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(start finish eventually said appears);
 use File::Temp qw(tempdir);
 use IO::Socket::INET;
-use IPC::Run ();
 use Relay;
 use ServeTest;
 use Test::More;
@@ -16,24 +15,12 @@ my $UNANSWERED = qr/the server has not answered in time/;
 my $OURS = "FROM pg_stat_activity WHERE application_name = 'ruststream' AND backend_type = 'client backend'";
 my $url = server()->url =~ s/postgres@/app@/r;
 my $place = tempdir(CLEANUP => 1);
-my ($worker, $pooler);
+my $worker;
 local $ENV{RUSTSTREAM_ANSWER_SECONDS} = 3;
 local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
 local $ENV{no_proxy} = '*';
 
-END
-{
-	local $?;
-	$pooler->kill_kill if $pooler;
-}
-
-# Leave no process for the workers inside the server, because they would take the tasks.
-if (has_extension())
-{
-	server()->sql('postgres', 'ALTER SYSTEM SET max_worker_processes = 0');
-	server()->stop;
-	server()->start;
-}
+disable_extension_workers();
 my $gate = server()->session('postgres');
 my $relay = Relay->new(server()->{directory} . '/.s.PGSQL.5432');
 my $relayed = "postgres://app@/postgres?host=$relay->{directory}";
@@ -211,13 +198,7 @@ stop($worker);
 
 # -------------------------------------------------------------- a full pooler
 
-open(my $ini, '>', "$place/ini") or die "$place/ini: $!";
-print $ini "[databases]\n* = host=@{[ server()->{directory} ]} user=app\n[pgbouncer]\n",
-  map { "$_\n" } "unix_socket_dir = $place", qw(listen_addr= auth_type=any pool_mode=transaction default_pool_size=1);
-close $ini;
-$pooler = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$place/ini" ]);
-appears("$place/.s.PGSQL.6432");
-my $pooled = "postgres://app@/postgres?host=$place&port=6432";
+my $pooled = start_pooler(1);
 
 # The handler itself takes the pooler's only connection.
 $gate->do('SELECT pg_advisory_lock(1)');
