@@ -79,8 +79,8 @@ BEGIN
 				RAISE duplicate_schema USING
 					MESSAGE = pg_catalog.format('schema "%s" exists, but is not empty', prepared.name),
 					DETAIL = 'The schema contains no plain SQL edition that belongs to the schema''s owner.',
-					HINT = 'If you have given the schemas of an installation to another role, give them back. '
-						'Otherwise rename that schema.';
+					HINT = 'If you have given the schemas or the tables of an installation to another role, '
+						'give them back. Otherwise rename that schema.';
 			ELSIF prepared.oid IS NULL THEN
 				RAISE duplicate_schema USING
 					MESSAGE = 'schema "ruststream" exists, but schema "ruststream_internal" does not',

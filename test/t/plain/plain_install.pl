@@ -170,6 +170,9 @@ for my $call (q{work('0')}, q{drain('jobs')})
 
 my (undef, undef, $refusal) = $node->psql($database, "BEGIN; ALTER SCHEMA ruststream OWNER TO CURRENT_USER;\n$script");
 like($refusal, qr/HINT: .* give them back/, 'an upgrade says what to do if only the schema has a new owner');
+(undef, undef, $refusal) =
+  $node->psql($database, "BEGIN; ALTER TABLE ruststream_internal.memo OWNER TO stranger;\n$script");
+like($refusal, qr/HINT: .* tables .* give them back/, 'and if only the tables have one');
 
 # The owner's code reports the role that runs it.
 run_as('app', <<'SQL');
