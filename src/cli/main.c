@@ -559,10 +559,14 @@ parse(request *asked, int argc, char **argv)
 		else if (found == 'h')
 			return false;
 		/* If several letters follow one dash, getopt_long has not finished this word. */
-		else if (optopt > ' ' && optopt < JSON && optopt != 'h')
+		else if (optopt > ' ' && optopt <= '~' && optopt != 'h')
 			complain(asked, "unknown option -%c", optopt);
 		else if (found == ':')
 			complain(asked, "%s needs an argument", argv[optind - 1]);
+		/* Neither has it after a letter's first byte.  The previous word may have a password. */
+		else if (optopt != 0 && optopt < JSON && optopt != 'h' && optind < argc &&
+				 argv[optind][0] == '-' && argv[optind][1] == (char) optopt)
+			complain(asked, "unknown option %s", argv[optind]);
 		else
 			complain(asked, "unknown option %s", argv[optind - 1]);
 	}

@@ -48,6 +48,7 @@ for my $case (
 	[ [ 'status', 'oracle://x' ], 'its scheme is unknown' ],
 	[ [ 'status', '-' ], 'RUSTSTREAM_URL is not set' ],
 	[ [ 'status', 'mysql://u:s3cret@h/d', '-xh' ], 'unknown option -x' ],
+	[ [ 'status', 'mysql://u:s3cret@h/d', "-\xC3\xA9" ], "unknown option -\xC3\xA9" ],
 	[ [ 'status', '@/dev/null' ], 'cannot read a URL from "/dev/null": it is empty' ],
 	[ [ 'status', '@/nonexistent' ], 'cannot read a URL from "/nonexistent"' ])
 {
