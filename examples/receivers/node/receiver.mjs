@@ -2,7 +2,6 @@
 // See docs/editions/application-handlers.md.
 import { createHmac, timingSafeEqual } from "node:crypto";
 import { createServer } from "node:http";
-import { buffer } from "node:stream/consumers";
 import mysql from "mysql2/promise";
 
 const key = Buffer.from((process.env.RUSTSTREAM_HTTP_SECRET ?? "").replace(/^whsec_/, ""), "base64");
@@ -12,9 +11,12 @@ if (key.length === 0) throw new Error("RUSTSTREAM_HTTP_SECRET is not set");
 const pool = mysql.createPool({ uri: process.env.DATABASE_URL, jsonStrings: true });
 
 // Return true if a worker has signed this id and this body within five minutes.
-function isSigned(headers, body) {
+async function isSigned(request) {
+    const { headers } = request;
     const time = headers["webhook-timestamp"];
-    const hmac = createHmac("sha256", key).update(`${headers["webhook-id"]}.${time}.`).update(body);
+    const hmac = createHmac("sha256", key).update(`${headers["webhook-id"]}.${time}.`);
+    // Anyone can send a huge body, so do not keep it.
+    for await (const chunk of request) hmac.update(chunk);
     const expected = Buffer.from(`v1,${hmac.digest("base64")}`);
     const matches = (headers["webhook-signature"] ?? "")
         .split(" ")
@@ -44,7 +46,7 @@ async function credit(db, id) {
 
 // Return the status of the response.
 async function receive(request) {
-    if (!isSigned(request.headers, await buffer(request))) return 401;
+    if (!(await isSigned(request))) return 401;
 
     const db = await pool.getConnection();
     try {
