@@ -125,6 +125,19 @@ is($sql->($result), $third_is_dead, 'a row whose ack is refused starts once, and
 deliver('spoil');
 is($sql->($result), $third_is_dead, 'the same holds if the handler has changed the row');
 
+# The ack of a changed row would fail without the handler's write, but that row is not at fault.
+$sql->(<<'SQL');
+SELECT ruststream.create_queue('results');
+ALTER TABLE results ADD result text, ADD CHECK (outcome <> 'completed' OR result IS NOT NULL);
+CREATE FUNCTION fill(tasks results[]) RETURNS void LANGUAGE sql
+	AS $$ UPDATE results SET result = 'ok' WHERE id IN (SELECT id FROM unnest(tasks) WHERE id <> 3) $$;
+SELECT ruststream.subscribe('results', 'results', 'fill', batch_size => 5, transactional => false, max_attempts => 1);
+INSERT INTO results (id) SELECT generate_series(1, 5);
+CALL ruststream.drain('results');
+SQL
+is($sql->(q{SELECT string_agg(id::text, ' ') FROM results WHERE outcome IS DISTINCT FROM 'completed'}),
+	'3', 'if only a row that the handler has left unchanged is refused, the changed rows complete');
+
 # These refusals depend on a write of the handler, so they cannot be repeated after the rollback.
 $sql->(<<'SQL');
 CREATE FUNCTION was_handled() RETURNS boolean RETURN EXISTS (SELECT FROM done WHERE 3 = ANY (ids));
