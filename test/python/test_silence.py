@@ -173,7 +173,10 @@ def test_a_lost_answer_costs_no_lease(db, relay, work, monkeypatch, caplog):
     db.until(lambda: db.tasks("outcome") == ["completed"])
 
 
-def test_a_renewal_whose_commit_is_unanswered(db, relay, work, short_limits, caplog):
+@pytest.mark.parametrize("ends_meanwhile", [False, True])
+def test_a_renewal_whose_commit_is_unanswered(
+    db, relay, work, short_limits, caplog, ends_meanwhile
+):
     may_end, extending = threading.Event(), set()
     pg_ruststream.queue(lease="3 s")
     slow = pg_ruststream.task(name="slow")(lambda: may_end.wait(PATIENCE) and None)
@@ -186,10 +189,10 @@ def test_a_renewal_whose_commit_is_unanswered(db, relay, work, short_limits, cap
     relay.deafens = deafens
     work(relay.url)
     slow.enqueue(db.connection)
-    db.until(lambda: UNANSWERED in caplog.text)
-    db.until(lambda: len(extending) > 1)
+    db.until(lambda: relay.deaf if ends_meanwhile else len(extending) > 1)
     may_end.set()
     db.until(lambda: db.tasks("outcome") == ["completed"])
+    assert UNANSWERED in caplog.text
     assert "lost its lease" not in caplog.text and db.failures() == []
 
 

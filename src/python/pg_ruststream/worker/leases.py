@@ -370,6 +370,9 @@ class Leases:
         if sqlstate(error) in CONFLICTS:
             if self.check_table(lease.subscription.name):
                 lease.settle_at = time.monotonic() + RETRY_DELAY
+        elif sqlstate(error) == LEASE_LOST and lease.unconfirmed:
+            # The task has ended while an extension waited for its answer.
+            lease.delivery.lease, lease.unconfirmed = lease.unconfirmed, None
         elif sqlstate(error) == LEASE_LOST:
             _log_loss(lease.job)
             self.finished.remove(lease)
