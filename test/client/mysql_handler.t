@@ -195,10 +195,23 @@ for my $case (
 		"$form: a failed statement does not hide a commit by $name");
 }
 
-prepare('lease', "$PAY; ROLLBACK");
-subscribe($CALL, qw(--retry-delay 1h));
-work();
-is(paused(), 0, "the worker's own SET autocommit does not make a rollback a commit");
+# The worker reads the end of a handler's last statement in another way than that of an earlier one.
+for my $handler ($CALL, "$CALL; DO 0")
+{
+	for my $case (
+		[ 'ROLLBACK', 0 ],
+		[ "ROLLBACK; $DUPLICATE", 0 ],
+		[ "SET time_zone = '+00:00'; SELECT 1; ROLLBACK", 0 ],
+		[ "$SWITCH; ROLLBACK; $DUPLICATE", 1 ])
+	{
+		my ($rest, $pauses) = @$case;
+
+		prepare('lease', "$PAY; $rest");
+		subscribe($handler, qw(--retry-delay 1h));
+		work();
+		is(paused(), $pauses, "only the handler's own SET autocommit makes a rollback doubtful: $rest");
+	}
+}
 
 # An idle worker rolls back after each search.
 prepare('row_lock', "$PAY; $IGNORED; $SWITCH");

@@ -30,8 +30,8 @@ enum
 {
 	LAST_STATEMENT,
 	LAST_WARNINGS,
+	LAST_DATABASE, /* before our SET: see note_autocommit in statement.c */
 	LAST_SETTINGS,
-	LAST_DATABASE,
 	LAST_ANSWER,
 	LAST_PROBE, /* only in our transaction */
 	LAST_COUNT
@@ -47,14 +47,18 @@ enum
 static rs_blame
 find_blame(rs_session *base, rs_arena *arena, const char *handler, int n)
 {
+	const rs_mysql_session *session = rs_mysql_of(base);
+	/* The USE comes first for note_autocommit in statement.c. */
+	const rs_mysql_command set_up[] = {{session->use_database, .read = rs_mysql_read_texts},
+									   {.text = session->handler_settings}};
 	rs_error error = *base->error;
-	unsigned code = rs_mysql_of(base)->code;
+	unsigned code = session->code;
 	rs_mysql_statements statements;
 	bool is_suspect = false;
 	bool is_refused = false;
 
 	if (rs_mysql_split(base, arena, handler, NULL, &statements) &&
-		rs_mysql_run(base, rs_mysql_of(base)->handler_settings))
+		rs_mysql_request(base, set_up, RS_COUNT_OF(set_up)) == RS_COUNT_OF(set_up))
 	{
 		if (rs_mysql_is_call(statements.text[n]))
 			is_suspect = rs_mysql_refuses_call(code);
@@ -83,16 +87,6 @@ request(rs_session *base, const rs_mysql_command *commands, int count)
 }
 
 /*
- * Read the answer to our own SET.  After a handler's error, it can report that the handler has set
- * autocommit.  Otherwise ignore it, because MariaDB 11.8 reports that variable after each SET.
- */
-static bool
-read_after_error(rs_session *base, rs_rows *rows)
-{
-	return rs_mysql_of(base)->code == 0 || rs_mysql_read_texts(base, rows);
-}
-
-/*
  * Run a handler's last statement, restore our settings, and read the handler's answer.  If that
  * fails, set *has_run to whether the statement itself has succeeded.
  *
@@ -107,14 +101,20 @@ run_last(rs_session *base, const char *text, rs_rows *variables, bool *has_run)
 	const rs_mysql_command commands[LAST_COUNT] = {
 		[LAST_STATEMENT] = {text, .read = rs_mysql_read_texts},
 		[LAST_WARNINGS] = {"SHOW WARNINGS", rs_mysql_read_texts, .rows = &warnings},
-		[LAST_SETTINGS] = {session->our_settings, .read = read_after_error},
 		[LAST_DATABASE] = {session->use_database, .read = rs_mysql_read_texts},
+		[LAST_SETTINGS] = {.text = session->our_settings},
 		[LAST_ANSWER] = {session->find_answer, rs_mysql_read_texts, .rows = variables},
 		[LAST_PROBE] = {.text = "RELEASE SAVEPOINT ruststream_probe"},
 	};
 	int count = base->forbids_commit ? LAST_COUNT : LAST_PROBE;
 	int succeeded = request(base, commands, count);
 
+	/* After a handler's SET NAMES, the server can misread the database's name until our SET. */
+	if (succeeded == LAST_DATABASE)
+	{
+		variables->count = 0;
+		succeeded += rs_mysql_request(base, &commands[LAST_DATABASE], count - LAST_DATABASE);
+	}
 	*has_run = succeeded > LAST_STATEMENT;
 	session->is_intact = succeeded > LAST_PROBE;
 	/* rs_mysql_check_writes finds out what a missing savepoint means. */

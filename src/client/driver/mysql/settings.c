@@ -171,8 +171,8 @@ bool
 rs_mysql_use_our_settings(rs_session *base, bool done)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	const rs_mysql_command set_up[] = {{session->our_settings, .read = rs_mysql_read_texts},
-									   {session->use_database, .read = rs_mysql_read_texts}};
+	const rs_mysql_command set_up[] = {{.text = session->our_settings},
+									   {.text = session->use_database}};
 	rs_error error = *base->error;
 
 	session->needs_set_up =

@@ -43,7 +43,10 @@ rs_mysql_refresh_status(rs_session *base)
 /*
  * Remember if the last result reports that the running handler has set autocommit.  No counter
  * shows that, but the server tracks this variable by default.  After an error, it reports the
- * change with the next result.
+ * change with our next USE.
+ *
+ * Never call this for the answer to our own SET.  MariaDB 11.8 also reports autocommit after a
+ * change of some other flags, such as foreign_key_checks.
  */
 static void
 note_autocommit(rs_session *base)
@@ -118,7 +121,9 @@ rs_mysql_read_texts(rs_session *base, rs_rows *rows)
 	{
 		if (mysql_field_count(base->native) > 0 && !read_text_rows(base, rows))
 			return false;
-		note_autocommit(base);
+		/* Rows come without a report, and the library would show that of an earlier answer. */
+		if (mysql_field_count(base->native) == 0)
+			note_autocommit(base);
 		if (!mysql_more_results(base->native))
 			return true;
 	}
