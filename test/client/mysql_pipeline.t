@@ -102,26 +102,41 @@ for my $queue ([qw(row_lock 1h)], [qw(lease 0)])
 	}
 }
 
-# On MariaDB, KILL QUERY can also make a DELETE succeed without deleting its row.
+# On MariaDB, KILL QUERY can also make a DELETE succeed without changing its row, and on 11.8 an UPDATE too.  Return a
+# proxy that does this to the first statements that match a pattern.
+sub skipping
 {
-	my $acks = 0;
-	my $proxy =
-	  CountingProxy->new($server, change => sub { $_[0] =~ /^query DELETE FROM \S*jobs/ && !$acks++ ? 'DO 0' : undef });
+	my ($pattern, $count) = @_;
+	my $is_prepared;
 
-	make_queue(qw(row_lock 0));
+	return CountingProxy->new(
+		$server,
+		change => sub {
+			my $matches = $_[0] =~ /^query $pattern/ || ($is_prepared && $_[0] =~ /^execute/);
+			$is_prepared = $_[0] =~ /^prepare $pattern/;
+			return $matches && $count-- > 0 ? 'DO 0' : undef;
+		});
+}
+
+for my $queue ([qw(row_lock 0)], [qw(row_lock 1h)], [qw(lease 1h)])
+{
+	my ($form, $retention) = @$queue;
+	my $proxy = skipping(qr/DELETE FROM \S*jobs|UPDATE \S*jobs.*'completed'/, 1);
+
+	make_queue(@$queue);
 	publish(1);
 	like(
 		(run('work', $proxy->url, '--drain'))[2],
-		qr/changed nothing/,
-		'an ack that silently deletes nothing is a failure');
-	deliver_rest('row_lock');
-	is(left(), '01', ".. so the handler's writes commit only once");
+		qr/changed nothing|was undone/,
+		"$form, retention $retention: an ack that silently changes nothing is a failure");
+	deliver_rest($form);
+	is(count_waiting() . ' ' . count_wrong(), '0 0', ".. so the handler's writes commit only once");
 }
 
+for my $case ([ 1, '2', 'is ended by a second try' ], [ 2, '1,2', 'twice does not run after the newest one' ])
 {
-	my $deletes = 0;
-	my $proxy = CountingProxy->new($server,
-		change => sub { $_[0] =~ /^query DELETE FROM \S*jobs/ && !$deletes++ ? 'DO 0' : undef });
+	my ($count, $effects, $name) = @$case;
+	my $proxy = skipping(qr/DELETE FROM \S*jobs/, $count);
 
 	$server->reset(qw(effect other));
 	must('create-queue', $url, qw(jobs --partition-key --retention 0));
@@ -129,7 +144,13 @@ for my $queue ([qw(row_lock 1h)], [qw(lease 0)])
 	sql("INSERT INTO jobs (id, partition_key) VALUES (1, 'a'), (2, 'a')");
 	run('work', $proxy->url, '--drain');
 	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM effect'),
-		'1,2', 'a replaced task that silently stays does not run after the newest one');
+		$effects, "a replaced task that silently stays $name");
+}
+
+{
+	my $proxy = skipping(qr/DELETE FROM ruststream_subscription/, 1);
+
+	like((run('unsubscribe', $proxy->url, 's'))[2], qr/has not deleted/, 'unsubscribe fails if its row silently stays');
 }
 
 # Kill queries, sessions and workers as fast as possible, and keep the workers supplied with tasks.

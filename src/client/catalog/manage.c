@@ -531,6 +531,12 @@ delete_subscription(rs_session *session, void *plan)
 
 	if (!change_subscription(session, plan, "DELETE FROM ruststream_subscription WHERE name = ?"))
 		return false;
+	/* On MariaDB, KILL QUERY can make a DELETE skip its row without an error. */
+	if (!rs_query(session, NULL, "SELECT 1 FROM ruststream_subscription WHERE name = ?", &name, 1))
+		return false;
+	if (session->found > 0)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "55000", "Unsubscribe again.",
+						"the database has not deleted subscription \"%s\"", name.text);
 	if (!rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", &name, 1))
 		return false;
 	if (!rs_query(session, NULL, "DELETE FROM ruststream_state WHERE subscription = ?", &name, 1))

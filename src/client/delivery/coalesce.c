@@ -45,22 +45,28 @@ lock_bundle(rs_binding *with, rs_rows *bundle)
 	return true;
 }
 
-/* End the bound row.  Omit the bound reason if the row's headers have no room for it. */
+/* On MariaDB, KILL QUERY can make a statement skip its row, which would then run last. */
+static bool
+try_to_end(rs_binding *with)
+{
+	if (!rs_run(with, RS_OP_END_REPLACED, NULL))
+		return false;
+	if (with->session->found == 0 && with->session->driver->dialect == RS_DIALECT_MYSQL)
+		return rs_refuse(with->session, NULL, "a replaced row was not ended");
+	return true;
+}
+
+/* End the bound row.  If that fails, omit the bound reason, because the headers may lack room. */
 static bool
 end_replaced(rs_binding with)
 {
-	if (rs_run(&with, RS_OP_END_REPLACED, NULL))
-	{
-		/* On MariaDB, KILL QUERY can make a DELETE skip its row, which would then run last. */
-		if (with.session->found == 0 && with.session->driver->dialect == RS_DIALECT_MYSQL)
-			return rs_refuse(with.session, NULL, "a replaced row was not ended");
+	if (try_to_end(&with))
 		return true;
-	}
 	/* Only MySQL limits a column's length.  An ordinary error undoes only its statement there. */
 	if (with.session->driver->dialect != RS_DIALECT_MYSQL || with.session->error->kind != RS_FAILED)
 		return false;
 	with.value[RS_PARAM_ORIGIN] = RS_VALUE_NULL;
-	return rs_run(&with, RS_OP_END_REPLACED, NULL);
+	return try_to_end(&with);
 }
 
 /* End the older rows of a bundle.  The found row comes last, so that it remains after a failure. */
