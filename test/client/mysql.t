@@ -87,6 +87,11 @@ for my $more (
 	is((run('subscribe', $url, 'twice', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
 	run('unsubscribe', $url, 'twice');
 }
+sql('CREATE TABLE old (id INT PRIMARY KEY, kind VARCHAR(255) CHARACTER SET utf8mb4 NOT NULL) ROW_FORMAT = COMPACT');
+like(
+	(run('attach', $url, qw(old --id id --group kind --delete-finished --create-index)))[2],
+	qr/^hint: .*ROW_FORMAT = DYNAMIC/m,
+	'a row format that limits the index gets a hint');
 sql('CREATE INDEX wrong_way ON jobs (group_name, priority DESC, retry_after, id); CREATE INDEX too_short ON jobs (group_name, priority)'
 ) if sql('SELECT VERSION() NOT LIKE "10.6%"');
 is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 4, '.. unsuitable indexes do not count');

@@ -73,6 +73,9 @@ hint_of(const rs_mysql_session *session, unsigned code)
 			   "STATEMENT cannot log. Set it to ROW or MIXED.";
 	if (code == ER_COLLATION_CHARSET_MISMATCH)
 		return "If the handler runs SET NAMES with another character set than utf8mb4, remove it.";
+	if (code == ER_INDEX_COLUMN_TOO_LONG || code == ER_TOO_LONG_KEY)
+		return "If the table's ROW_FORMAT is COMPACT or REDUNDANT, change it with ALTER TABLE .. "
+			   "ROW_FORMAT = DYNAMIC. Otherwise shorten the indexed columns.";
 	if (code == ER_LOCK_WAIT_TIMEOUT)
 		return "Another transaction held a lock for longer than innodb_lock_wait_timeout.";
 	if (code == ER_ACCESS_DENIED_ERROR)
