@@ -19,8 +19,10 @@ class Credit < ActiveRecord::Base; end
 # Return true if a worker has signed this id and this body within five minutes.
 def signed?(request)
   time = request["Webhook-Timestamp"]
-  digest = OpenSSL::HMAC.digest("SHA256", KEY, "#{request["Webhook-Id"]}.#{time}.#{request.body}")
-  expected = "v1,#{[digest].pack("m0")}"
+  hmac = OpenSSL::HMAC.new(KEY, "SHA256").update("#{request["Webhook-Id"]}.#{time}.")
+  # Anyone can send a huge body, so do not keep it.
+  request.body { |chunk| hmac.update(chunk) }
+  expected = "v1,#{[hmac.digest].pack("m0")}"
   request["Webhook-Signature"].to_s.split.any? { |given| OpenSSL.secure_compare(expected, given) } &&
     (Time.now.to_i - time.to_i).abs <= 300
 end
