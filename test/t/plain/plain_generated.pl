@@ -138,6 +138,21 @@ SQL
 is($sql->(q{SELECT string_agg(id::text, ' ') FROM results WHERE outcome IS DISTINCT FROM 'completed'}),
 	'3', 'if only a row that the handler has left unchanged is refused, the changed rows complete');
 
+# The same holds if the handler has made room in a unique index.
+$sql->(<<'SQL');
+SELECT ruststream.create_queue('latest');
+CREATE UNIQUE INDEX ON latest ((id % 10)) WHERE outcome = 'completed';
+CREATE FUNCTION make_room(tasks latest[]) RETURNS void LANGUAGE sql
+	AS $$ DELETE FROM latest WHERE id IN (SELECT id + 10 FROM unnest(tasks) WHERE id <> 3) $$;
+SELECT ruststream.subscribe('latest', 'latest', 'make_room', batch_size => 5,
+	transactional => false, max_attempts => 1);
+INSERT INTO latest (id, processed_at, outcome) SELECT generate_series(11, 15), now(), 'completed';
+INSERT INTO latest (id) SELECT generate_series(1, 5);
+CALL ruststream.drain('latest');
+SQL
+is($sql->(q{SELECT string_agg(id::text, ' ') FROM latest WHERE outcome IS DISTINCT FROM 'completed'}),
+	'3', '.. and so do the rows whose ack needs a change of another row');
+
 # These refusals depend on a write of the handler, so they cannot be repeated after the rollback.
 $sql->(<<'SQL');
 CREATE FUNCTION was_handled() RETURNS boolean RETURN EXISTS (SELECT FROM done WHERE 3 = ANY (ids));
