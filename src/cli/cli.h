@@ -124,6 +124,8 @@ extern void show_counts(const request *asked, int64_t delivered, int64_t failed)
 /* Print an error of the command line itself, and return code. */
 extern int fail_with(const request *asked, int code, const char *format, ...)
 	__attribute__((format(printf, 3, 4)));
+/* Overwrite the password in a URL, or in a text that quotes one. */
+extern void hide_password(char *url);
 /* Report wrong usage and where to read more, and exit. */
 extern void complain(const request *asked, const char *format, ...)
 	__attribute__((noreturn, format(printf, 2, 3)));

@@ -474,28 +474,6 @@ find_command(const request *asked, const char *name)
 
 /* ---------------------------------------------------------------- options */
 
-/* Overwrite the password in an argument, so that it does not stay in the list of processes. */
-static void
-hide_password(char *url)
-{
-	const char *at = strrchr(url, '@');
-	char *slashes = strstr(url, "://");
-
-	if (slashes != NULL && at != NULL)
-	{
-		char *colon = strchr(slashes + strlen("://"), ':');
-
-		if (colon != NULL && colon < at)
-			memset(colon + 1, 'x', (size_t) (at - colon - 1));
-	}
-	/* libpq also accepts it as a parameter. */
-	while ((url = strstr(url, "password=")) != NULL)
-	{
-		url += strlen("password=");
-		memset(url, 'x', strcspn(url, "&"));
-	}
-}
-
 /* Return the URL from a file, the environment or the command line. */
 static const char *
 resolve_url(const request *asked, char *given)
@@ -520,7 +498,7 @@ resolve_url(const request *asked, char *given)
 		complain(asked, "RUSTSTREAM_URL is not set");
 	if (snprintf(url, sizeof(url), "%s", text) >= (int) sizeof(url))
 		complain(asked, "the URL is too long");
-	hide_password(given);
+	hide_password(given); /* from the list of processes */
 	return url;
 }
 

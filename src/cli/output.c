@@ -131,6 +131,27 @@ fail_with(const request *asked, int code, const char *format, ...)
 }
 
 void
+hide_password(char *url)
+{
+	const char *at = strrchr(url, '@');
+	char *slashes = strstr(url, "://");
+
+	if (slashes != NULL && at != NULL)
+	{
+		char *colon = strchr(slashes + strlen("://"), ':');
+
+		if (colon != NULL && colon < at)
+			memset(colon + 1, 'x', (size_t) (at - colon - 1));
+	}
+	/* libpq also accepts it as a parameter. */
+	while ((url = strstr(url, "password=")) != NULL)
+	{
+		url += strlen("password=");
+		memset(url, 'x', strcspn(url, "&"));
+	}
+}
+
+void
 complain(const request *asked, const char *format, ...)
 {
 	va_list arguments;
@@ -140,6 +161,8 @@ complain(const request *asked, const char *format, ...)
 	va_start(arguments, format);
 	(void) vsnprintf(message, sizeof(message), format, arguments);
 	va_end(arguments);
+	/* The message may quote a URL that stands in the wrong place. */
+	hide_password(message);
 	if (asked->command != NULL)
 		(void) snprintf(hint, sizeof(hint), "Try: ruststream help %s", asked->command->name);
 	print_error(asked, EXIT_USAGE, message, hint, "");

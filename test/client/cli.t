@@ -49,6 +49,8 @@ for my $case (
 	[ [ 'status', '-' ], 'RUSTSTREAM_URL is not set' ],
 	[ [ 'status', 'mysql://u:s3cret@h/d', '-xh' ], 'unknown option -x' ],
 	[ [ 'status', 'mysql://u:s3cret@h/d', "-\xC3\xA9" ], "unknown option -\xC3\xA9" ],
+	[ [ 'status', '--url=mysql://u:s3cret@h/d' ], 'unknown option --url=mysql://u:' ],
+	[ [ 'mysql://u:s3cret@h/d', 'status' ], 'there is no command "mysql://u:' ],
 	[ [ 'status', '@/dev/null' ], 'cannot read a URL from "/dev/null": it is empty' ],
 	[ [ 'status', '@/nonexistent' ], 'cannot read a URL from "/nonexistent"' ])
 {
