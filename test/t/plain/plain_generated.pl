@@ -153,6 +153,22 @@ SQL
 is($sql->(q{SELECT string_agg(id::text, ' ') FROM latest WHERE outcome IS DISTINCT FROM 'completed'}),
 	'3', '.. and so do the rows whose ack needs a change of another row');
 
+# The same holds if a constraint reads the handler's writes to another table.
+$sql->(<<'SQL');
+SELECT ruststream.create_queue('billed');
+CREATE TABLE bill (id bigint);
+CREATE FUNCTION has_bill(task bigint) RETURNS boolean RETURN EXISTS (SELECT FROM bill WHERE id = task);
+ALTER TABLE billed ADD CHECK (outcome IS DISTINCT FROM 'completed' OR has_bill(id));
+CREATE FUNCTION write_bills(tasks billed[]) RETURNS void LANGUAGE sql
+	AS $$ INSERT INTO bill SELECT id FROM unnest(tasks) WHERE id <> 3 $$;
+SELECT ruststream.subscribe('billed', 'billed', 'write_bills', batch_size => 5,
+	transactional => false, max_attempts => 1);
+INSERT INTO billed (id) SELECT generate_series(1, 5);
+CALL ruststream.drain('billed');
+SQL
+is($sql->(q{SELECT string_agg(id::text, ' ') FROM billed WHERE outcome IS DISTINCT FROM 'completed'}),
+	'3', '.. or of another table');
+
 # These refusals depend on a write of the handler, so they cannot be repeated after the rollback.
 $sql->(<<'SQL');
 CREATE FUNCTION was_handled() RETURNS boolean RETURN EXISTS (SELECT FROM done WHERE 3 = ANY (ids));
