@@ -213,6 +213,37 @@ for my $handler ($CALL, "$CALL; DO 0")
 	}
 }
 
+# After SET NAMES, the worker's USE of this name fails, and so cannot bring the server's report of autocommit.
+my $ACCENTED = "caf\xC3\xA9";
+my $accented_url = $url =~ s{/app\?}{/caf%C3%A9?}r;
+for my $handler ('SET NAMES latin1; CALL pay()', 'SET NAMES latin1; CALL pay(); DO 0')
+{
+	# The digits are "paused" and the number of tasks that are left.
+	for my $case ([ 'fail a task', $DUPLICATE, '00' ], [ 'hide a commit', "$DUPLICATE; $SWITCH; $DUPLICATE", '11' ])
+	{
+		my ($harm, $body, $expected) = @$case;
+
+		sql(<<"SQL");
+SET NAMES utf8mb4; CREATE DATABASE `$ACCENTED`; USE `$ACCENTED`;
+CREATE TABLE other LIKE app.other; CREATE TABLE jobs LIKE app.jobs; INSERT INTO jobs (payload) VALUES ('x');
+DELIMITER //
+CREATE PROCEDURE pay () BEGIN $body; END//
+SQL
+		must('install', $accented_url);
+		must(
+			'attach', $accented_url,
+			qw(jobs --id id --payload payload --attempt attempt --retry-after retry_after),
+			qw(--delete-finished --create-index),
+			@{ $FORM{lease} });
+		must('subscribe', $accented_url, qw(s jobs --retry-delay 1h --handler), $handler);
+		run('work', $accented_url, '--drain');
+		is(sql(<<"SQL"), $expected, "SET NAMES does not $harm if the database's name is not ASCII");
+SET NAMES utf8mb4; USE `$ACCENTED`;
+SELECT CONCAT(paused, (SELECT COUNT(*) FROM jobs)) FROM ruststream_subscription; DROP DATABASE `$ACCENTED`
+SQL
+	}
+}
+
 # An idle worker rolls back after each search.
 prepare('row_lock', "$PAY; $IGNORED; $SWITCH");
 sql('DELETE FROM jobs');

@@ -37,6 +37,32 @@ enum
 	LAST_COUNT
 };
 
+/* Read the answer to our USE, which brings a report of autocommit that an error has held back. */
+static bool
+read_report(rs_session *base, rs_rows *rows)
+{
+	rs_mysql_of(base)->has_read_report = true;
+	return rs_mysql_read_texts(base, rows);
+}
+
+/*
+ * Restore the settings with which a handler begins, after its error.  The USE comes first for
+ * note_autocommit in statement.c.  If it fails, the SET discards the report, so assume that there
+ * was one.
+ */
+static bool
+restore_handler_settings(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	const rs_mysql_command set_up[] = {{session->use_database, .read = rs_mysql_read_texts},
+									   {.text = session->handler_settings}};
+	int succeeded = rs_mysql_request(base, set_up, RS_COUNT_OF(set_up));
+
+	if (succeeded == 0)
+		session->has_set_autocommit = true;
+	return succeeded == RS_COUNT_OF(set_up);
+}
+
 /*
  * Decide what to blame for the ordinary error of statement number n, and keep that error.
  *
@@ -47,18 +73,13 @@ enum
 static rs_blame
 find_blame(rs_session *base, rs_arena *arena, const char *handler, int n)
 {
-	const rs_mysql_session *session = rs_mysql_of(base);
-	/* The USE comes first for note_autocommit in statement.c. */
-	const rs_mysql_command set_up[] = {{session->use_database, .read = rs_mysql_read_texts},
-									   {.text = session->handler_settings}};
 	rs_error error = *base->error;
-	unsigned code = session->code;
+	unsigned code = rs_mysql_of(base)->code;
 	rs_mysql_statements statements;
 	bool is_suspect = false;
 	bool is_refused = false;
 
-	if (rs_mysql_split(base, arena, handler, NULL, &statements) &&
-		rs_mysql_request(base, set_up, RS_COUNT_OF(set_up)) == RS_COUNT_OF(set_up))
+	if (rs_mysql_split(base, arena, handler, NULL, &statements) && restore_handler_settings(base))
 	{
 		if (rs_mysql_is_call(statements.text[n]))
 			is_suspect = rs_mysql_refuses_call(code);
@@ -101,14 +122,19 @@ run_last(rs_session *base, const char *text, rs_rows *variables, bool *has_run)
 	const rs_mysql_command commands[LAST_COUNT] = {
 		[LAST_STATEMENT] = {text, .read = rs_mysql_read_texts},
 		[LAST_WARNINGS] = {"SHOW WARNINGS", rs_mysql_read_texts, .rows = &warnings},
-		[LAST_DATABASE] = {session->use_database, .read = rs_mysql_read_texts},
+		[LAST_DATABASE] = {session->use_database, .read = read_report},
 		[LAST_SETTINGS] = {.text = session->our_settings},
 		[LAST_ANSWER] = {session->find_answer, rs_mysql_read_texts, .rows = variables},
 		[LAST_PROBE] = {.text = "RELEASE SAVEPOINT ruststream_probe"},
 	};
 	int count = base->forbids_commit ? LAST_COUNT : LAST_PROBE;
-	int succeeded = request(base, commands, count);
+	int succeeded;
 
+	session->has_read_report = false;
+	succeeded = request(base, commands, count);
+	/* If our USE has failed too, our SET has discarded the report.  Assume that there was one. */
+	if (succeeded == LAST_STATEMENT && !session->has_read_report)
+		session->has_set_autocommit = true;
 	/* After a handler's SET NAMES, the server can misread the database's name until our SET. */
 	if (succeeded == LAST_DATABASE)
 	{

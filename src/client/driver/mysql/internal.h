@@ -102,7 +102,8 @@ typedef struct rs_mysql_session
 
 	/* Since the session was opened or reset. */
 	bool is_used;            /* an SQL handler has run */
-	bool has_set_autocommit; /* the server has reported that the handler has set that variable */
+	bool has_set_autocommit; /* the handler has set that variable, or we have missed the report */
+	bool has_read_report;    /* the USE that follows a handler's last statement has succeeded */
 	int64_t own_commits;     /* the statements START TRANSACTION and COMMIT that we have sent */
 	int64_t own_rollbacks;   /* the same for ROLLBACK */
 } rs_mysql_session;
