@@ -11,6 +11,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	state ruststream_internal.state;
+	stored pg_catalog.jsonb;
 BEGIN
 	state.subscription_id := subscription_id;
 	state.is_work := is_work;
@@ -25,9 +26,10 @@ BEGIN
 	state.has_earlier_tasks := clock_timestamp() - statement_timestamp() > state.timer / 2;
 	state.temporary_objects := ruststream_internal.temporary_objects();
 	IF is_work THEN
-		state.cursor := jsonb_populate_record(state.cursor,
-			coalesce(ruststream_internal.recall(subscription_id, 'returns'), '{}')::jsonb
-				|| coalesce(ruststream_internal.recall(subscription_id, 'cursor'), '{}')::jsonb);
+		stored := coalesce(ruststream_internal.recall(subscription_id, 'returns'), '{}')::jsonb
+			|| coalesce(ruststream_internal.recall(subscription_id, 'cursor'), '{}')::jsonb;
+		state.cursor := jsonb_populate_record(state.cursor, stored);
+		state.single_rows := stored ->> 'single_rows';
 	END IF;
 	RETURN state;
 END $$;
@@ -87,18 +89,19 @@ BEGIN
 					cursor.version
 			) AS r) END);
 	END IF;
-	-- The next CALL needs the position in the ordering groups only if rows are left.
-	IF state.is_work
-		AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_changed OR cursor.has_new_bypass)
+	-- The next CALL needs the position in the ordering groups only if rows are left.  The same holds for single_rows,
+	-- without which it would repeat a failed batch for ever, if that takes a whole time slice.
+	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_changed OR cursor.has_new_bypass
+		OR state.single_rows > 0 AND NOT state.is_idle)
 	THEN
 		state.cursor.has_new_bypass := NULL;
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
 			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0 OR (cursor.bypass).id IS NOT NULL
-				OR cursor.ordering_group IS NOT NULL AND NOT state.is_idle
+				OR (cursor.ordering_group IS NOT NULL OR state.single_rows > 0) AND NOT state.is_idle
 			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
 				SELECT cursor.round, cursor.round_began, cursor.last_row, cursor.streak, cursor.claims,
 					cursor.failed_retries, cursor.ordering_group, cursor.cutoffs, cursor.recent, cursor.bypass,
-					cursor.bypassed_keys
+					cursor.bypassed_keys, state.single_rows
 			) AS r) END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN

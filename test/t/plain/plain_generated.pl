@@ -169,6 +169,19 @@ SQL
 is($sql->(q{SELECT string_agg(id::text, ' ') FROM billed WHERE outcome IS DISTINCT FROM 'completed'}),
 	'3', '.. or of another table');
 
+# Each call of a worker has a new state, and this batch takes a whole time slice.
+$sql->(<<'SQL');
+SELECT ruststream.create_queue('slow');
+ALTER TABLE slow ADD CHECK (outcome IS DISTINCT FROM 'completed' OR id NOT IN (2, 4));
+CREATE FUNCTION linger(tasks slow[]) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.11) WHERE cardinality(tasks) > 1';
+SELECT ruststream.subscribe('slow', 'slow', 'linger', batch_size => 5, transactional => false, max_attempts => 1);
+INSERT INTO slow (id) SELECT generate_series(1, 5);
+SQL
+$sql->(q{CALL ruststream.work('0 s', 'slow');} x 10);
+is( $sql->(q{SELECT string_agg(outcome, ' ' ORDER BY id) FROM slow}),
+	'completed dead completed dead completed',
+	'the next call of work continues with single deliveries');
+
 # These refusals depend on a write of the handler, so they cannot be repeated after the rollback.
 $sql->(<<'SQL');
 CREATE FUNCTION was_handled() RETURNS boolean RETURN EXISTS (SELECT FROM done WHERE 3 = ANY (ids));
