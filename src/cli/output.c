@@ -157,12 +157,18 @@ complain(const request *asked, const char *format, ...)
 	va_list arguments;
 	char message[1024];
 	char hint[128] = "Try: ruststream help";
+	char *slashes;
+	int length;
 
 	va_start(arguments, format);
-	(void) vsnprintf(message, sizeof(message), format, arguments);
+	length = vsnprintf(message, sizeof(message), format, arguments);
 	va_end(arguments);
 	/* The message may quote a URL that stands in the wrong place. */
 	hide_password(message);
+	/* A message that was cut can lack the "@" that ends a long password, such as a token. */
+	slashes = strstr(message, "://");
+	if (length >= (int) sizeof(message) && slashes != NULL)
+		slashes[strlen("://")] = '\0';
 	if (asked->command != NULL)
 		(void) snprintf(hint, sizeof(hint), "Try: ruststream help %s", asked->command->name);
 	print_error(asked, EXIT_USAGE, message, hint, "");

@@ -51,6 +51,7 @@ for my $case (
 	[ [ 'status', 'mysql://u:s3cret@h/d', "-\xC3\xA9" ], "unknown option -\xC3\xA9" ],
 	[ [ 'status', '--url=mysql://u:s3cret@h/d' ], 'unknown option --url=mysql://u:' ],
 	[ [ 'mysql://u:s3cret@h/d', 'status' ], 'there is no command "mysql://u:' ],
+	[ [ 'mysql://u:' . 's3cret' x 200 . '@h/d', 'status' ], 'there is no command' ],
 	[ [ 'status', '@/dev/null' ], 'cannot read a URL from "/dev/null": it is empty' ],
 	[ [ 'status', '@/nonexistent' ], 'cannot read a URL from "/nonexistent"' ])
 {
