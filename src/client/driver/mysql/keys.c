@@ -45,12 +45,19 @@ rs_mysql_unlock_key(rs_session *base, const char *key)
 					  RS_VALUES(rs_text(key)));
 }
 
+/*
+ * Return true if the session holds a key.  If Galera reports a conflict to this query, ask again,
+ * because the key outlives the transaction.  rs_mysql_commit then reports the conflict.
+ */
 bool
 rs_mysql_key_is_held(rs_session *base, const char *key)
 {
-	return rs_execute(base, NULL, "SELECT IS_USED_LOCK(" LOCK_NAME ") = CONNECTION_ID()" FROM_NAME,
-					  RS_VALUES(rs_text(key))) &&
-		   base->number == 1;
+	static const char query[] = "SELECT IS_USED_LOCK(" LOCK_NAME ") = CONNECTION_ID()" FROM_NAME;
+	bool done = rs_execute(base, NULL, query, RS_VALUES(rs_text(key)));
+
+	if (!done && rs_mysql_of(base)->code == ER_LOCK_DEADLOCK)
+		done = rs_execute(base, NULL, query, RS_VALUES(rs_text(key)));
+	return done && base->number == 1;
 }
 
 /* Unlock the claim's partition key.  Named locks do not end with the transaction. */
