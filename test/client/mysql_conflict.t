@@ -4,11 +4,12 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run);
+use ClientTest qw(run long_run);
 use CountingProxy;
 use MysqlTest;
 use Test::More;
 
+# The tasks and effects, the subscription's pause, and the failures that the handler has not raised itself.
 my $STATE = "SELECT CONCAT(($LEFT), ' ', paused, ' ', (SELECT COUNT(*) FROM ruststream_failure"
   . " WHERE `sqlstate` <> '45000')) FROM ruststream_subscription";
 
@@ -34,8 +35,8 @@ sub deliver_with_conflict
 			return $is_due ? 'CALL conflict()' : undef;
 		});
 
-	sql('DELETE FROM effect; DELETE FROM ruststream_failure; DELETE FROM jobs; UPDATE ruststream_subscription SET paused = 0;'
-		  . "INSERT INTO jobs (id, account) VALUES (1, 'a')");
+	sql('DELETE FROM effect; DELETE FROM ruststream_failure; DELETE FROM jobs');
+	sql("UPDATE ruststream_subscription SET paused = 0; INSERT INTO jobs (id, account) VALUES (1, 'a')");
 	run('work', $proxy->url, '--drain');
 	my @commands = map { split /\t/ } $proxy->take;
 	shift @commands while @commands && $commands[0] !~ /^query INSERT INTO effect/;
@@ -43,7 +44,7 @@ sub deliver_with_conflict
 	return $commands[ $n + 1 ];
 }
 
-for my $queue (['row_lock'], ['lease'], ['advisory_lock'], [qw(row_lock --partition-key account)])
+for my $queue ([qw(row_lock --partition-key account)], long_run() ? map { [$_] } sort keys %FORM : ())
 {
 	for my $case ([ 'succeeds', $EFFECT ], [ 'has failed', "$EFFECT; CALL fail_first(:attempt)" ])
 	{
