@@ -313,6 +313,14 @@ sub test_cases
 	$becomes->(
 		"SELECT locked_until > '$lease' AND attempt = $attempt FROM cases WHERE outcome IS NULL",
 		't', 'the worker extends the lease');
+	$sql->(<<'SQL');
+CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no renewal'; END $$;
+CREATE TRIGGER refuse BEFORE UPDATE ON cases FOR EACH ROW WHEN (new.attempt = old.attempt) EXECUTE FUNCTION refuse();
+SQL
+	$worker->pump until $output =~ /claims wait|(?:started $id\b.*){2}/s;
+	is($sql->("SELECT attempt FROM cases WHERE id = $id"),
+		$attempt, "$language: the worker does not claim its own task after the lease has expired");
+	$sql->('DROP FUNCTION refuse CASCADE');
 	$sql->('DELETE FROM cases');
 	$prints->(qr/cancelled $id\b/, 'a lost lease cancels a handler');
 	$id = $publish->('hang');
