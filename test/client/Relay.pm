@@ -4,6 +4,7 @@
 #	... connect to $relay->{socket}, which has the same file name in $relay->{directory} ...
 #	$relay->lose('SELECT');     from the next request that matches, the existing connections get no answers
 #	$relay->lose('SELECT', 1);  the same, but only for the connection of that request
+#	$relay->close_deaf;         close the connections that get no answers
 package Relay;
 use strict;
 use warnings;
@@ -25,6 +26,11 @@ sub forward
 
 	while (getppid() == $test)
 	{
+		if (-l "$order-close")
+		{
+			shutdown($_, 2) for grep { $is_deaf{$_} } $open->handles;
+			unlink "$order-close";
+		}
 		for my $from ($open->can_read(0.2))
 		{
 			if ($from == $listening)
@@ -82,6 +88,15 @@ sub lose
 	my $order = "$self->{directory}/order";
 
 	symlink(($is_single // 0) . " $pattern", $order) or die "$order: $!\n";
+	return eventually { !-l $order };
+}
+
+sub close_deaf
+{
+	my ($self) = @_;
+	my $order = "$self->{directory}/order-close";
+
+	symlink('.', $order) or die "$order: $!\n";
 	return eventually { !-l $order };
 }
 

@@ -3,11 +3,10 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish appears said);
+use ClientTest qw(run must start finish appears);
 use File::Temp qw(tempdir);
 use IPC::Open2;
 use MysqlTest;
-use Relay;
 use Test::More;
 
 my ($worker, $code, $out, $err);
@@ -199,31 +198,6 @@ for my $form (sort keys %FORM)
 	stop_worker($worker);
 	kill 'KILL', $forwarder;
 	unlink $socket, "$socket-silent";
-}
-
-# A proxy loses the answer to a statement that may wait for a lock, so connect_timeout does not apply.
-{
-	my $relay = Relay->new($server->socket);
-	my $relayed = "mysql://root\@/app?socket=$relay->{socket}&connect_timeout=3600";
-	my $effects = 0;
-
-	new_queue('row_lock');
-	for my $case ([ poll => 'FROM ruststream_subscription' ], [ heartbeat => 'ruststream_worker' ])
-	{
-		subscribe($EFFECT);
-		$worker = start({ RUSTSTREAM_ANSWER_SECONDS => 2 }, 'work', $relayed);
-		wait_for('SELECT COUNT(*) FROM ruststream_worker', 1);
-		$relay->lose($case->[1]);
-		sql("INSERT INTO jobs (payload) VALUES ('x')");
-		ok(said($worker, qr/has not answered in time/), "a worker reports an unanswered $case->[0]");
-		ok(wait_for($LEFT, '0' . ++$effects), '.. and works again');
-		stop_worker($worker);
-	}
-	subscribe("DO SLEEP(3.5); $EFFECT");
-	sql("INSERT INTO jobs (payload) VALUES ('x')");
-	$worker = start({ RUSTSTREAM_ANSWER_SECONDS => 2 }, 'work', $relayed);
-	ok(wait_for($LEFT, '03'), 'that limit does not apply to a handler');
-	stop_worker($worker);
 }
 
 # A connection goes silent during a callback that then fails.

@@ -166,8 +166,10 @@ rest_until_due(worker *me)
 		/* Notifications that no client reads would pile up in the server. */
 		if (!set_listening(me, false))
 			return false;
+		me->thread->shares_polls = true;
 		pthread_mutex_lock(&all->turn);
 	}
+	me->thread->shares_polls = true;
 	while (is_done && !is_due && stage == STAGE_RUNNING)
 	{
 		rs_log_omitted(me->log_limit, &notices);
@@ -187,6 +189,7 @@ rest_until_due(worker *me)
 	/* More tasks may follow, so the next worker begins with short pauses. */
 	all->since = rs_monotonic();
 	all->polls_at = 0;
+	me->thread->shares_polls = false;
 	pthread_mutex_unlock(&all->turn);
 	return is_done;
 }

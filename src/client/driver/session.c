@@ -7,7 +7,7 @@
  */
 #include "client/driver/driver.h"
 
-_Thread_local const rs_listener *rs_polling_listener;
+_Thread_local const rs_listener *rs_wait_listener;
 
 /* ---------------------------------------------------------------- opening */
 

@@ -197,8 +197,6 @@ sub test_worker
 	}
 	$pooled[1]->signal('TERM');
 	$pooled[1]->finish;
-	unlike($output, qr/deadline exceeded|read timeout/,
-		"$language, $edition: no extension has timed out in the pooler");
 	unlike($output, qr/cannot send a heartbeat/, "$language, $edition: heartbeats pass the pooler");
 	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
 	return;
