@@ -186,6 +186,22 @@ sub pruning_rests
 	return;
 }
 
+# Deleting these rows takes 45 s.  Each task records the oldest of them.
+sub slow_pruning
+{
+	queue('lease', @KEEPS, qw(--retention 1d));
+	subscribe('--handler', 'INSERT INTO effect SELECT MIN(id) FROM jobs');
+	ask('INSERT INTO jobs (ended, outcome) VALUES ' . join ', ', ("('2001-01-01', 'completed')") x 1000);
+	ask('CREATE TRIGGER slow AFTER DELETE ON jobs FOR EACH ROW SET @slept = SLEEP(0.045)');
+	add(('new') x 2);
+	my $worker = start({}, 'work', $url);
+	eventually { ask('SELECT COUNT(*) FROM effect') == 2 };
+	stop($worker);
+	my $oldest = ask('SELECT MAX(id) FROM effect');
+	ok($oldest > 1 && $oldest <= 1000, 'a task runs before all slow rows are deleted') or diag $oldest;
+	return;
+}
+
 # Start a worker, and wait until it has prepared its statements by delivering task 1.
 sub warm_worker
 {
@@ -668,6 +684,7 @@ on_each_engine
 	redrives();
 	retention();
 	pruning_rests();
+	slow_pruning() if $server;
 	cascades();
 	hidden_cascade() if $server;
 	replaced_outcome();

@@ -85,6 +85,7 @@ delete_expired(rs_session *session, void *arg)
 	ruststream_worker *worker = step->worker;
 	rs_binding with = rs_binding_of(session, &worker->plan);
 	rs_rows expired = {.arena = &worker->arena};
+	int64_t until;
 
 	if (!find_expired(worker, &with, &expired))
 		return false;
@@ -94,8 +95,15 @@ delete_expired(rs_session *session, void *arg)
 	if (expired.count > 0 && !check_cascade(session, worker))
 		return false;
 	step->result.found = expired.count;
+	until = rs_monotonic() + RS_PRUNE_EACH_TIME;
 	for (int i = 0; i < expired.count; i++)
 	{
+		if (i > 0 && rs_monotonic() >= until)
+		{
+			step->result.found = i;
+			step->result.is_cut = true;
+			break;
+		}
 		with.value[RS_PARAM_ID] = expired.row[i][0];
 		if (rs_run_one(&with, RS_OP_PRUNE_OUTCOME, 1, NULL))
 			step->result.deleted += session->found > 0;
@@ -162,7 +170,7 @@ take_step(ruststream_worker *worker)
 	result->ended = rs_monotonic();
 	rs_rest_extend(&worker->rest, result);
 	worker->unprunable += result->found - result->deleted;
-	if (result->found < RS_PRUNE_ROWS)
+	if (!rs_prune_is_full(result))
 		worker->unprunable = 0;
 	if (rs_prune_advance(&worker->pruning, result, RS_COUNT_OF(expiring),
 						 rs_microseconds(worker->plan.queue.retention)))
