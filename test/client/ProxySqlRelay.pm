@@ -1,5 +1,5 @@
-# A relay in front of a MysqlServer, which imitates rules of ProxySQL 2.7.  Like that proxy, it announces connection ids
-# of its own, so its clients do not pipeline.
+# A relay in front of a MysqlServer, which imitates rules of ProxySQL 2.7.  That proxy announces connection ids of its
+# own, but one can equal the server's by chance.  The relay imitates that case, and its URL turns pipelining off.
 #
 #	my $relay = ProxySqlRelay->new($server, cache => 1);
 #	must('work', $relay->url, '--drain');
@@ -162,10 +162,6 @@ sub serve
 	$self->{client} = $client;
 	$self->{prepared} = [undef];
 	$self->{primary} = IO::Socket::UNIX->new(Peer => $self->{server}->socket) or die "socket: $!\n";
-	my (undef, $greeting) = read_packet($self->{primary});
-	# The id follows the version.
-	substr($greeting, index($greeting, "\0") + 1, 4, pack 'V', 1_000_000 + $$);
-	print {$client} packet(0, $greeting);
 	while (my ($from) = IO::Select->new($client, $self->{primary}, $self->{second} // ())->can_read)
 	{
 		if ($from != $client)
@@ -228,7 +224,7 @@ sub DESTROY
 	return;
 }
 
-sub url { return "mysql://root\@/app?socket=$_[0]{directory}/socket"; }
+sub url { return "mysql://root\@/app?socket=$_[0]{directory}/socket&pipeline=off"; }
 
 # Return the queries that the cache has answered, as one text.
 sub hits
