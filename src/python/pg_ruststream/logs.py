@@ -1,4 +1,4 @@
-"""The logger, and a limit for errors that repeat."""
+"""The logger, and limits for the lines that repeat."""
 
 import logging
 import math
@@ -12,7 +12,10 @@ log = logging.getLogger("ruststream")
 #: The lines about tasks that have ended without a failure.  --quiet turns them off.
 task_log = log.getChild("tasks")
 
-_INTERVAL = 20  # seconds between two lines about one subject
+# In seconds:
+_INTERVAL = 20  # between two lines about one subject
+_LONG_WAIT = 30  # before the first line about a wait for the server
+_MAX_PAUSE = 600  # between two lines about one wait
 
 
 def printable(value: object) -> str:
@@ -37,6 +40,28 @@ def reopen_streams() -> None:
             for handler in *log.handlers, *logging.root.handlers:
                 if isinstance(handler, logging.StreamHandler) and handler.stream is old:
                     handler.stream = new  # setStream would flush the closed stream.
+
+
+class Wait:
+    """A wait for the server.  It has no limit, because a slow answer looks like a lost one."""
+
+    def __init__(self) -> None:
+        self.began_at = time.monotonic()
+        self.logs_after = _LONG_WAIT
+
+    def log_if_long(self) -> bool:
+        """Log the wait, with growing pauses.  Return true if this call has logged it."""
+        seconds = time.monotonic() - self.began_at
+        if seconds < self.logs_after:
+            return False
+        while self.logs_after <= seconds:
+            self.logs_after += min(self.logs_after, _MAX_PAUSE)
+        log.warning(
+            "still waiting for the server after %d s,"
+            " which is normal during a long statement or a lock",
+            seconds,
+        )
+        return True
 
 
 class ErrorLog:

@@ -12,7 +12,8 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $elsewhere = qr/test_(?:causes|children|debounce|drain|poller|process|resting|roles|schedules|silence|situations)/;
+my $elsewhere =
+  qr/test_(?:causes|children|debounce|drain|poller|process|resting|roles|schedules|silence|situations|slow)/;
 run_pytest(grep { !/$elsewhere/ } glob(source_dir() . '/test/python/test_*.py'));
 
 if (long_run())

@@ -86,7 +86,9 @@ sub run_on_new_server
 		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4', 'watchfiles<2',
 		'requests-hardened>=1.3,<2', 'standardwebhooks>=1,<2');
 	my $python = python_with(long_run() ? (@integrations, django_requirements()) : ());
-	my $node = $has_views ? new_node('python_views', views => 1) : new_node('python', extension => 0);
+	# Without a slot for a WAL sender, no commit would wait for the absent standby of test_slow.py.
+	my $conf = "wal_level = replica\nmax_wal_senders = 1";
+	my $node = $has_views ? new_node('python_views', views => 1) : new_node('python', extension => 0, conf => $conf);
 	local $ENV{RUSTSTREAM_TEST_EXTENSION} = $has_views ? 'ruststream_derive' : 'ruststream';
 	local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
 
