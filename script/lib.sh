@@ -94,7 +94,7 @@ install_without_servers() {
 		-o DPkg::Path="$idle:/usr/sbin:/usr/bin:/sbin:/bin" \
 		install --no-install-recommends --no-remove "$@" || status=$?
 	rm -r "$idle"
-	for program in pgbouncer prometheus redis-server; do
+	for program in pgbouncer pgpool2 prometheus redis-server; do
 		if [[ " $* " = *" $program "* && -e /etc/init.d/$program ]]; then
 			update-rc.d "$program" disable || status=$?
 		fi

@@ -153,7 +153,8 @@ sub new
 		local $self->{database} = '';
 		$self->wait_for("SHOW STATUS LIKE 'wsrep_ready'", 'wsrep_ready ON');
 	}
-	$self->sql('CREATE DATABASE app', '');
+	# Another node of the cluster may have created it.
+	$self->sql('CREATE DATABASE IF NOT EXISTS app', '');
 	$self->make_sequence if $kind eq 'mysql';
 	return $self;
 }

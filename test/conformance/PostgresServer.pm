@@ -60,6 +60,23 @@ CONF
 	return $self;
 }
 
+# Start and return a standby that streams from this server.
+sub standby
+{
+	my ($self) = @_;
+	my $directory = tempdir('ruststream-pg.XXXXXX', TMPDIR => 1);
+	my $standby = bless { bin => $self->{bin}, pid => $$, directory => $directory, log => "$directory/log" }, ref $self;
+
+	chown((stat $self->{directory})[ 4, 5 ], $directory) == 1 or die "chown: $!\n";
+	$standby->as_owner("$self->{bin}/pg_basebackup", '-h', $self->{directory}, '-U', $OWNER, '-D', "$directory/data",
+		qw(--write-recovery-conf --checkpoint=fast --no-sync));
+	open(my $conf, '>>', "$directory/data/postgresql.conf") or die "postgresql.conf: $!\n";
+	print $conf "unix_socket_directories = '$directory'\n";
+	close $conf;
+	$standby->start;
+	return $standby;
+}
+
 # Run a program as the server's operating system user.
 sub as_owner
 {
