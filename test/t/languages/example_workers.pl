@@ -9,6 +9,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use IO::Socket::INET;
 use IPC::Run ();
 use Pooler;
 use RuststreamTest;
@@ -227,6 +228,15 @@ sub test_cases
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} = ($node->host, $node->port, 'app', $database, 'cases');
 	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"),
 		"$language: the cases are built");
+	# This listener never answers.  In Go, the driver has its own limit of two minutes.
+	if ($language eq 'TypeScript')
+	{
+		my $silent = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1') or die "listen: $!";
+		local @ENV{qw(PGHOST PGPORT)} = ('127.0.0.1', $silent->sockport);
+		$start->();
+		$prints->(qr/trying again/, 'connecting has a time limit');
+		$worker->kill_kill(grace => 0.1);
+	}
 	$sql->(qq{TRUNCATE report; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
 	$sql->(q{CREATE OR REPLACE VIEW dead AS SELECT * FROM cases WHERE outcome = 'dead'});
 	$start->();
