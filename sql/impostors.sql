@@ -31,10 +31,10 @@ INSERT INTO rs_here.jobs (id) VALUES (101), (102);
 CALL ruststream.drain('renamed');
 SELECT array(TABLE queue) AS queue, array(TABLE impostor) AS impostor, array(SELECT d FROM done AS d) AS done;
 
--- pruning finds its rows with one statement, and deletes them with another
+-- pruning finds its rows with one statement, and deletes them with two others
 SELECT ruststream.create_queue('rs_here.kept');
 CREATE TABLE rs_impostor.kept (LIKE rs_here.kept);
-INSERT INTO rs_here.kept (id, processed_at) SELECT generate_series(1, 1001), '2000-01-01';
+INSERT INTO rs_here.kept (id, processed_at) SELECT generate_series(1, 2), '2000-01-01';
 INSERT INTO rs_impostor.kept TABLE rs_here.kept;
 CREATE FUNCTION swap_after() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM swap(); RETURN NULL; END';
 CREATE TRIGGER swap AFTER DELETE ON rs_here.kept EXECUTE FUNCTION swap_after();
