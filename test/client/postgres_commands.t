@@ -54,6 +54,34 @@ server()->sql('fresh', 'DROP EVENT TRIGGER refuse');
 gives(0, qr/\Ainstalled the plain SQL edition \Q$version\E\n\z/, 'install');
 gives(0, qr/\A\{"action":"current","version":"\Q$version\E"\}\n\z/, 'install', '--json');
 
+# A schema tool drops a view, and later a table.
+server()->sql('postgres', 'CREATE DATABASE damaged OWNER app');
+use_database('damaged');
+my $QUIET = 'SET client_min_messages = error';
+my @definitions = (
+	q{CREATE FUNCTION handle(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.ack()'},
+	q{SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'handle')});
+must('install', $url);
+sql('CREATE SCHEMA app', @definitions, q{SELECT ruststream.publish('jobs', '1')});
+for my $view (qw(ruststream.status ruststream_internal.visible_subscription))
+{
+	sql($QUIET, "DROP VIEW $view CASCADE");
+	gives(0, qr/\Arestored the lost views/, 'install');
+	is(sql('SELECT ready FROM ruststream.status'), 1, "status works after the loss of $view");
+}
+for my $table (qw(ruststream.schedule ruststream_internal.spare ruststream_internal.memo))
+{
+	sql($QUIET, "DROP TABLE $table CASCADE");
+	my ($code, undef, $error) = run('install', $url);
+	my ($remedy) = $error =~ /^hint: .*(DROP SCHEMA .* CASCADE)/m;
+	ok($code == 4 && $remedy, "after the loss of $table, install fails with a remedy") or diag $error;
+	sql($QUIET, $remedy);
+	gives(0, qr/\Ainstalled/, 'install');
+	sql(@definitions);
+}
+is(sql(q{CALL ruststream.drain('jobs')}, 'SELECT outcome FROM jobs') =~ s/^\n//r,
+	'completed', '.. which keeps the tasks');
+
 # ---------------------------------------------------------------------- roles
 
 server()->sql('postgres', 'CREATE DATABASE prepared');

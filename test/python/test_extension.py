@@ -1,5 +1,6 @@
 """An application that needs the extension."""
 
+import re
 import subprocess
 import sys
 
@@ -42,6 +43,31 @@ def test_another_role_gets_the_command(empty):
     subprocess.run(command, shell=True, check=True)
     pg_ruststream.apply(url, extension=True)
     assert has_extension(empty)
+
+
+def test_a_damaged_plain_edition_is_repaired(db, empty):
+    url = f"{empty} user=needy"
+
+    @pg_ruststream.task
+    def note(connection, n):
+        connection.execute("INSERT INTO done VALUES (%s)", [n])
+
+    pg_ruststream.apply(url)
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("CREATE TABLE done (n int)")
+        note.enqueue(connection, 7)
+        connection.execute("DROP VIEW ruststream.status")
+        pg_ruststream.apply(url)
+        ready = connection.execute("SELECT ready FROM ruststream.status")
+        assert ready.fetchall() == [(1,)]
+
+        connection.execute("DROP TABLE ruststream.schedule CASCADE")
+        with pytest.raises(psycopg.Error, match="lost tables") as refusal:
+            pg_ruststream.apply(url)
+        connection.execute(re.findall("DROP SCHEMA .* CASCADE", str(refusal.value))[0])
+        pg_ruststream.apply(url)
+        pg_ruststream.Worker(url).run(drain=True)
+        assert connection.execute("TABLE done").fetchall() == [(7,)]
 
 
 @pytest.mark.long

@@ -19,6 +19,17 @@ EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() 
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
 	format('SELECT %L::pg_catalog.text[]', public_objects));
 
+/*
+ * Keep the names and kinds of our tables and views too, so that the next run notices a lost one.  The command line and
+ * Python read this object from the function's text, because its owner could make a call do anything.
+ */
+EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.relations() RETURNS jsonb '
+	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
+	format('SELECT %L::pg_catalog.jsonb', (
+		SELECT jsonb_object_agg(c.oid::regclass, c.relkind) FROM pg_class AS c
+		WHERE c.relkind IN ('r', 'v')
+			AND (c.relnamespace = internal OR c.oid::regclass::text = ANY (public_objects)))));
+
 SELECT p.oid::regprocedure INTO namesake FROM pg_proc AS p
 WHERE p.pronamespace = 'ruststream'::regnamespace
 	AND (pg_identify_object(p.tableoid, p.oid, 0)).identity <> ALL (public_objects)
