@@ -138,6 +138,35 @@ scenario 'a migration tool rebuilds the index for claims' => sub {
 	}
 };
 
+scenario 'the index for claims depends on the version of the library' => sub {
+	new_queue();
+	my $all = "SELECT sql FROM sqlite_schema WHERE name IN ($INDEXES) ORDER BY name";
+	my $ours = sql(q{SELECT sql FROM sqlite_schema WHERE name LIKE 'ruststream_claim_jobs%'});
+	my ($name) = $ours =~ /INDEX (\w+)/;
+	my $due = q{CASE WHEN "retry_after" IS NULL THEN 0 WHEN substr("retry_after", 5, 1) = '-'}
+	  . q{ THEN ifnull(julianday("retry_after"), 9e9) ELSE 9e9 END};
+	my $outdated = $ours =~ s/CASE .* END/$due/r;
+	my @attach = (
+		'attach', url(),
+		qw(jobs --id id --priority priority --retry-after retry_after --locked-until locked_until),
+		qw(--processed-at processed_at));
+
+	sql('CREATE INDEX of_application ON jobs (julianday(retry_after))');
+	my $before = sql($all);
+	for my $command ([ 'create-queue', url(), 'jobs' ], [ @attach, '--create-index' ])
+	{
+		sql("DROP INDEX $name; $outdated");
+		must(@$command);
+		unlike(sql($all), qr/\Q$due/, "$command->[0] drops that index");
+		is(sql($all), $before, '.. creates the current one, and keeps all others');
+	}
+	sql($outdated =~ s/$name/${name}_2/r);
+	must(@attach);
+	like(sql($all), qr/\Q$due/, 'without --create-index, attach drops nothing');
+	must(@attach, '--create-index');
+	is(sql($all), $before, 'with it, attach also drops that index if the current one exists');
+};
+
 scenario 'an index has our columns, but cannot serve our statements' => sub {
 	for my $case (
 		[ claim => '("group_name"', '("group_name" COLLATE NOCASE' ],

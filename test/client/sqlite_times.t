@@ -52,6 +52,24 @@ sub has_own_form
 	return;
 }
 
+# sqlite_versions.t compares real libraries.
+subtest 'no expression in the schema rounds a time' => sub {
+	new_queue();
+	my $index = sub { sql("SELECT sql FROM sqlite_schema WHERE name LIKE '$_[0]%'") =~ /(CASE .* END)/ ? $1 : die };
+	my $due = $index->('ruststream_claim_jobs');
+	my %read = (
+		'2030-01-31 12:00:00.999700' => '12:00:00.999',
+		'2030-01-31  12:00:00.0019Z' => '12:00:00.001',
+		'2030-01-31T12:00:00.5+01:00' => '11:00:00.500',
+		'2030-01-31 12:00:00.57 -01:00' => '13:00:00.570',
+		'2030-01-31 12:00' => '12:00:00.000');
+
+	is(sql("SELECT strftime('%H:%M:%f', $due) FROM (SELECT '$_' AS retry_after)"), $read{$_}, "$_ counts as $read{$_}")
+	  for sort keys %read;
+	is($index->('ruststream_schedule_due'), $due =~ s/retry_after/due/gr, 'schedules have the same expression');
+	ok(!refuses(q{INSERT INTO jobs (retry_after) VALUES ('9999-12-31 23:59:59.999999')}), 'the last time is valid');
+};
+
 subtest 'the times of tasks' => sub {
 	new_queue();
 	must('subscribe', url(), qw(s jobs --retry-delay 1h --handler),

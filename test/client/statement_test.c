@@ -75,7 +75,7 @@ is_harmless(const char *step, bool by_id_alone)
 static void
 check_plan(const char *text, bool by_id_alone)
 {
-	char explain[16384];
+	char explain[36864];
 	sqlite3_stmt *statement;
 
 	(void) snprintf(explain, sizeof(explain), "EXPLAIN QUERY PLAN %s", text);
@@ -123,7 +123,7 @@ check_statement(const char *text, rs_operation operation, const rs_table *table,
 static void
 check_table(const rs_table *table)
 {
-	char text[12288];
+	char text[32768];
 
 	run("DROP TABLE IF EXISTS \"a \"\"queue\"");
 	run("CREATE TABLE \"a \"\"queue\" (id INTEGER PRIMARY KEY, \"grou\"\"p\" TEXT, priority "
@@ -155,7 +155,7 @@ check_table(const rs_table *table)
 static bool
 takes(const rs_table *table, int id)
 {
-	char text[12288];
+	char text[32768];
 	char key[16];
 	rs_statement rendered =
 		rs_statement_render(RS_DIALECT_SQLITE, RS_OP_TAKE_ROW, 0, table, text, sizeof(text));
@@ -226,7 +226,7 @@ test_statistics(void)
 								 [RS_ROLE_PARTITION_KEY] = "partition",
 								 [RS_ROLE_PROCESSED_AT] = "done",
 								 [RS_ROLE_LOCKED_UNTIL] = "lease"}};
-	char text[12288] = "EXPLAIN QUERY PLAN ";
+	char text[32768] = "EXPLAIN QUERY PLAN ";
 	size_t length = strlen(text);
 	sqlite3_stmt *plan = NULL;
 	bool has_filter = false;
