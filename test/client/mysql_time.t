@@ -7,15 +7,15 @@ use ClientTest qw(must);
 use MysqlTest;
 use Test::More;
 
-# Create a zone that falls back by an hour to the given offset, at some seconds from now.  Return its name.
-sub falling_zone
+# Create a zone whose offset changes at some seconds from now.  Return its name.
+sub changing_zone
 {
-	my ($id, $offset, $seconds) = @_;
-	sql("USE mysql; INSERT INTO time_zone VALUES ($id, 'N'); INSERT INTO time_zone_name VALUES ('Fall$seconds', $id);"
-		  . "INSERT INTO time_zone_transition_type VALUES ($id, 0, $offset, 0, 'W'), ($id, 1, $offset + 3600, 1, 'S');"
+	my ($id, $before, $after, $seconds) = @_;
+	sql(    "USE mysql; INSERT INTO time_zone VALUES ($id, 'N'); INSERT INTO time_zone_name VALUES ('Zone$id', $id);"
+		  . "INSERT INTO time_zone_transition_type VALUES ($id, 0, $after, 0, 'W'), ($id, 1, $before, 1, 'S');"
 		  . "INSERT INTO time_zone_transition VALUES ($id, UNIX_TIMESTAMP() - 864000, 1), ($id, UNIX_TIMESTAMP() + $seconds, 0)"
 	);
-	return "Fall$seconds";
+	return "Zone$id";
 }
 
 sub in_utc { return sql("SET time_zone = '+00:00'; $_[0]"); }
@@ -26,7 +26,7 @@ sub near { return "TIMESTAMPDIFF(SECOND, $_[0], $_[1]) BETWEEN -1 AND 300"; }
 new_queue('row_lock');
 
 # The present is in the first pass of the hour that repeats, or in the second.
-for my $zone ('+09:00', falling_zone(9001, 3600, 1200), falling_zone(9002, -12600, -1200))
+for my $zone ('+09:00', changing_zone(9001, 7200, 3600, 1200), changing_zone(9002, -9000, -12600, -1200))
 {
 	sql("SET GLOBAL time_zone = '$zone'");
 	for my $type ('DATETIME(6)', 'TIMESTAMP(6)')
@@ -89,6 +89,32 @@ sql('ALTER TABLE jobs MODIFY due TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP');
 ok($delivers->(), 'a running worker notices that a DATETIME has become a TIMESTAMP');
 kill 'TERM', $worker->{pid};
 ClientTest::finish($worker);
+
+# "timestamp" moves the start of the statement ten minutes back, to before the change of the clocks.
+$server->reset;
+must('create-queue', $url, 'made');
+my $column = ClientTest::documented('editions/client-reference.md', qr/^\| MariaDB, MySQL 8.0.13 \| `(DATETIME.*?)`/m);
+sql("CREATE TABLE documented (retry_after $column, published_at $column)");
+for my $case (
+	[ 'summer time begins', changing_zone(9003, 3600, 7200, -300), -600 ],
+	[ 'summer time ends', changing_zone(9004, 7200, 3600, -300), -600 ],
+	[ 'the offset falls by 30 minutes', changing_zone(9005, 39600, 37800, -300), -600 ],
+	[ 'the offset falls by two hours', changing_zone(9006, 7200, 0, -300), -600 ],
+	[ 'the clock steps back', '+01:00', 50 ])
+{
+	my ($event, $zone, $start) = @$case;
+
+	for my $table (qw(made documented))
+	{
+		my $is_present = join ' AND ', map { "$_ BETWEEN \@before AND UTC_TIMESTAMP(6)" } qw(retry_after published_at);
+
+		is( sql(    "DELETE FROM $table; SET \@before = UTC_TIMESTAMP(6), time_zone = '$zone';"
+				  . "SET timestamp = UNIX_TIMESTAMP() + $start; INSERT INTO $table () VALUES ();"
+				  . "SET timestamp = DEFAULT; SELECT $is_present FROM $table"),
+			1,
+			"if $event during an INSERT, the defaults of \"$table\" are the present");
+	}
+}
 
 # With this mode, MariaDB rounds to the nearest time, as MySQL does.
 sql(q{SET GLOBAL time_zone = '+00:00' /*M! , GLOBAL sql_mode = CONCAT(@@sql_mode, ',TIME_ROUND_FRACTIONAL') */});
