@@ -129,4 +129,15 @@ on_each_engine
 	finish($worker);
 };
 
+# Hibernate fails at a column without a type.  The library in Java's driver derives the type of a view's column from
+# its affinity.  Older libraries do that only in CREATE TABLE AS.
+new_database();
+for my $view (split /\n/, sql(q{SELECT name FROM sqlite_schema WHERE type = 'view'}))
+{
+	is( sql("CREATE TEMP TABLE copy AS SELECT * FROM $view; SELECT name FROM pragma_table_info('copy') WHERE type = ''"
+		),
+		'',
+		"on SQLite, each column of $view has a type");
+}
+
 done_testing();
