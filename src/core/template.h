@@ -17,6 +17,7 @@
  *	{lease}, {lease:now}	SQLite, MySQL: the same for locked_until
  *	{locked_until:now}	a time parameter, in the form of the column with this role
  *	{to_utc}			MySQL: converts the preceding value of retry_after to UTC
+ *	{published_in_utc}	MySQL: the published_at of ruststream_row, in UTC
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
  *	{id_index}			MySQL: the same for the unique index of the id
  *	{last_counted}		the largest attempt to which its column can add 1

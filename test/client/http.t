@@ -420,6 +420,107 @@ sub rate_limit
 	return;
 }
 
+# Start a worker for the queue "keyed", answer its requests with these statuses, and return the requests.
+sub keyed_requests
+{
+	my $worker = start({}, 'work', $engine->{url}, 'keyed', $name eq 'postgres' ? ('--url', $target) : ());
+	my @requests = map { my $request = receive(); answer($request, $_); $request } @_;
+	eventually(sub { ask('SELECT COUNT(*) FROM keyed WHERE outcome IS NULL') == 0 });
+	kill 'TERM', $worker->{pid};
+	finish($worker);
+	return @requests;
+}
+
+# Give new sessions a zone in which the clocks go back on 2020-10-25 at 01:00 UTC, or the default zone again.
+sub use_local_time
+{
+	my ($is_local) = @_;
+
+	ask('ALTER ROLE app SET timezone = ' . ($is_local ? "'America/Scoresbysund'" : 'DEFAULT')) if $name eq 'postgres';
+	return if $name ne 'mysql';
+	ask(    "USE mysql; INSERT INTO time_zone VALUES (9001, 'N'); INSERT INTO time_zone_name VALUES ('Fall', 9001);"
+		  . "INSERT INTO time_zone_transition_type VALUES (9001, 0, 3600, 0, 'W'), (9001, 1, 7200, 1, 'S');"
+		  . 'INSERT INTO time_zone_transition VALUES (9001, 1600000000, 1), (9001, 1603587600, 0)')
+	  if $is_local;
+	ask('SET GLOBAL time_zone = ' . ($is_local ? "'Fall'" : 'DEFAULT'));
+	return;
+}
+
+# The key of a task that has a published_at.
+sub keys_with_times
+{
+	my $in_utc = { sqlite => '', mysql => "SET time_zone = '+00:00';", postgres => "SET timezone = 'UTC';" }->{$name};
+	my $overriding = $name eq 'postgres' ? 'OVERRIDING SYSTEM VALUE' : '';
+	# As after a restore, each new task gets the id 1.
+	my $replace_task = sub {
+		my ($column, $value) = @_ ? ('published_at', @_) : qw(priority 0);
+		ask("$in_utc DELETE FROM keyed; INSERT INTO keyed (id, payload, $column) $overriding VALUES (1, '7', $value)");
+	};
+	my $keys = sub {
+		join ' ', map { $_->{'Idempotency-Key'} } keyed_requests(@_);
+	};
+	my ($time, $key) = ("'2020-10-25 01:30:00.001999'", '1@1603589400001');
+
+	must('create-queue', $engine->{url}, qw(keyed --form lease));
+	if ($name eq 'postgres')
+	{
+		ask("SELECT ruststream.subscribe('keyed', 'keyed', NULL, max_attempts => 2, retry_delay => '1 ms')");
+	}
+	else
+	{
+		must('subscribe', $engine->{url}, qw(keyed keyed --max-attempts 2 --retry-delay 1ms --url), $target);
+	}
+	$replace_task->($time);
+	my ($first, $retry) = keyed_requests(500, 500);
+	is("@$first{qw(Idempotency-Key Webhook-Id)}", "$key $key", "$name: the key has published_at in whole milliseconds");
+	is($first->{'Webhook-Signature'}, signature({ %$first, 'Webhook-Id' => $key }, $KEY), '.. all of it is signed');
+	is($retry->{'Idempotency-Key'}, $key, '.. a retry has the same key');
+	use_local_time(1);
+	must('redrive', $engine->{url}, 'keyed');
+	is($keys->(200), $key, '.. also after redrive, with another worker in another time zone');
+
+	$replace_task->();
+	like($keys->(200), qr/\A(?!$key)1@\d{13}\z/, 'a new task with an old id has a new key');
+	for ('NULL', "'1969-12-31 23:59:58'", $name eq 'postgres' ? "'infinity'" : ())
+	{
+		$replace_task->($_);
+		is($keys->(200), 1, "the key is only the id if published_at is $_");
+	}
+
+	my ($advance) = documented('editions/client-reference.md', qr/^\| $name[^|]*\| `(.* 5000000.*)` \|$/mi);
+	ask($advance =~ s/jobs/keyed/r);
+	must('publish', $engine->{url}, qw(keyed 7));
+	like($keys->(200), qr/\A500000[01]\@/, "the reference's statement advances the ids");
+
+	my @attach = (
+		'attach', $engine->{url},
+		qw(keyed --id id --payload payload --retry-after retry_after --attempt attempt --locked-until locked_until
+		  --processed-at processed_at --outcome outcome --create-index --published-at));
+	if ($name eq 'sqlite')
+	{
+		must(@attach, 'published_at');
+		$replace_task->("'2020-10-25T03:30:00.001999+02:00'");
+		is($keys->(200), $key, 'attach takes the column, and a time may have an offset');
+		like((run(@attach, 'priority'))[2], qr/cannot be the queue's published_at/, '.. but no column of numbers');
+	}
+	if ($name eq 'mysql')
+	{
+		ask(    'DELETE FROM keyed; ALTER TABLE keyed MODIFY published_at TIMESTAMP(6) NULL,'
+			  . ' ADD changed DATETIME ON UPDATE CURRENT_TIMESTAMP');
+		must(@attach, 'published_at');
+		for ([ $time, $key ], [ "'2020-10-25 00:30:00'", '1@1603585800000' ])
+		{
+			$replace_task->($_->[0]);
+			is($keys->(200), $_->[1], "attach takes a TIMESTAMP, and $_->[0] in the repeated hour is right");
+		}
+		like((run(@attach, $_))[2], qr/cannot be the queue's published_at/, ".. but not the column $_")
+		  for qw(changed priority);
+	}
+	use_local_time(0);
+	must('unsubscribe', $engine->{url}, 'keyed');
+	return;
+}
+
 sub schedule
 {
 	run('subscribe', $engine->{url}, qw(tick --schedule @yearly --catch-up --on-error retry --retry-delay 1ms --url),
@@ -727,6 +828,7 @@ for (sort keys %ENGINE)
 	custom_headers();
 	examples();
 	requests();
+	keys_with_times();
 	responses();
 	snooze();
 	policies();

@@ -66,7 +66,8 @@ async def slow(n):
 class Busy(BaseHTTPRequestHandler):
     def do_POST(self):
         self.rfile.read(int(self.headers["Content-Length"]))
-        self.send_error(503 if int(self.headers["Idempotency-Key"]) % 2 else 429)
+        id = int(self.headers["Idempotency-Key"].partition("@")[0])
+        self.send_error(503 if id % 2 else 429)
 
 
 class Scene(Database):

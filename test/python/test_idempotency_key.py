@@ -1,0 +1,101 @@
+"""delivery().idempotency_key, compared with the header that the command line sends."""
+
+import os
+import subprocess
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
+
+from conftest import PATIENCE
+
+import pg_ruststream
+
+# Each row has an id, its published_at, and the expected key.
+ROWS = [
+    ("1", "2020-10-25 01:30:00.001999Z", "1@1603589400001"),
+    ("2", "2020-10-25 00:30:00.5Z", "2@1603585800500"),
+    ("a@b/%\n -._~", "2020-10-25 00:30:00Z", "a%40b%2F%25%0A%20-._~@1603585800000"),
+    ("null", None, "null"),
+    ("epoch", "epoch", "epoch"),
+    ("early", "1969-12-31 23:59:58.5Z", "early"),
+    ("ancient", "0044-03-15 BC", "ancient"),
+    ("endless", "infinity", "endless"),
+]
+KEYS = sorted(key for _, _, key in ROWS)
+
+
+def keys_of_command_line(url):
+    """Run the due tasks of "outbox" as requests, and return their keys."""
+    keys = []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            keys.append(self.headers["Idempotency-Key"])
+            self.send_response(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+        command = [os.environ["RUSTSTREAM"], "work", url, "outbox", "--drain"]
+        command += ["--url", f"http://127.0.0.1:{server.server_port}/"]
+        command += ["--concurrency", "1"]
+        variables = {**os.environ, "RUSTSTREAM_HTTP_SECRET": "secret", "no_proxy": "*"}
+        subprocess.run(command, env=variables, check=True, timeout=PATIENCE)
+        server.shutdown()
+    return keys
+
+
+def test_python_and_the_command_line_have_the_same_keys(db):
+    keys = []
+
+    @pg_ruststream.handler("outbox")
+    def send(row):
+        keys.append(pg_ruststream.delivery().idempotency_key)
+
+    def fill():
+        for id, time, _ in ROWS:
+            insert = "INSERT INTO outbox (id, created_at) VALUES (%s, %s)"
+            db.connection.execute(insert, [id, time])
+
+    db.execute(
+        """
+        CREATE TABLE outbox (id text PRIMARY KEY, created_at timestamptz, attempt int,
+            due timestamptz NOT NULL DEFAULT now(), lease timestamptz);
+        CREATE INDEX ON outbox (due, id);
+        SELECT ruststream.attach_queue('outbox', 'id', delete_finished => true,
+            published_at_column => 'created_at', attempt_column => 'attempt',
+            retry_after_column => 'due', locked_until_column => 'lease');
+        SELECT ruststream.subscribe('outbox', 'outbox', NULL);
+        SET timezone = 'Asia/Kathmandu'
+        """
+    )
+    fill()
+    pg_ruststream.run_pending(db.connection)
+    assert sorted(keys) == KEYS
+    fill()
+    info = db.connection.info
+    url = f"postgres:///{info.dbname}?user={info.user}"
+    assert sorted(keys_of_command_line(url)) == KEYS
+
+
+def test_a_task_keeps_its_key_and_a_repeated_id_gets_a_new_one(db):
+    keys = []
+
+    @pg_ruststream.task(max_attempts=2)
+    def call():
+        keys.append(pg_ruststream.delivery().idempotency_key)
+        raise pg_ruststream.Retry()
+
+    pg_ruststream.apply(db.connection)
+    id = call.enqueue(db.connection)
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    db.execute("SET timezone = 'America/St_Johns'")
+    db.execute("SELECT ruststream.redrive('ruststream_tasks.task')")
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    [time] = db.tasks("floor(extract(epoch FROM published_at) * 1000)")
+    assert keys == [f"{id}@{time}"] * 4
+
+    db.execute("TRUNCATE ruststream_tasks.task RESTART IDENTITY")
+    assert call.enqueue(db.connection) == id
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert keys[-1].startswith(f"{id}@") and keys[-1] != keys[0]
