@@ -14,6 +14,7 @@ use Test::More;
 my ($section) = slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^### With a migration tool\n(.*?)^##/ms;
 my ($copy) = $section =~ /for example as `(.*?)`/;
 my %line = $section =~ /^\| (\w+) \| `(.*)` \|$/mg;
+($line{goose}) = $section =~ /^\| goose \| (.*) \|$/m;
 my $python = python_with('sqlalchemy>=2,<3', 'alembic>=1.13,<2', django_requirements());
 my $node = new_node('migration_tools', preload => 0, extension => 0, conf => "listen_addresses = '127.0.0.1'");
 my $port = $node->port;
@@ -104,12 +105,23 @@ ActiveRecord::Base.establish_connection(adapter: "postgresql", database: "rails"
 ActiveRecord::Tasks::DatabaseTasks.migrate
 RUBY
 
+# The guide names the lines before and after the file's text.
+my ($before, $after) = map {
+	join '',
+	  map { "$_\n" }
+	  /`(.*?)`/g
+} split /the file's text/, $line{goose};
+write_file('goose-before', $before);
+write_file('goose-after', $after);
+
 my %migrate = (
 	Flyway => "mkdir -p sql; $line{Flyway}; mvn -B -q -Dmaven.repo.local=$project/maven flyway:migrate",
 	Alembic => "$python -m alembic upgrade head",
 	Django => "$python -m django migrate --settings settings",
 	Knex => 'node_modules/.bin/knex migrate:latest',
-	Rails => '/usr/bin/ruby migrate.rb');
+	Rails => '/usr/bin/ruby migrate.rb',
+	goose => "mkdir -p steps; cat goose-before $copy goose-after >steps/1_first.sql;"
+	  . ' ./goose -dir steps postgres dbname=goose up');
 is_deeply([ sort keys %line ], [ sort keys %migrate ], 'the guide has a line for each tool');
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE psql OWNER app');
@@ -119,6 +131,14 @@ like($routines, qr/^ruststream\.publish\(/m, 'psql installs the readable file');
 
 is(failure_of('npm install --prefix . --prefer-offline --ignore-scripts --no-audit knex@3.1 pg@8'),
 	'', 'npm installs Knex');
+
+# This version of goose builds with Debian's Go.  The tags omit the drivers of other databases.
+is( failure_of(
+			"GOBIN=$project GOPATH=$project/go GOCACHE=$project/go-cache CGO_ENABLED=0 /usr/bin/go install -modcacherw"
+		  . ' -tags no_clickhouse,no_mssql,no_mysql,no_sqlite3,no_vertica github.com/pressly/goose/v3/cmd/goose@v3.15.1'
+	),
+	'',
+	'Go installs goose');
 
 # Run a tool's migration with a file, in a new database.  Return the failure and the installed routines.
 sub migrate
@@ -145,5 +165,9 @@ for my $tool (sort keys %migrate)
 	like($failure, $refusal{$tool} // qr/\A\z/, "$tool @{[ $refusal{$tool} ? 'refuses' : 'runs' ]} the readable file");
 	ok($installed eq ($refusal{$tool} ? '' : $routines), '.. and leaves no damaged edition');
 }
+
+write_file('goose-before', "-- +goose Up\n");
+write_file('goose-after', '');
+like((migrate('goose', base64_script()))[0], qr/SQLSTATE 42601/, 'without its markers, goose splits the statement');
 
 done_testing();
