@@ -47,6 +47,13 @@ sub check_transaction
 		my $time = ClientTest::documented('editions/orms.md', qr/^## $heading\n.*?`strftime` with `(.*?)`/ms);
 		$code =~ s/strftime\(.*?\)/$time/;
 	}
+	if ($db->{name} eq 'postgres')
+	{
+		my @placeholders = $code =~ /\$\{.*?\}/g;
+
+		# TypeORM passes the statement to the driver, which numbers its placeholders.
+		$code = for_database($db, $code, $heading eq 'TypeORM' ? qw($1 $2) : @placeholders);
+	}
 	$code =~ s/^(?=\}.*\n\z)/if (end === "rollback") throw end;\n/m or die "$heading has no end of a transaction";
 	return check_enqueue($db, sub { node(<<"JS", @_) });
 $connect

@@ -37,7 +37,7 @@ sub block
 	return $blocks[0];
 }
 
-# Return code with the page's statement for a database instead of the one for SQLite.  Further arguments replace the
+# Return code with the page's statement for a database instead of its own.  Further arguments replace the
 # statement's two placeholders.
 sub for_database
 {
@@ -46,7 +46,7 @@ sub for_database
 
 	my $statement = block('The statement', $db->{name} eq 'mariadb' ? qr/INSERT/ : qr/publish/);
 	$statement =~ s/\?/$_/ for @placeholders;
-	$code =~ s/INSERT INTO email .*? seconds'\)\)/$statement/s or die "there is no statement in $code";
+	$code =~ s/INSERT INTO email .*?(?: seconds'\)| SECOND)\)/$statement/s or die "there is no statement in $code";
 	return $code;
 }
 
@@ -90,6 +90,7 @@ sub postgres
 	my $port = MysqlServer::free_port();
 	my $server = PostgresServer->new(conf => "timezone = 'Asia/Tokyo'\nlisten_addresses = '127.0.0.1'\nport = $port")
 	  or die 'PostgreSQL does not start';
+	my $ours = q{LIKE 'ruststream%'};
 
 	$ENV{PGPORT} = $port;
 	$server->sql('postgres', q{CREATE ROLE app LOGIN CREATEDB PASSWORD 'app'}, 'CREATE DATABASE app OWNER app');
@@ -100,12 +101,17 @@ sub postgres
 		sql => sub { join "\n", $server->sql('dbname=app user=app', @_) },
 		epoch => 'floor(extract(epoch FROM retry_after))',
 		schema => 'SELECT table_name, column_name, data_type, is_nullable, column_default'
-		  . q{ FROM information_schema.columns WHERE table_name = 'email' OR table_schema LIKE 'ruststream%' ORDER BY 1, 2;}
-		  . q{SELECT indexdef FROM pg_indexes WHERE tablename = 'email' OR schemaname LIKE 'ruststream%' ORDER BY 1}
+		  . " FROM information_schema.columns WHERE table_name = 'email' OR table_schema $ours ORDER BY 1, 2, 3, 4, 5;"
+		  . "SELECT indexdef FROM pg_indexes WHERE tablename = 'email' OR schemaname $ours ORDER BY 1;"
+		  . 'SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE NOT tgisinternal ORDER BY 1;'
+		  . 'SELECT pg_describe_object(classid, objid, 0) FROM pg_depend JOIN pg_namespace n ON n.oid = refobjid'
+		  . " WHERE refclassid = 'pg_namespace'::regclass AND nspname $ours ORDER BY 1;"
+		  . q{SELECT 'send'::regproc, * FROM pg_sequence WHERE seqrelid = 'email_id_seq'::regclass}
 	};
 }
 
 # Install ruststream, and create the queue "email" with a handler that copies each payload to the table "sent".
+# On PostgreSQL, also create the queue of the Python package, so that all of our schemas exist.
 sub deploy
 {
 	my ($db) = @_;
@@ -115,6 +121,8 @@ sub deploy
 	if ($db->{name} eq 'postgres')
 	{
 		$db->{sql}->(<<'SQL');
+CREATE SCHEMA IF NOT EXISTS ruststream_tasks;
+SELECT ruststream.create_queue('ruststream_tasks.task');
 SELECT ruststream.create_queue('email');
 CREATE OR REPLACE FUNCTION send(task jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO sent VALUES (task); END';
 SELECT ruststream.subscribe('mailer', 'email', 'send')
@@ -236,7 +244,7 @@ sub check_migration
 	$db->{sql}->(q{DELETE FROM email; INSERT INTO email (payload) VALUES ('{"to":"bob"}')});
 	$migrate->();
 	is($db->{sql}->('SELECT count(*) FROM note'), 0, 'the migration creates a table of the application');
-	is($db->{sql}->($db->{schema}), $before, '.. and changes none of our tables, columns and indexes');
+	is($db->{sql}->($db->{schema}), $before, '.. and changes none of our objects');
 	is(drain($db), '{"to":"bob"}', '.. so a worker delivers a task from before the migration');
 	return;
 }

@@ -7,7 +7,7 @@ use NodeOrms;
 use Orms;
 use Test::More;
 
-npm(qw(drizzle-orm@0.45.4 drizzle-kit@0.31.11 better-sqlite3@13.2.0 mysql2@3.27.0));
+npm(qw(drizzle-orm@0.45.4 drizzle-kit@0.31.11 better-sqlite3@13.2.0 mysql2@3.27.0 pg@8.23.1));
 
 # Write the configuration, and a schema with the table "note" and further {tables}.  Add the page's filter
 # unless {unfiltered} is set.  On MariaDB, connect as {account}.
@@ -15,7 +15,7 @@ sub configure
 {
 	my ($db, %option) = @_;
 	my ($dialect, $url) = $db->{file} ? ('sqlite', $db->{file}) : ('mysql', mysql_url($db, $option{account}));
-	my $filter = $option{unfiltered} ? '' : block('Drizzle', qr/tablesFilter/);
+	my $filter = $option{unfiltered} ? '' : block('Drizzle', qr/ruststream_!/);
 	my $view = $db->{file} ? block('Drizzle', qr/sqliteView/) : '';
 	my $tables = $option{tables} // '';
 
@@ -88,5 +88,42 @@ TS
 		'without the filter, push drops our tables');
 }
 qw(sqlite mariadb);
+
+on_databases
+{
+	my ($db) = @_;
+	my $config = "dialect: 'postgresql', schema: 'schema.ts', out: 'postgresql', dbCredentials: { url: '$db->{url}' }";
+
+	check_transaction($db, 'Drizzle', <<"JS", qr/tx\.execute/);
+import { sql } from "drizzle-orm";
+import { drizzle } from "drizzle-orm/node-postgres";
+import { pgTable, text } from "drizzle-orm/pg-core";
+const db = drizzle("$db->{url}");
+const orders = pgTable("orders", { note: text() });
+JS
+
+	my $schema = <<'TS';
+import { pgSequence, pgTable, text } from "drizzle-orm/pg-core";
+export const note = pgTable("note", { body: text() });
+TS
+	put('schema.ts', $schema);
+	put('drizzle.config.ts', "export default { $config }");
+	check_migration($db, sub { kit($_) for qw(generate migrate) });
+
+	$db->{sql}->('DROP TABLE note, orders, sent');
+	put('drizzle.config.ts', "export default { $config, " . block('Drizzle', qr/schemaFilter/) . '}');
+	like(kit('push'), qr/cannot drop sequence email_id_seq/, 'with only the filter, push fails');
+
+	$db->{sql}->('DROP TABLE note');
+	put('schema.ts', $schema . block('Drizzle', qr/pgSequence/));
+	# push exits with 0 after an error, too.
+	check_migration($db, sub { like(kit('push'), qr/Changes applied/, '.. but not if the schema has the sequence') });
+
+	$db->{sql}->('DROP TABLE sent');
+	put('schema.ts', $schema);
+	put('drizzle.config.ts', "export default { $config }");
+	like(kit(qw(push --force --verbose)), qr/DROP TABLE "email"/, 'without the filter, push drops the queue');
+}
+qw(postgres);
 
 done_testing();

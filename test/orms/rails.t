@@ -38,6 +38,10 @@ on_databases
 		ruby($db, "$dump; puts schema"),
 		qr/"email", .*force: :cascade/,
 		'without the filter, schema.rb replaces the queue');
+	unlike(
+		ruby($db, block('Rails', qr/ignore_tables/) . "$dump; puts schema"),
+		qr/create_table "(?!orders"|sent")/,
+		'with the filter, schema.rb has only the tables of the application');
 	check_migration(
 		$db,
 		sub {

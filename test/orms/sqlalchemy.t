@@ -63,7 +63,8 @@ PYTHON
 	check_enqueue($db, sub { in_project(qw(/usr/bin/python3 -B app.py), @_) });
 	attach_invoices($db) if $db->{name} ne 'postgres';
 	like(generate(''), qr/drop_table\('email'\)/, 'without the filter, Alembic drops the queue');
-	generate('include_name=include_name');
+	my $schemas = $db->{name} eq 'postgres' ? 'include_schemas=True' : '';
+	unlike(generate("include_name=include_name, $schemas"), qr/ruststream/, 'the filter hides our objects');
 	check_migration($db, sub { alembic(qw(upgrade head)) });
 }
 qw(sqlite mariadb postgres);

@@ -7,7 +7,7 @@ use NodeOrms;
 use Orms;
 use Test::More;
 
-npm(qw(typeorm@1.1.4 better-sqlite3@13.2.0 mysql2@3.27.0 esbuild@0.25.12));
+npm(qw(typeorm@1.1.4 better-sqlite3@13.2.0 mysql2@3.27.0 pg@8.23.1 esbuild@0.25.12));
 
 # Compile the application's entities, and a declaration of Email.
 sub compile
@@ -31,10 +31,8 @@ TS
 on_databases
 {
 	my ($db) = @_;
-	my $options =
-	  $db->{file}
-	  ? "type: 'better-sqlite3', database: '$db->{file}'"
-	  : "type: 'mariadb', url: '" . mysql_url($db) . "'";
+	my $url = $db->{name} eq 'mariadb' ? mysql_url($db) : $db->{url};
+	my $options = $db->{file} ? "type: 'better-sqlite3', database: '$db->{file}'" : "type: '$db->{name}', url: '$url'";
 	my $connect = <<"JS";
 import { DataSource } from "typeorm";
 import { Order, Note, Email } from "./entities.mjs";
@@ -52,8 +50,8 @@ JS
 	my $proposal = "$connect console.log((await dataSource.driver.createSchemaBuilder().log()).upQueries);";
 	unlike(node($proposal), qr/email|ruststream/, 'a generated migration skips our tables');
 	compile($email =~ s/synchronize: false//r);
-	like(node($proposal), qr/DROP TABLE "email"|`email` DROP COLUMN/, '.. but not without the option');
+	like(node($proposal), qr/DROP TABLE "email"|[`"]email[`"] DROP COLUMN/, '.. but not without the option');
 }
-qw(sqlite mariadb);
+qw(sqlite mariadb postgres);
 
 done_testing();
