@@ -21,6 +21,7 @@ PG_FUNCTION_INFO_V1(fail_on_row);
 PG_FUNCTION_INFO_V1(leak);
 PG_FUNCTION_INFO_V1(use_message_context);
 PG_FUNCTION_INFO_V1(ignore_signal);
+PG_FUNCTION_INFO_V1(reset_signal);
 PG_FUNCTION_INFO_V1(end_process);
 
 /* note_payload(text) returns void: stores the payload. */
@@ -82,6 +83,14 @@ Datum
 ignore_signal(PG_FUNCTION_ARGS)
 {
 	signal(PG_GETARG_INT32(0), SIG_IGN);
+	PG_RETURN_VOID();
+}
+
+/* reset_signal(integer) returns void: this signal has its default action from now on. */
+Datum
+reset_signal(PG_FUNCTION_ARGS)
+{
+	signal(PG_GETARG_INT32(0), SIG_DFL);
 	PG_RETURN_VOID();
 }
 
