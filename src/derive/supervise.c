@@ -38,8 +38,8 @@ ignore_timeouts(void)
 static void
 collapse_backlogs(void)
 {
-	pgstat_report_activity(STATE_RUNNING, "collapsing ruststream_internal.change");
 	SetCurrentStatementStartTimestamp();
+	pgstat_report_activity(STATE_RUNNING, "collapsing ruststream_internal.change");
 	StartTransactionCommand();
 	if (rs_hold_derive() && rs_has_derived_rows())
 	{
@@ -56,8 +56,8 @@ reconcile_next_table(void)
 {
 	int msec;
 
-	pgstat_report_activity(STATE_RUNNING, "reconciling ruststream_internal.pending");
 	SetCurrentStatementStartTimestamp();
+	pgstat_report_activity(STATE_RUNNING, "reconciling ruststream_internal.pending");
 	StartTransactionCommand();
 	/* The table must not stay locked while the commit waits for a standby. */
 	(void) set_config_option("synchronous_commit", "local", PGC_SUSET, PGC_S_SESSION,

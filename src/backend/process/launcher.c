@@ -114,8 +114,8 @@ list_databases(Oid only)
 	TableScanDesc scan;
 	HeapTuple tuple;
 
-	pgstat_report_activity(STATE_RUNNING, "reading pg_database");
 	SetCurrentStatementStartTimestamp();
+	pgstat_report_activity(STATE_RUNNING, "reading pg_database");
 	StartTransactionCommand();
 	(void) GetTransactionSnapshot();
 
