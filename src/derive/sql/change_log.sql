@@ -75,7 +75,7 @@ BEGIN
 			AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1)
 			AND NOT EXISTS (SELECT FROM ruststream_internal.loss AS l WHERE l.subscription_id = $1 AND l.reason = lost);
 	INSERT INTO ruststream_internal.change (subscription_id, kind, vals, origin_xid)
-		VALUES ($1, 'refresh', nullif(ARRAY[$3], '{NULL}'), least(pg_current_xact_id(),
+		VALUES ($1, 'refresh', nullif(ARRAY[$3], ARRAY[NULL]), least(pg_current_xact_id(),
 			(SELECT min(c.origin_xid) FROM ruststream_internal.change AS c WHERE c.subscription_id = $1),
 			(SELECT min(w.origin_xid) FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1)));
 	PERFORM ruststream_internal.wake_runs($1);

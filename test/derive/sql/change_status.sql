@@ -180,6 +180,24 @@ SET ROLE regress_rs_stranger;
 SELECT state FROM ruststream.status WHERE subscription = 'items';
 RESET ROLE;
 
+-- With array_nulls = off, the text NULL in an array would be a string.
+DO $$
+DECLARE
+	nulls integer;
+	expected text;
+BEGIN
+	CREATE TABLE nullable (code int);
+	PERFORM ruststream.on_change('nullable', 'handle', key => '{code}', name => 'nulls', workers => 0, backfill => false);
+	INSERT INTO nullable VALUES (NULL);
+	expected := cause('{NULL}', 'nulls');
+	SET LOCAL array_nulls = off;
+	ASSERT cause('{NULL}', 'nulls') = expected;
+	nulls := (SELECT id FROM ruststream_internal.subscription WHERE name = 'nulls');
+	PERFORM ruststream_internal.request_refresh(nulls, NULL);
+	ASSERT (SELECT vals IS NULL FROM ruststream_internal.change WHERE subscription_id = nulls AND kind = 'refresh');
+	PERFORM ruststream.unsubscribe('nulls');
+END $$;
+
 DROP OWNED BY regress_rs_monitor, regress_rs_stranger;
 DROP ROLE regress_rs_monitor, regress_rs_stranger;
 DROP SCHEMA rs_change_status CASCADE;

@@ -200,6 +200,7 @@ CALL ruststream.drain('cleared');
 SELECT outcome, attempt FROM cleared;
 SELECT array_agg(attempt ORDER BY attempt) FROM ruststream.failure WHERE subscription = 'cleared'
 SQL
+	is(sql(q{SET array_nulls = off; SELECT ruststream.redrive('cleared')}), 1, '.. and redrive ignores array_nulls');
 	return;
 }
 
