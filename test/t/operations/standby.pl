@@ -19,6 +19,15 @@ INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 10);
 SQL
 wait_for_empty($primary, 'jobs', 'the primary delivers');
 
+$primary->safe_psql('postgres', 'CREATE DATABASE plain');
+$primary->safe_psql('plain', slurp_file(plain_script()));
+$primary->safe_psql($_, <<'SQL') for qw(postgres plain);
+SELECT ruststream.create_queue('fleeting');
+ALTER TABLE fleeting SET UNLOGGED;
+CREATE FUNCTION ignore(payload jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('fleeting', 'fleeting', 'ignore');
+SQL
+
 $primary->backup('backup');
 my $standby = RuststreamNode->new('standby');
 $standby->init_from_backup($primary, 'backup', has_streaming => 1);
@@ -32,6 +41,10 @@ is( $standby->safe_psql(
 		'postgres', 'SELECT DISTINCT state FROM ruststream_internal.full_status WHERE workers_wanted > 0'),
 	'standby',
 	'status shows that this is a standby');
+is( $standby->safe_psql($_, "SELECT state, ready, explanation FROM ruststream.status WHERE subscription = 'fleeting'"),
+	'standby||workers run on the primary; not counted: a standby cannot read an unlogged table',
+	"$_: an unlogged queue is not broken on a standby") for qw(postgres plain);
+$primary->safe_psql('postgres', "SELECT ruststream.unsubscribe('fleeting')");
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0', 'the views work on a standby');
 
 # wait_for also works on a standby.  It waits until the primary has handled the changes, and the
