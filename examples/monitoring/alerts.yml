@@ -43,12 +43,14 @@ groups:
           description: "Ask ruststream.why what the task waits for."
 
       # The rules above need the age of a task.  This rule also notices missing workers if a queue has no time columns.
+      # A listed worker may rest for longer than ten minutes, which ruststream_max_wait_seconds includes.
       - alert: NoProgress
         expr: >
           ruststream_tasks{state="ready"} > 0
           unless ignoring (state, outcome) increase(ruststream_deliveries_total[10m]) > 0
           unless ignoring (state) ruststream_oldest_task_seconds
           unless ignoring (state) ruststream_healthy == 0
+          unless ignoring (state) (ruststream_max_wait_seconds > 600 and ruststream_workers > 0)
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -6,7 +6,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(start finish eventually said);
+use ClientTest qw(start finish eventually overview said);
 use IO::Socket::INET;
 use ServeTest;
 use Test::More;
@@ -91,6 +91,7 @@ for my $kind (@KINDS)
 $OPTIONS{clock} = [];
 work($_, $url) for 'clock', @KINDS;
 ok(await_rest(), 'idle workers announce a long rest');
+like(overview($url), qr/"max_wait": *86700\b/, '.. which the alerts add to max_wait');
 my $ACTIVITY = "SELECT pid, query_start FROM pg_stat_activity WHERE application_name IN ('sql', 'exec', 'url')
 	UNION ALL SELECT pid, seen_at FROM ruststream.external_workers WHERE subscription <> 'clock' ORDER BY 1, 2";
 # The sessions of the heartbeats must have closed.

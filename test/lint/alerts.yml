@@ -121,6 +121,20 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: '{alertname="NoProgress", severity="warning"}', value: 1}]
 
+  - name: a table without times is quiet while its worker rests, but not after that worker is gone
+    interval: 1m
+    input_series:
+      - {series: 'ruststream_max_wait_seconds{subscription="s"}', values: '3900x60'}
+      - {series: 'ruststream_workers{subscription="s"}', values: '1x30 0x30'}
+      - {series: 'ruststream_tasks{subscription="s", state="ready"}', values: '5x60'}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{alertname="NoProgress", severity="warning"}', value: 1}]
+
   - name: failures that a retry heals are quiet
     interval: 1m
     input_series:

@@ -63,7 +63,7 @@ static const metric metrics[] = {
 	 {{"oldest", NULL}}},
 	{"ruststream_max_wait_seconds",
 	 "gauge",
-	 "The setting max_wait: how long a due task may wait.",
+	 "How long a due task may wait: the setting max_wait, plus the rest of an idle worker.",
 	 NULL,
 	 {{"max_wait", NULL}}},
 	{"ruststream_last_periodic_refresh_timestamp_seconds",

@@ -35,7 +35,7 @@ SELECT jsonb_build_object(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
 			'address', v.address,
 			'oldest', extract(epoch FROM s.oldest),
-			'max_wait', extract(epoch FROM o.max_wait),
+			'max_wait', extract(epoch FROM o.max_wait + s.rest),
 			'last_periodic_refresh', extract(epoch FROM s.last_periodic_refresh_at),
 			'failed_in_hour', (SELECT sum(f.in_hour) FROM recent AS f WHERE f.subscription = s.subscription),
 			'schedule', r.schedule,

@@ -98,10 +98,10 @@ SELECT w.subscription_id, s.name AS subscription, w.host, w.pid, w.slots, w.free
 	CASE WHEN s.is_member THEN w.tasks END AS tasks, w.started_at, w.seen_at - w.rest AS seen_at,
 	w.seen_at > statement_timestamp() - interval '30 s' AS is_alive,
 	w.session_pids, CASE WHEN s.is_member THEN w.session_tasks END AS session_tasks,
-	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions, w.rest
+	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions, w.rest, w.xid
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL (
-		SELECT * FROM ruststream_internal.external_worker AS o
+		SELECT o.*, o.xmin AS xid FROM ruststream_internal.external_worker AS o
 		WHERE o.subscription_id = s.id AND o.seen_at > statement_timestamp() - interval '1 min'
 		OFFSET 0) AS w
 OFFSET 0;

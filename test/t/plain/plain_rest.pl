@@ -141,6 +141,22 @@ is(state_of('yearly'), 'external', "a schedule's run may wait for the rest that 
 pass_time('11 min 1 s');
 is(state_of('yearly'), 'unserved', '.. and a minute');
 
+# The worker has reported only "jobs".  Each pass_time rewrites its heartbeat, so these tasks are old from the start.
+fresh(q{'handle'}, q{'lease'});
+my $old_task = q{(retry_after, published_at) VALUES (now() - interval '2 h', now() - interval '2 h');};
+sql("SELECT ruststream.subscribe('known', ruststream.create_queue('known'), 'handle'); INSERT INTO known $old_task");
+heartbeat('jobs', $HOUR);
+sql(q{SELECT ruststream.subscribe('fresh', ruststream.create_queue('fresh'), 'handle');},
+	q{SELECT ruststream.subscribe('claimed', ruststream.create_queue('claimed'), NULL);},
+	"INSERT INTO fresh $old_task INSERT INTO claimed $old_task",
+	q{SELECT ruststream.schedule('nightly', '24 h', 'tick');},
+	q{UPDATE ruststream.schedule SET due = now() - interval '30 min', run_at = now() - interval '30 min';});
+is(state_of($_), 'external', "$_: the resting worker cannot know of it yet") for qw(fresh nightly);
+is(state_of('known'), 'unserved', '.. but it has ignored an older subscription');
+is(state_of('claimed'), 'unserved', '.. and would not begin to claim tasks');
+heartbeat('jobs', $HOUR);
+is(state_of($_), 'unserved', "$_: the next poll ends that excuse") for qw(fresh nightly);
+
 like(eval { heartbeat('jobs', -1) } // $@, qr/invalid subscriptions in a heartbeat/, 'a rest cannot be negative');
 
 done_testing();
