@@ -87,6 +87,11 @@ extern const char *rs_end_word(rs_outcome outcome);
 /* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
 #define RS_STATE_LEASE_LOST "55R01"
 
+/* The reason of a task that dies without a start, if only its attempt suggests a lost attempt. */
+#define RS_ABOVE_MAX_ATTEMPTS                                                                      \
+	"attempt is above max_attempts, because the last attempt was lost, "                           \
+	"or because the task was moved or reopened"
+
 /* The shortest snooze, in microseconds.  A snooze uses no attempt, so it could spin forever. */
 #define RS_MIN_SNOOZE INT64_C(100000)
 

@@ -120,7 +120,7 @@ sub crashes
 		if $form eq 'advisory_lock';
 	}
 	is("$starts " . outcomes(), "$max_attempts dead", "$form, $kind: max_attempts $max_attempts bounds crashes");
-	like(failures(), qr/\b$max_attempts the (lease expired|last attempt was not settled)/, '.. which are recorded');
+	like(failures(), qr/\b$max_attempts (the lease expired|attempt is above max_attempts)/, '.. which are recorded');
 	my ($failures, $counters) =
 	  $is_postgres ? qw(ruststream.failure ruststream.stat_subscription) : qw(ruststream_failure ruststream_counter);
 	is( ask(    "SELECT attempt - 1, failed, (SELECT COUNT(*) FROM $failures WHERE subscription = '$name')"
@@ -304,6 +304,32 @@ sub file_limit
 	return;
 }
 
+# A task that was moved or reopened keeps its attempt, which looks like a lost one.
+sub moved
+{
+	my ($form, $max_attempts) = @_;
+
+	fresh($form, $max_attempts, @PROGRAM);
+	ask("UPDATE $name SET attempt = 3");
+	is(interrupt('KILL'), 0, "$form, max_attempts $max_attempts: a task above the limit does not start");
+	like(ask("SELECT headers FROM $name"), qr/attempt is above max_attempts.*lost.*moved/, '.. and names both causes');
+	return;
+}
+
+sub dead_letter_warnings
+{
+	my $subscribe = sub { join ' ', run('subscribe', $url, shift, $name, '--max-attempts', @_, @PROGRAM) };
+	my $warning = qr/dead letters of subscription "pay" can die in subscription "refund".*above 2, or none/;
+
+	must('create-queue', $url, ++$name, qw(--form lease --groups --partition-key));
+	$subscribe->(qw(pay 2 --dead-letter refund));
+	unlike($subscribe->(qw(refund 3)), qr/dead letters/, 'a higher limit for dead letters gets no warning');
+	like($subscribe->(qw(refund 2)), $warning, '.. but an equal one does');
+	like($subscribe->(qw(pay 2 --dead-letter refund)), $warning, '.. also if the sender subscribes last');
+	must('unsubscribe', $url, $_) for qw(pay refund);
+	return;
+}
+
 sub with_leases
 {
 	for my $kind (sort keys %HANDLER)
@@ -314,6 +340,8 @@ sub with_leases
 	crashes("lease $_", 'program', 2) for '--groups --fifo', '--partition-key';
 	timeouts();
 	lowered_limit();
+	moved('lease --partition-key', 2);
+	moved('lease', 1);
 	file_limit();
 	return;
 }
@@ -325,6 +353,7 @@ on_each_engine
 	shutdowns('advisory_lock', 'program');
 	crashes('advisory_lock', 'program', 1);
 	cleared_lease();
+	dead_letter_warnings();
 	is(overtaken_crashes($_), '2 dead 1,2 1,2 2', "$_: overtaken crashes are bounded, and recorded and logged once")
 	  for '--groups --fifo', '--partition-key';
 	is( overtaken_crashes(qw(--partition-key --coalescing --create-index)),

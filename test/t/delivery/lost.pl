@@ -185,6 +185,43 @@ sub check_overtaken
 	return;
 }
 
+# A dead letter keeps its attempt, which looks like a lost one to the subscription of its new group.
+sub check_moved
+{
+	my ($name, $queue) = @_;
+	my $warnings = sub {
+		my ($group, $settings) = @_;
+		$node->psql(
+			$database,
+			"SELECT ruststream.subscribe('${name}_$group', '$name', 'decline',
+				group_name => '$group', workers => 0, $settings)",
+			stderr => \my $messages);
+		return $messages;
+	};
+	my @pay = ('pay', q{max_attempts => 2, on_error => 'retry', dead_letter => 'refund'});
+	my $warning =
+	  qr/WARNING: +dead letters of subscription "${name}_pay" can die in .*"${name}_refund".*above 2, or none/s;
+
+	sql("SELECT ruststream.create_queue('$name', $queue, groups => true)");
+	$warnings->(@pay);
+	is($warnings->('refund', 'max_attempts => 3'), '', "$database, $name: a higher limit gets no warning");
+	if ($queue !~ /'lease', /)
+	{
+		is($warnings->('refund', 'max_attempts => 2'), '', '.. and on this queue, neither does an equal one');
+		return;
+	}
+	like($warnings->('refund', 'max_attempts => 2'), $warning, '.. but an equal one does');
+	like($warnings->(@pay), $warning, '.. also if the sender subscribes last');
+	is( sql("SELECT FROM ruststream.publish('$name', '1', 'pay'"
+			  . ($queue =~ /fifo/ ? '' : ", partition_key => 'k'") . ");
+			UPDATE $name SET attempt = 2; CALL ruststream.drain('${name}_pay'); CALL ruststream.drain('${name}_refund');
+			SELECT outcome, group_name, headers ->> 'ruststream-reason' FROM $name"),
+		'dead|refund|attempt is above max_attempts, because the last attempt was lost, '
+		  . 'or because the task was moved or reopened',
+		'.. and the reason of the dead task names both causes');
+	return;
+}
+
 sub check_cleared_lease
 {
 	is(sql(<<'SQL'), "dead|3\n{1,2}", "$database: max_attempts limits a handler that clears its lease and commits");
@@ -222,6 +259,11 @@ END $$
 SQL
 	check_overtaken('behind_key', 'partition_key => true', 'partition_key');
 	check_overtaken('behind_group', 'groups => true, fifo => true', 'group_name');
+	sql(q{CREATE FUNCTION decline(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'declined'; END $$});
+	check_moved('moved_key', q{'lease', partition_key => true});
+	check_moved('moved_fifo', q{'lease', fifo => true});
+	check_moved('moved_keyless', q{'lease'});
+	check_moved('moved_locked', q{'row_lock', partition_key => true});
 	check_cleared_lease();
 	check_locked_row('conflicting', 'RAISE serialization_failure', 'completed|');
 	check_locked_row('refused_ack', 'NULL', 'completed|23514');
