@@ -499,8 +499,12 @@ sub keys_with_times
 	if ($name eq 'sqlite')
 	{
 		must(@attach, 'published_at');
-		$replace_task->("'2020-10-25T03:30:00.001999+02:00'");
-		is($keys->(200), $key, 'attach takes the column, and a time may have an offset');
+		# Sequelize writes a space before the offset.
+		for ('2020-10-25T03:30:00.001999+02:00', '2020-10-25 01:30:00.001 +00:00', '2020-10-24 23:30:00.001 -02:00')
+		{
+			$replace_task->("'$_'");
+			is($keys->(200), $key, "attach takes the column, and the time may be $_");
+		}
 		like((run(@attach, 'priority'))[2], qr/cannot be the queue's published_at/, '.. but no column of numbers');
 	}
 	if ($name eq 'mysql')
