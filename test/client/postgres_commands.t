@@ -69,12 +69,15 @@ for my $view (qw(ruststream.status ruststream_internal.visible_subscription))
 	gives(0, qr/\Arestored the lost views/, 'install');
 	is(sql('SELECT ready FROM ruststream.status'), 1, "status works after the loss of $view");
 }
-for my $table (qw(ruststream.schedule ruststream_internal.spare ruststream_internal.memo))
+for my $lost (
+	(map { "TABLE $_" } qw(ruststream.schedule ruststream_internal.spare ruststream_internal.memo)),
+	'FUNCTION ruststream_internal.relations',
+	'SCHEMA ruststream_internal')
 {
-	sql($QUIET, "DROP TABLE $table CASCADE");
+	sql($QUIET, "DROP $lost CASCADE");
 	my ($code, undef, $error) = run('install', $url);
 	my ($remedy) = $error =~ /^hint: .*(DROP SCHEMA .* CASCADE)/m;
-	ok($code == 4 && $remedy, "after the loss of $table, install fails with a remedy") or diag $error;
+	ok($code == 4 && $remedy, "after the loss of $lost, install fails with a remedy") or diag $error;
 	sql($QUIET, $remedy);
 	gives(0, qr/\Ainstalled/, 'install');
 	sql(@definitions);

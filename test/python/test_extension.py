@@ -61,11 +61,13 @@ def test_a_damaged_plain_edition_is_repaired(db, empty):
         ready = connection.execute("SELECT ready FROM ruststream.status")
         assert ready.fetchall() == [(1,)]
 
-        connection.execute("DROP TABLE ruststream.schedule CASCADE")
-        with pytest.raises(psycopg.Error, match="lost tables") as refusal:
+        for lost in "TABLE ruststream.schedule", "SCHEMA ruststream_internal":
+            connection.execute(f"DROP {lost} CASCADE")
+            with pytest.raises(psycopg.Error, match="DROP SCHEMA") as refusal:
+                pg_ruststream.apply(url)
+            [remedy] = re.findall("DROP SCHEMA .* CASCADE", str(refusal.value))
+            connection.execute(remedy)
             pg_ruststream.apply(url)
-        connection.execute(re.findall("DROP SCHEMA .* CASCADE", str(refusal.value))[0])
-        pg_ruststream.apply(url)
         pg_ruststream.Worker(url).run(drain=True)
         assert connection.execute("TABLE done").fetchall() == [(7,)]
 

@@ -80,7 +80,7 @@ BEGIN
 					MESSAGE = pg_catalog.format('schema "%s" exists, but is not empty', prepared.name),
 					DETAIL = 'The schema contains no plain SQL edition that belongs to the schema''s owner.',
 					HINT = 'If you have given the schemas or the tables of an installation to another role, '
-						'give them back. If a tool has dropped these tables, run DROP SCHEMA ruststream, '
+						'give them back. If a tool has dropped these tables, run DROP SCHEMA IF EXISTS ruststream, '
 						'ruststream_internal CASCADE, install again, and repeat your definitions and the handlers that '
 						'use the types of ruststream. Otherwise rename that schema.';
 			ELSIF prepared.oid IS NULL THEN
@@ -121,7 +121,7 @@ DECLARE
 	old_objects pg_catalog.oid[] := '{}';
 	old_routines pg_catalog.tid[]; -- a routine gets a new TID in pg_proc when it is replaced
 	public_objects pg_catalog.text[] := '{}'; -- the identities of our routines and types in the schema ruststream
-	lost_tables pg_catalog.text;
+	lost pg_catalog.text; -- what is missing, and cannot be restored
 	namesake pg_catalog.text; -- a user's routine with one of our names
 	executors pg_catalog.text; -- the roles that may execute all routines
 	command pg_catalog.text;
