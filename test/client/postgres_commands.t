@@ -65,6 +65,8 @@ must('install', $url);
 sql('CREATE SCHEMA app', @definitions, q{SELECT ruststream.publish('jobs', '1')});
 for my $view (qw(ruststream.status ruststream_internal.visible_subscription))
 {
+	local $ENV{PGOPTIONS} = '-c quote_all_identifiers=on';
+	gives(0, qr/already current/, 'install');
 	sql($QUIET, "DROP VIEW $view CASCADE");
 	gives(0, qr/\Arestored the lost views/, 'install');
 	is(sql('SELECT ready FROM ruststream.status'), 1, "status works after the loss of $view");

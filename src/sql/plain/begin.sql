@@ -112,6 +112,7 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 SET client_min_messages = warning
 SET check_function_bodies = off
+SET quote_all_identifiers = off
 AS $install$
 DECLARE
 	installed integer[]; -- the numbers of the version
