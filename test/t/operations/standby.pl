@@ -27,6 +27,14 @@ ALTER TABLE fleeting SET UNLOGGED;
 CREATE FUNCTION ignore(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('fleeting', 'fleeting', 'ignore');
 SQL
+# This queue is large, and lacks the index of its dead tasks.  So only those are not counted.
+$primary->safe_psql('plain', <<'SQL');
+SELECT ruststream.subscribe('large', ruststream.create_queue('large'), 'ignore');
+SELECT 'DROP INDEX ' || indexname FROM pg_indexes WHERE tablename = 'large' AND indexdef ~ '= ''dead' \gexec
+ALTER TABLE large SET (fillfactor = 10);
+INSERT INTO large (payload, retry_after, published_at)
+SELECT to_jsonb(repeat('x', 800)), now() - interval '1 h', now() - interval '1 h' FROM generate_series(1, 1100);
+SQL
 
 $primary->backup('backup');
 my $standby = RuststreamNode->new('standby');
@@ -44,6 +52,10 @@ is( $standby->safe_psql(
 is( $standby->safe_psql($_, "SELECT state, ready, explanation FROM ruststream.status WHERE subscription = 'fleeting'"),
 	'standby||workers run on the primary; not counted: a standby cannot read an unlogged table',
 	"$_: an unlogged queue is not broken on a standby") for qw(postgres plain);
+like(
+	$standby->safe_psql('plain', "SELECT state, explanation FROM ruststream.status WHERE subscription = 'large'"),
+	qr/^behind\|.*not counted: dead tasks/,
+	'.. but another reason for not counting hides no backlog');
 $primary->safe_psql('postgres', "SELECT ruststream.unsubscribe('fleeting')");
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0', 'the views work on a standby');
 
