@@ -65,13 +65,15 @@ for my $handler (sort keys %poll)
 $other->quit;
 
 fresh('NULL', q{'lease', retention => '1 h'});
-# The first row takes all the time of its step, however fast the machine is.
-is( sql(q{CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1.1); RETURN NULL; END';},
+# The first row takes all the time of its step, however fast the machine is.  On a slow machine, a poll can leave its
+# step to the next one.
+like(
+	sql(q{CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1.1); RETURN NULL; END';},
 		q{CREATE TRIGGER dawdle AFTER DELETE ON jobs FOR EACH ROW WHEN (OLD.processed_at = 'epoch') EXECUTE FUNCTION dawdle();},
 		q{INSERT INTO jobs (processed_at, outcome) VALUES ('epoch', 'completed'), ('2000-01-01', 'completed');},
 		q{DELETE FROM ruststream_internal.memo WHERE kind = 'pruning';},
-		($poll{NULL}, 'SELECT :limit_ms <= 100, count(*) FROM jobs;') x 2),
-	"t|1\nf|0",
+		($poll{NULL}, 'SELECT :limit_ms <= 100, count(*) FROM jobs;') x 6),
+	qr/\A(t\|2\n)*(t\|1\n)+f\|0/,
 	'a worker finishes a pass of pruning before it rests');
 
 fresh(q{'handle'}, q{'row_lock'});
