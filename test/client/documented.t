@@ -1,4 +1,4 @@
-# The examples of the README, and of the client's guides and reference, on each engine.
+# The examples of the client's guides and reference, on each engine.
 # second_job.t runs the reference's trigger, order.t its columns, programs.t its script, and http.t its webhooks.
 # orms.t runs the Python in the guide for SQLite.  schema_dump.t runs the scripts for deployments.
 use strict;
@@ -172,11 +172,11 @@ on_each_engine
 {
 	my ($url, $sql, $server) = @_;
 
-	my ($variables, $commands) = split /\n/, documented('../README.md', qr/^```sh\n(url=.*?)^```$/ms), 2;
+	my ($variables, $commands) = split /\n/, documented('editions/client.md', qr/^```sh\n(url=.*?)^```$/ms), 2;
 	like(
 		join(' ', new_shell($variables, $server, 'readme')->($commands)),
 		qr/\A0 .*of which 0 failed\n1\n\z/s,
-		"the README's commands deliver a task");
+		'client.md: the check of the build delivers a task');
 
 	my $shell = follow_guide('client', $server);
 	is(output_of($shell, 'cat reports.txt'), '{}', 'client.md: the program gets its payload once');
