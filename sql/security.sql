@@ -189,7 +189,7 @@ BEGIN
 END $$;
 RESET ROLE;
 CALL ruststream.drain('parts');
-SELECT state <> 'running' AS broken, ready FROM ruststream.status WHERE subscription = 'parts';
+SELECT state = 'broken' AS broken, ready FROM ruststream.status WHERE subscription = 'parts';
 ALTER FUNCTION take(parts) OWNER TO CURRENT_USER;
 CALL ruststream.drain('parts');
 \set VERBOSITY default

@@ -218,7 +218,7 @@ like(error_of($coordinator, "SELECT ruststream.$_('jobs', 0)"), qr/^08006 /, "so
 $nodes[1]->append_conf('postgresql.conf', q{shared_preload_libraries = 'citus'});
 $nodes[1]->start;
 is( ask(status('state, explanation')),
-	"workers_off|node $names[1]: add ruststream to shared_preload_libraries",
+	"unserved|node $names[1]: add ruststream to shared_preload_libraries",
 	'status names a node that lacks the library');
 
 my ($postmaster) = split /\n/, $nodes[1]->safe_psql('postgres', q{SELECT pg_read_file('postmaster.pid')});

@@ -585,7 +585,7 @@ new_database();
 run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 1)",
 	'--poll-interval', '50ms');
 $worker = start({}, 'work', $url);
-ok(wait_for("SELECT state FROM ruststream_status", 'running'), 'status knows of the worker');
+ok(wait_for("SELECT state FROM ruststream_status", 'ok'), 'status knows of the worker');
 sql("INSERT INTO leased (payload) VALUES ('a')");
 ok(wait_for('SELECT count(*) FROM effect', 1), 'it delivers');
 run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 2)",

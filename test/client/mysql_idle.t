@@ -213,7 +213,7 @@ subtest 'polls miss no task and no change' => sub {
 	sql(q{UPDATE ruststream_queue SET payload_column = 'missing' WHERE name = 'timed'});
 	ok(eventually { state_of('timed') eq 'broken' }, '.. and a changed description of the queue');
 	sql(q{UPDATE ruststream_queue SET payload_column = 'payload' WHERE name = 'timed'});
-	eventually { state_of('timed') eq 'running' };
+	eventually { state_of('timed') eq 'ok' };
 
 	$await_quiet->();
 	sql('INSERT INTO ruststream_version VALUES (2)');
@@ -268,13 +268,13 @@ subtest 'a worker with a long poll_interval' => sub {
 	sql(q{INSERT INTO resting (payload, retry_after) VALUES ('{}', UTC_TIMESTAMP() - INTERVAL 50 MINUTE)});
 	sql(    q{UPDATE ruststream_worker SET started_at = started_at - INTERVAL 1 DAY,}
 		  . q{ seen_at = seen_at - INTERVAL 50 MINUTE WHERE subscription = 'resting'});
-	is(state_of('resting') . ' ' . $status->(), 'running running', 'is neither missing nor stalled after 50 minutes');
+	is(state_of('resting') . ' ' . $status->(), 'ok ok', 'is neither missing nor stalled after 50 minutes');
 	sql(q{UPDATE ruststream_subscription SET poll_interval_ms = 1000 WHERE name = 'resting'});
-	is($status->(), 'running', '.. even if the interval was shortened meanwhile');
+	is($status->(), 'ok', '.. even if the interval was shortened meanwhile');
 	sql(q{UPDATE ruststream_worker SET seen_at = UTC_TIMESTAMP() WHERE subscription = 'resting'});
 	is($status->(), 'stalled', 'a worker that does not rest is stalled by that task');
 	sql(q{UPDATE ruststream_subscription SET poll_interval_ms = 3600000 WHERE name = 'resting'});
-	is($status->(), 'running', '.. unless the task has waited for less than poll_interval');
+	is($status->(), 'ok', '.. unless the task has waited for less than poll_interval');
 	stop_worker($worker);
 	sql(q{SET GLOBAL time_zone = DEFAULT});
 };
@@ -299,7 +299,7 @@ subtest 'a handler that breaks while its worker is idle' => sub {
 	must('subscribe', $url, qw(fragile fragile --poll-interval 20ms --handler), 'CALL fragile()');
 	my $worker = start({ RUSTSTREAM_RESTS_EARLY => 1 }, 'work', $url, 'fragile');
 
-	eventually { state_of('fragile') eq 'running' };
+	eventually { state_of('fragile') eq 'ok' };
 	sql(task('fragile', 'waits', due => $LATER));
 	ok(wait_for(q{SELECT waiting FROM ruststream_status WHERE subscription = 'fragile'}, 1),
 		'the view counts a delayed task');

@@ -56,7 +56,7 @@ for my $form (qw(row_lock lease))
 	my $waiting = start_worker();
 	ok(wait_for('SELECT COALESCE(SUM(transient), 0) > 20 FROM ruststream_counter', 1),
 		'.. a worker retries many times');
-	is(sql('SELECT state FROM ruststream_status'), 'running', '.. without becoming broken');
+	is(sql('SELECT state FROM ruststream_status'), 'ok', '.. without becoming broken');
 	$session->do('COMMIT');
 	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. continues after the commit');
 	unlike((stop_worker($waiting))[2], qr/being claimed/, '.. and prints no error');

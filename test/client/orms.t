@@ -146,7 +146,7 @@ for (qw(django sqlalchemy))
 			qr/^degraded: .*CREATE INDEX/s,
 			'.. a new worker delivers without the index, which status names');
 		attach();
-		ok(eventually { status()->{state} eq 'running' }, '.. and attach restores it');
+		ok(eventually { status()->{state} eq 'ok' }, '.. and attach restores it');
 		finish_all($worker);
 	}
 }

@@ -193,6 +193,7 @@ if (has_extension())
 		(ask('GET', "${place}metrics"))[1],
 		qr/^ruststream_healthy\{subscription="items".*\} 0$/m,
 		'a trigger without its subscription is not healthy');
+	is(app(q{SELECT healthy FROM ruststream.status WHERE subscription = 'items'}), 'f', '.. in status either');
 	app('DROP TABLE item');
 }
 app(q{SELECT ruststream.subscribe('calls', ruststream.create_queue('calls'), NULL)},
@@ -691,6 +692,43 @@ like(
 	qr/^ruststream_healthy\{subscription="jobs".*\} 0$/m,
 	'a copied subscription is not healthy');
 stop($child);
+
+# ------------------------------------------------------------ healthy states
+
+# Some states need a standby, a crash or Citus.  So we change the view to show a subscription's name as its state.
+{
+	my %healthy = (
+		(map { $_ => 1 } qw(ok degraded behind paused no_workers standby)),
+		(map { $_ => 0 } qw(unserved stalled failing copied broken locked quarantined no_slot unreachable)));
+	my $names = join ',', sort keys %healthy;
+	my $view = 'ruststream_internal.full_status';
+	my $replace = "CREATE OR REPLACE VIEW $view WITH (security_barrier) AS";
+	my $query = join "\n", server->sql('postgres', "SELECT pg_get_viewdef('$view')");
+	my $states = app(q{SELECT prosrc FROM pg_proc WHERE oid = 'ruststream_internal.urgency'::regproc});
+
+	is(join(',', sort(($states =~ /\{(.*)\}/s)[0] =~ /\w+/g)), $names, 'this test knows all states');
+	server->sql('postgres', "$replace " . $query =~ s/(nodes\.state IS NULL\) THEN) verdict\.answer/$1 ARRAY[s.name]/r);
+	app(q{SELECT ruststream.create_queue('states', groups => true)},
+		"SELECT ruststream.subscribe(n, 'states', NULL) FROM unnest('{$names}'::text[]) AS n");
+	($child, $place) = serve({}, 'app');
+	is_deeply(
+		{
+			split /[|\n]/,
+			app("SELECT state, healthy::int FROM ruststream.status WHERE subscription = ANY ('{$names}')")
+		},
+		\%healthy,
+		'status says which states are healthy');
+	is_deeply(
+		{
+			(ask('GET', "${place}metrics"))[1] =~
+			  /^ruststream_healthy\{subscription="(\w+)".*queue="[^"]*states".*\} (\d)$/mg
+		},
+		\%healthy,
+		'.. and the metric agrees');
+	stop($child);
+	app('DROP TABLE states');
+	server->sql('postgres', "$replace $query");
+}
 
 # ---------------------------------------------------------- a silent database
 

@@ -76,7 +76,7 @@ for my $options ([], [qw(--form advisory_lock --lock-key key-{id})], ['--partiti
 		new_queue(@$options);
 		subscribe('--handler', $EFFECT);
 		start_worker();
-		both_show('running');
+		both_show('ok');
 		sql(join ';', map { qq{DROP INDEX "$_"} } split /\n/, sql($INDEXES));
 		$insert->();
 		ok(all_end(), 'the worker delivers');
@@ -97,7 +97,7 @@ for my $options ([], [qw(--form advisory_lock --lock-key key-{id})], ['--partiti
 			sql(join ';', @cures);
 			eventually { index(status()->{explanation} // '', $cures[0]) < 0 };
 		}
-		both_show('running');
+		both_show('ok');
 		is(outcomes(), 'completed', 'no task has failed');
 	};
 }
@@ -238,7 +238,7 @@ scenario 'only the worker has dqs=on' => sub {
 	new_queue();
 	must('subscribe', url() . '?dqs=on', qw(s jobs --handler), 'SELECT "text"');
 	$worker = start({}, 'work', url() . '?dqs=on');
-	both_show('running');
+	both_show('ok');
 };
 
 my $trigger = sub {
@@ -305,7 +305,7 @@ for my $case (
 			is(outcomes() . ' ' . $runs->(), 'completed 2',
 				'after the repair, each task completes in its only attempt');
 			is(sql('SELECT count(*) FROM keyed'), 1, 'other rows remain');
-			wait_for(q{SELECT state FROM ruststream_status}, 'running');
+			wait_for(q{SELECT state FROM ruststream_status}, 'ok');
 		};
 	}
 }

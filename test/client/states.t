@@ -113,7 +113,7 @@ on_each_engine
 	{
 		$counter->('hook', '`delayed`') == 3 && $counter->('poison', 'failed') > 3 && $counter->('nightly', 'failed')
 	};
-	is($status->('hook'), 'running', 'a short outage is healthy');
+	is($status->('hook'), 'ok', 'a short outage is healthy');
 	like($status->('nightly'), qr/^degraded: the last run/, 'a dead run is a warning at first');
 
 	# Let a minute pass.
@@ -122,7 +122,7 @@ on_each_engine
 	like($status->('nightly'), qr/^failing: /, 'a rare run has died');
 	is(scalar(() = must('status', $url, 'nightly', @$_) =~ /no sales/g), 1, "status @$_ has the error once")
 	  for [], ['--json'];
-	is($status->('poison'), 'running', 'one task that always fails is no outage');
+	is($status->('poison'), 'ok', 'one task that always fails is no outage');
 	$sql->(q{UPDATE ruststream_failure SET at = '2001-01-01 00:00:00' WHERE subscription = 'poison'});
 	like($status->('poison'), qr/^degraded: task 4 is unfinished.*cancel/, '.. but a warning after max_wait');
 	ok(eventually { $status->('hung') =~ /^stalled: .*task hung .*cancel.*whole subscribe.*--max-wait.*--timeout/ },
@@ -131,7 +131,7 @@ on_each_engine
 		['degraded'], 'the console counts only degraded as healthy');
 
 	must('resume', $url, 'hook');
-	is($status->('hook'), 'running', 'resume ends failing');
+	is($status->('hook'), 'ok', 'resume ends failing');
 	# When the worker notices the resume, it drops its unwritten score, which may include one of these two rounds.
 	for my $failed (6, 9)
 	{
@@ -144,14 +144,14 @@ on_each_engine
 	must('cancel', $url, 'jobs', $_) for 1, 2;
 	like($status->('hook'), qr/^failing: /, '.. while a failed task remains');
 	must('cancel', $url, 'jobs', 3);
-	is($status->('hook'), 'running', '.. but not after all of them were cancelled');
+	is($status->('hook'), 'ok', '.. but not after all of them were cancelled');
 	$subscribe->(qw(nightly --schedule @yearly --exec true));
 	# A claim that waits for SQLite's lock may still have the old program, so use a new worker.
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 	$start_run->('nightly');
 	$worker = start({}, 'work', $url, 'nightly');
-	ok(eventually { $status->('nightly') eq 'running' }, 'so does the success of a later run');
+	ok(eventually { $status->('nightly') eq 'ok' }, 'so does the success of a later run');
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 

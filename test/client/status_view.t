@@ -31,7 +31,7 @@ on_each_engine
 	};
 	my $alert = documented('editions/' . ($server ? 'mysql' : 'sqlite') . '.md', qr/^(SELECT subscription.*?)^```/ms);
 	my $alerts = sub { join ' ', sort $sql->($alert) =~ /^(\w+)/mg };
-	my @served = qw(running degraded behind stalled failing paused broken);
+	my @served = qw(ok degraded behind stalled failing paused broken);
 
 	$sql->( 'CREATE TABLE jobs (id INTEGER PRIMARY KEY, kind VARCHAR(20), attempt INT DEFAULT 1,'
 		  . " due DATETIME(6) NOT NULL DEFAULT ($now), lease DATETIME)");
@@ -39,7 +39,7 @@ on_each_engine
 		'attach', $url,
 		qw(jobs --id id --group kind --attempt attempt --retry-after due),
 		qw(--locked-until lease --delete-finished --create-index));
-	must('subscribe', $url, $_, qw(jobs --poll-interval 50ms --exec true)) for qw(running paused no_workers);
+	must('subscribe', $url, $_, qw(jobs --poll-interval 50ms --exec true)) for qw(ok paused no_workers);
 	must('subscribe', $url, qw(degraded jobs --dead-letter grave --poll-interval 50ms --exec true));
 	must('subscribe', $url, qw(failing jobs --retry-delay 1h --exec false));
 	must('subscribe', $url, $_, qw(jobs --max-wait 1h --exec), $HANG) for qw(behind stalled broken);
@@ -67,7 +67,7 @@ on_each_engine
 	$sql->(q{UPDATE ruststream_subscription SET group_name = '*' WHERE name = 'broken'});
 	$both_show->($_, $_) for @served, 'no_workers';
 
-	my %counts = (running => '0 0 0 0', degraded => '0 0 0 1', stalled => '1 0 1 0', failing => '0 3 0 0');
+	my %counts = (ok => '0 0 0 0', degraded => '0 0 0 1', stalled => '1 0 1 0', failing => '0 3 0 0');
 	is($counts->($_), $counts{$_}, "the view counts the tasks of \"$_\"") for sort keys %counts;
 	is($counts->($_), '- - - -', ".. but not of \"$_\"") for qw(paused broken no_workers);
 	cmp_ok(abs($view->('stalled', 'oldest') - (time() - $PAST_IN_SECONDS)), '<', 3600, 'oldest is in seconds');
@@ -77,14 +77,14 @@ on_each_engine
 		'behind broken degraded failing no_workers stalled',
 		"the guide's alert finds the problems, but no slow task");
 
-	$sql->(q{INSERT INTO jobs (id, kind, due) VALUES (99, 'running', '2999-01-01 00:00:00')});
+	$sql->(q{INSERT INTO jobs (id, kind, due) VALUES (99, 'ok', '2999-01-01 00:00:00')});
 	must('resume', $url, 'failing');
 	$sql->(q{DELETE FROM jobs WHERE kind = 'grave'});
 	$sql->(q{UPDATE ruststream_subscription SET group_name = NULL WHERE name = 'broken'});
-	$both_show->($_, 'running') for qw(failing degraded broken);
-	ok(eventually { $counts->('running') eq '0 1 0 0' }, 'an idle worker updates a count although its state stays');
-	must('pause', $url, 'running');
-	is($counts->('running'), '- - - -', 'a pause hides the stored counts');
+	$both_show->($_, 'ok') for qw(failing degraded broken);
+	ok(eventually { $counts->('ok') eq '0 1 0 0' }, 'an idle worker updates a count although its state stays');
+	must('pause', $url, 'ok');
+	is($counts->('ok'), '- - - -', 'a pause hides the stored counts');
 
 	kill 'KILL', $worker->{pid};
 	finish($worker);
@@ -107,9 +107,9 @@ on_each_engine
 	# After a kill, a container's next process has the same host and pid.
 	$worker = start({}, 'work', $url, 'no_workers');
 	$sql->( 'INSERT INTO ruststream_worker (id, subscription, started_at, seen_at, state)'
-		  . " VALUES ('@{[hostname()]}:$worker->{pid}:1', 'running', $PAST, $PAST, 'running')");
-	$both_show->('no_workers', 'running');
-	is($view->('running', 'workers'), 0, 'a worker does not revive the row of an earlier process with its pid');
+		  . " VALUES ('@{[hostname()]}:$worker->{pid}:1', 'ok', $PAST, $PAST, 'running')");
+	$both_show->('no_workers', 'ok');
+	is($view->('ok', 'workers'), 0, 'a worker does not revive the row of an earlier process with its pid');
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 

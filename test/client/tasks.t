@@ -633,7 +633,7 @@ sub states
 	queue('lease', @KEEPS);
 	subscribe('--handler', obeys(), qw(--workers 3));
 	my $worker = start({}, 'work', $url);
-	is($after->(('snooze') x 5), 'running', 'snoozes are healthy');
+	is($after->(('snooze') x 5), 'ok', 'snoozes are healthy');
 	is($after->(('dead_letter') x 4), 'degraded', 'dead tasks are a warning');
 	ask('UPDATE ruststream_counter SET reached_at = reached_at - 62000000');
 	is($state->(), 'failing', 'the failures of different rows and workers add up');
@@ -646,7 +646,7 @@ sub states
 	add(1, 2);
 	$worker = start({}, 'work', $url);
 	appears("$place/runs");
-	is($state->(), 'running', 'a short wait is healthy');
+	is($state->(), 'ok', 'a short wait is healthy');
 	ask(q{UPDATE jobs SET due = '2001-01-01' WHERE payload = '2'});
 	is($state->(), 'behind', 'a long wait is behind');
 	ask(q{UPDATE ruststream_counter SET progress_at = 0; UPDATE ruststream_worker SET started_at = '2001-01-01 00:00:00'}

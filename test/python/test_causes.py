@@ -82,7 +82,7 @@ def test_tasks_wait_for_a_lock(app, db, url, monitor):
         assert monitor().startswith("locked: ")
         answer = "locked", f"SELECT pg_catalog.pg_terminate_backend({pid})"
         db.until(lambda: all(why(db, id) == answer for id in (1, 2, 3)), pause=0.3)
-    until_status(db, "external: ")
+    until_status(db, "ok: ")
 
 
 @pytest.mark.long
@@ -136,7 +136,7 @@ def test_a_worker_that_cron_starts(app, db):
     )
     assert status(db).startswith("unserved: ")
     db.execute("SELECT ruststream.alter_subscription('default', max_wait => '1 h')")
-    assert status(db).startswith("external: ")
+    assert status(db).startswith("ok: ")
     app.work()
     db.until(test_children.EMPTY)
-    assert status(db).startswith("external: ")
+    assert status(db).startswith("ok: ")

@@ -192,20 +192,20 @@ def test_one_task_always_fails_in_a_quiet_queue(sql):
 
 def test_a_worker_is_full_with_another_queue(python):
     python.until(lambda: python.status("mail", "oldest > '65 s'"), pause=1)
-    assert python.status("mail") == "external"
+    assert python.status("mail") == "ok"
 
 
 def test_a_deployment_kills_long_tasks(python):
     lost = "ruststream.failure WHERE subscription = 'deployed'"
     python.until(f"count(*) = 5 AND now() > max(at) + '61 s' FROM {lost}", pause=1)
-    assert python.status("deployed") == "external"
+    assert python.status("deployed") == "ok"
 
 
 def test_an_outage_is_over_and_the_queue_is_empty(sql):
     sql.until_state("payments", "failing")
     sql.execute("UPDATE bank SET is_up = 1")
     sql.until("count(processed_at) = 5 FROM payments")
-    sql.until_state("payments", "running", "external")
+    sql.until_state("payments", "ok")
 
 
 def test_all_tasks_have_failed_and_the_server_crashes(scenes, tmp_path):

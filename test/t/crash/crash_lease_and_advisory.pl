@@ -129,10 +129,8 @@ sub run_form
 	$crash->end_kills;
 	wait_for_empty($node, $queue, "$queue: every task ends");
 	# Many first attempts fail on purpose, which status may still show.
-	like(
-		sql("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
-		qr/^(running|degraded|failing)$/,
-		"$queue: the subscription is served");
+	like(sql("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
+		qr/^(ok|degraded|failing)$/, "$queue: the subscription is served");
 	sql("SELECT ruststream.pause('$queue')");
 	return;
 }

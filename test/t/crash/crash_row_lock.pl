@@ -65,10 +65,8 @@ is( $node->safe_psql('postgres', 'SELECT count(*) FROM effect WHERE attempt <> C
 $crash->check_failures('id % 3 = 2', 'id % 6 = 4');
 
 # Many first attempts fail on purpose, which status may still show.
-like(
-	$node->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
-	qr/^(running|degraded|failing)$/,
-	'the subscription is served');
+like($node->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
+	qr/^(ok|degraded|failing)$/, 'the subscription is served');
 like(
 	slurp_file($node->logfile),
 	qr/the server crashed while ruststream was delivering row \d+ of public\.tasks for subscription "work"/,

@@ -243,7 +243,7 @@ is(ends('quarantined'), 6, 'the row had as many deliveries as before');
 sql(q{UPDATE fifo SET payload = '{}'; SELECT ruststream.resume('fifo')});
 wait_for_empty($node, 'fifo', 'the row is delivered after its payload was fixed');
 is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}),
-	'running', 'status shows no row that is quarantined');
+	'ok', 'status shows no row that is quarantined');
 
 # redrive has the same effect.
 publish('redriven', q{SELECT ruststream.redrive('row_lock') FROM first});

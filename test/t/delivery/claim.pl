@@ -129,7 +129,7 @@ is( run_as(
 		'app',
 		q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream_internal.full_status WHERE subscription = 'jobs'}
 	),
-	'external|0|3|1|2|no such month',
+	'ok|0|3|1|2|no such month',
 	'status shows the numbers of settled rows and the last error');
 
 my $why = q{SELECT cause FROM ruststream.why('app.jobs', '4')};

@@ -46,7 +46,7 @@ SQL
 	like(
 		sql("SELECT FROM ruststream.pause('ahead'); SELECT FROM ruststream.resume('ahead'); $status",
 			database => $database),
-		qr/^(?:running|external)\|/,
+		qr/^ok\|/,
 		"$database: the remedy ends that state");
 	sql(q{UPDATE ruststream.schedule SET time_zone = 'US/Gone', run_at = run_at - interval '1 s', started_at = now()},
 		database => $database);

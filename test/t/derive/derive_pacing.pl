@@ -88,7 +88,7 @@ like(ask('SELECT ruststream.definitions()'), qr/target_lag => '02:00:00'/, 'defi
 change();
 offer_turns();
 is(ask($is_fresh), 'f', 'a change waits');
-is(ask($status), 'running|t', 'status shows the cooldown in a healthy state');
+is(ask($status), 'ok|t', 'status shows the cooldown in a healthy state');
 is(ask(q{SELECT cause FROM ruststream.why(subscription => 'offer', key => '1')}), 'cooldown', 'so does why');
 
 for my $call (

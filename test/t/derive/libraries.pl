@@ -34,7 +34,7 @@ sub restart_with
 # Use the queue's calls, also those that ask the views, and let a worker deliver a task.
 sub queue_works
 {
-	is(app(<<'SQL'), 'running', "$_[0]: the queue works");
+	is(app(<<'SQL'), 'ok', "$_[0]: the queue works");
 SELECT ruststream.create_queue('jobs') \g /dev/null
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle') \g /dev/null
 SELECT ruststream.pause('jobs'), ruststream.publish('jobs', '1'), ruststream.resume('jobs') \g /dev/null

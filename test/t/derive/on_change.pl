@@ -287,8 +287,7 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 	wait_for($node, "SELECT state $status", "$kind: status shows repeated waits", 'locked');
 	$application->do('COMMIT');
 	catch_up($name);
-	is(ask("SELECT state $status") . '|' . ask($outcome),
-		'running|2|0', "$kind: they end with the lock, without a failure");
+	is(ask("SELECT state $status") . '|' . ask($outcome), 'ok|2|0', "$kind: they end with the lock, without a failure");
 }
 
 ask('CREATE TABLE route AS SELECT 1 AS id');
@@ -302,7 +301,7 @@ wait_for(
 	'status also shows the waits of a key query', 'locked');
 $application->do('COMMIT');
 catch_up('routed');
-is(ask("SELECT state FROM ruststream.status WHERE subscription = 'routed'"), 'running', 'until it has run');
+is(ask("SELECT state FROM ruststream.status WHERE subscription = 'routed'"), 'ok', 'until it has run');
 
 # ------------------------------------------------------------------ a dropped source
 

@@ -83,7 +83,7 @@ sub follows
 	);
 	is(sql('SELECT amount FROM report'), sql("SELECT sum(amount) * $factor FROM sale"), $what);
 	is( sql('SELECT subscription, owner, state FROM ruststream_internal.full_status ORDER BY 1'),
-		"by_day|dbt|running\nby_year|dbt|running",
+		"by_day|dbt|ok\nby_year|dbt|ok",
 		'.. with one healthy subscription per model');
 	return;
 }

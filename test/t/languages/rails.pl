@@ -86,7 +86,7 @@ in_project('sh', '-c', $save_definitions);
 	ruby('app_production', 'ENV["VERSION"] = "2"; tasks.migrate');
 	is(sell('app_production'), '30', 'and can be reverted');
 	is($node->safe_psql('app_production', 'SELECT subscription, state FROM ruststream.status'),
-		'sales_by_day|running', 'one healthy subscription remains');
+		'sales_by_day|ok', 'one healthy subscription remains');
 }
 
 # Scenic would add the view to schema.rb, but Debian has no package of it.

@@ -231,7 +231,7 @@ sub test_unserved
 	my $state = q{SELECT state FROM ruststream.status WHERE subscription = 'lonely'};
 
 	is($run->('app', queue('lonely', q{, 'lease'}), $state),
-		'external', 'a task that has just become due needs no worker yet');
+		'ok', 'a task that has just become due needs no worker yet');
 	is($run->('app', q{UPDATE app.lonely SET retry_after = 'epoch', published_at = now() - interval '1 h'}, $state),
 		'unserved', 'an old task does');
 	like(
@@ -285,7 +285,7 @@ sub test_heartbeats
 	is( $run->(
 			'app', q{SELECT t.state, t.workers, s.workers FROM ruststream_internal.full_status AS t
 		JOIN ruststream.stat_subscription AS s USING (subscription) WHERE subscription = 'starved'}),
-		'external|1|1',
+		'ok|1|1',
 		'a worker that is full with another queue counts');
 	like(
 		$run->('app', $why),

@@ -111,7 +111,7 @@ sub resume_all
 		$on,
 		"SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
 		"$what: the other subscriptions do not deliver",
-		"running; $quiet; $quiet", $database);
+		"ok; $quiet; $quiet", $database);
 	sql($on, $database, "SELECT ruststream.resume('odd')");
 	wait_for(
 		$on,
@@ -132,7 +132,7 @@ wait_for(
 	$node,
 	"SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
 	'the subscriptions of the original are running',
-	'running; running; paused', 'original');
+	'ok; ok; paused', 'original');
 my $first = publish($node, 'original');
 wait_for($node, 'SELECT count(*) = 2 FROM app.done', 'the original delivers', 't', 'original');
 
@@ -182,7 +182,7 @@ wait_for(
 	$node,
 	"SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
 	'the subscriptions of the original are running again',
-	'running; running; paused', 'original');
+	'ok; ok; paused', 'original');
 my $last = publish($node, 'original');
 wait_for(
 	$node,

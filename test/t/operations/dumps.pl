@@ -159,7 +159,7 @@ shell('heir', $restore, 'another role restores the dump, and runs the definition
 is(stored('new_shop'), $original, 'the restored database has the same definitions');
 is(ask_as('heir', 'new_shop', $claim), '1', 'the restored task is delivered');
 is(handled('heir', 'new_shop', 'INSERT INTO "My shop".item VALUES (2)'),
-	'2|Asia/Tokyo|workers_off', 'new changes are handled with the stored settings');
+	'2|Asia/Tokyo|unserved', 'new changes are handled with the stored settings');
 
 create_database('empty_shop', 'app');
 shell(
@@ -228,7 +228,7 @@ is( handled(
 		'untriggered',
 		'DROP TRIGGER ruststream_index_changes ON "My shop".item; INSERT INTO "My shop".item VALUES (4); SELECT ruststream.resume()'
 	),
-	'1 4 7|Asia/Tokyo|workers_off',
+	'1 4 7|Asia/Tokyo|unserved',
 	'resume() creates a missing trigger, and asks for all keys');
 
 ask_as($superuser, 'clone',
@@ -273,7 +273,7 @@ is(stored('shop'), $original, 'they have the same definitions');
 is(ask_as($superuser, 'shop', 'SELECT DISTINCT writer, origin_xid FROM ruststream_internal.change'),
 	"$resumer|$resumer", 'restored entries have no former transaction ids');
 is( handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'),
-	'1 2 7|Asia/Tokyo|workers_off',
+	'1 2 7|Asia/Tokyo|unserved',
 	'the restored changes are handled, and new ones are recorded with the right column');
 
 shell(

@@ -115,7 +115,7 @@ sub test_long_task
 	sql("$age WHERE id = 1");
 	$session->query_safe('BEGIN') if $form eq 'row_lock';
 	$session->query_safe("SELECT id FROM ruststream.claim('$name')");
-	is(status($name, 'state, ready, running'), 'external|1|1', "$edition, $form: a long task is no backlog");
+	is(status($name, 'state, ready, running'), 'ok|1|1', "$edition, $form: a long task is no backlog");
 	like(why($name, 1), qr/runs .* now|is running it/, "$edition, $form: why says that it runs");
 	sql("$age WHERE id = 2");
 	is(status($name, 'state'), 'behind', "$edition, $form: a long wait beside it is");
@@ -130,7 +130,7 @@ sub test_backlog
 	# This delivery shows that a worker exists.
 	sql("SELECT ruststream.settle('late', id, lease => lease) FROM ruststream.claim('late')");
 	is( status('late', 'state, ready, explanation'),
-		'external|10000|served by ruststream.claim',
+		'ok|10000|served by ruststream.claim',
 		"$edition: counts are exact up to the limit");
 	sql("INSERT INTO late (payload, priority) SELECT '{}', 5 FROM generate_series(1, 5);
 		INSERT INTO late (payload, priority, published_at, retry_after)

@@ -175,10 +175,8 @@ SQL
 		'completed dead delayed expired new waiting',
 		"each task of $_ has run once, as its owner") for @forms;
 	delivers($edition, q{SELECT count(*) > 1 FROM done WHERE subscription = 'tick'}, 't', 'the schedule continues');
-	is( as_app(
-			$edition, q{SELECT subscription, state FROM ruststream.status WHERE state NOT IN ('running', 'external')}),
-		'held|paused',
-		"$edition: the paused subscription stays paused, and the others are healthy");
+	is(as_app($edition, q{SELECT subscription, state FROM ruststream.status WHERE state <> 'ok'}),
+		'held|paused', "$edition: the paused subscription stays paused, and the others are healthy");
 }
 
 # ------------------------------------------------------------------ the views
@@ -195,7 +193,7 @@ change_sales(4);
 as_analyst($wait);
 is(wrong_shops($_), 0, "$_ follows a migration and later changes") for @results;
 like(as_analyst($methods), qr/by_deltas\|deltas\n.*by_keys\|keys$/, 'the views keep their methods');
-is(as_analyst('SELECT DISTINCT state, last_error FROM ruststream.status'), 'running|', 'the views are healthy');
+is(as_analyst('SELECT DISTINCT state, last_error FROM ruststream.status'), 'ok|', 'the views are healthy');
 # The schedule's runs are due if the upgrade took long enough.
 my @problems =
   grep { !/copied schedule "tick" has runs/ } slurp_file($node->logfile) =~ /^.*\b(?:WARNING|ERROR):.*\n/mg;

@@ -69,7 +69,7 @@ sub is_repaired
 			  . join(' AND ', @checks, '(TABLE added) = (SELECT count(*) FROM a.item)')
 			  . ')::text FROM ruststream_internal.full_status');
 	} // $@;
-	return is($outcome, "$role|workers_off|true", "$database: the calls repair the subscriptions");
+	return is($outcome, "$role|unserved|true", "$database: the calls repair the subscriptions");
 }
 
 ask_as($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN');

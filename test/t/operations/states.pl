@@ -70,7 +70,7 @@ sub test_failing
 		qr/^not_due\|.*snooze/, "$edition: why names a snooze");
 	settle('mixed', "failed('no')", 2);
 	pass_minutes(2);
-	shows('mixed', qr/^external/, 'snoozes and two failures are no outage');
+	shows('mixed', qr/^ok\b/, 'snoozes and two failures are no outage');
 	add('mixed', 1);
 	settle('mixed', q{dead_letter(E'hopeless\nTraceback')}, 1);
 	pass_minutes(2);
@@ -90,7 +90,7 @@ sub test_failing
 	settle('mixed', "failed('unrelated')", 1);
 	shows('mixed', qr/^degraded\|task 8 is dead:/, 'the failure of another task does not hide it');
 	sql("SELECT ruststream.redrive('mixed')");
-	shows('mixed', qr/^external/, 'redrive ends that state');
+	shows('mixed', qr/^ok\b/, 'redrive ends that state');
 	return;
 }
 
@@ -106,13 +106,13 @@ sub test_stuck
 	settle($name, "failed('no')", 1), sql($make_due) for 1, 2;
 	is( sql("BEGIN; SELECT attempt FROM ruststream.claim('$name');
 		SELECT state FROM ruststream.status WHERE subscription = '$name'; ROLLBACK"),
-		"3\nexternal",
+		"3\nok",
 		"$edition, $form: the third attempt may still succeed");
 	settle($name, "failed('no')", 1);
 	shows($name, qr/^degraded\|task 1 is unfinished/, "$form: an old task has failed three times");
 	like(status($name, 'monitor'), qr/^degraded\|a task is/, "$edition, $form: a monitor sees no id");
 	sql("UPDATE $name SET published_at = now()");
-	shows($name, qr/^external/, "$form: a young task may");
+	shows($name, qr/^ok\b/, "$form: a young task may");
 	return;
 }
 
@@ -145,7 +145,7 @@ sub test_stalled
 	sql("SELECT ruststream.alter_subscription('slow', rate_limit => 1)");
 	shows('slow', qr/^behind\|rate_limit of 1 .*raise max_wait/, 'a rate limit is no excuse');
 	sql("SELECT ruststream.alter_subscription('slow', max_wait => '3 h')");
-	shows('slow', qr/^external/, 'max_wait is');
+	shows('slow', qr/^ok\b/, 'max_wait is');
 	return;
 }
 
@@ -156,7 +156,7 @@ sub test_occasional_worker
 	pass_minutes(3);
 	shows('hourly', qr/^unserved.*for a minute/, 'by default, a worker must come within a minute');
 	sql("SELECT ruststream.alter_subscription('hourly', max_wait => '1 h')");
-	shows('hourly', qr/^external/, 'a raised max_wait gives it more time');
+	shows('hourly', qr/^ok\b/, 'a raised max_wait gives it more time');
 	pass_minutes(60);
 	shows('hourly', qr/^unserved.*for max_wait/, 'but only that much');
 	settle('hourly', 'ack()', 1);
@@ -228,7 +228,7 @@ SQL
 	serve_until('billing', "SELECT acked = 1 FROM ruststream.stat_subscription WHERE subscription = 'billing'");
 	attempt_all('billing');
 	pass_minutes(2);
-	shows('billing', qr/^(running|external)/, 'after a completion, retries no longer count');
+	shows('billing', qr/^ok\b/, 'after a completion, retries no longer count');
 
 	sql("INSERT INTO billing (payload, retry_after) SELECT '0', 'infinity' FROM generate_series(1, 3)");
 	attempt_all('billing');
@@ -240,7 +240,7 @@ BEGIN; SAVEPOINT s; SELECT ruststream.cancel('billing', id) FROM billing; ROLLBA
 SQL
 	shows('billing', qr/^failing/, 'neither one cancel nor a rollback ends an outage');
 	sql("SELECT ruststream.cancel('billing', id) FROM billing");
-	shows('billing', qr/^(running|external)/, 'a cancel of all failed tasks does');
+	shows('billing', qr/^ok\b/, 'a cancel of all failed tasks does');
 	return;
 }
 
@@ -276,7 +276,7 @@ BEGIN; SAVEPOINT s; SELECT ruststream.cancel('job', id) FROM job WHERE group_nam
 SQL
 	shows('mail', qr/^failing/, 'nor does a cancel of its dead letters in a savepoint that rolls back');
 	sql("SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'hopeless'");
-	shows('mail', qr/^external/, 'a cancel of its dead letters does, although other groups have tasks');
+	shows('mail', qr/^ok\b/, 'a cancel of its dead letters does, although other groups have tasks');
 
 	sql('INSERT INTO job (group_name) SELECT generate_series(1, 300)');
 	is(sql($groups) =~ tr/,//, 99, "$edition: the list has at most 100 groups");
@@ -379,7 +379,7 @@ sub test_dead_run
 	shows('nightly', qr/^degraded\|.*run_now/, 'after resume, it is a warning');
 	sql(q{CREATE OR REPLACE FUNCTION nightly() RETURNS void LANGUAGE sql AS ''; SELECT ruststream.run_now('nightly')});
 	serve_until('nightly', sprintf $result, 'succeeded');
-	shows('nightly', qr/^(running|external)/, 'a later success ends it');
+	shows('nightly', qr/^ok\b/, 'a later success ends it');
 
 	my (undef, undef, $error) = $node->psql($edition,
 		"SELECT ruststream_internal.report_run('nightly', 'nightly', 'infinity', NULL, 1, 'failed', NULL)");
@@ -396,7 +396,7 @@ sub test_hung_schedule
 	pass_minutes(1);
 	$session->query_until(qr/started/, "\\echo started\nCALL ruststream.drain('hung', 1);\n");
 	wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = '$edition'", 1);
-	shows('hung', qr/^(running|external)/, 'a run may take some time');
+	shows('hung', qr/^ok\b/, 'a run may take some time');
 	pass_minutes(6);
 	shows('hung', qr/^stalled\|the next run has waited.*$remedy/, 'the next time waits for it');
 	sql("SELECT ruststream.unschedule('hung'); INSERT INTO released VALUES (true)");

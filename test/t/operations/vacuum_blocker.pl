@@ -141,7 +141,7 @@ is( $node->safe_psql(
 		'extension', q{BEGIN; SET LOCAL track_functions = pl;
 		SELECT state, explanation IS NOT NULL FROM ruststream.status WHERE subscription = 'idle';
 		SELECT count(*) FROM pg_stat_xact_user_functions WHERE funcname = 'vacuum_blocker'; COMMIT}),
-	"external|t\n0",
+	"ok|t\n0",
 	'extension: status looks for no blocker unless a subscription is behind');
 
 done_testing();

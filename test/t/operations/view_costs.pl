@@ -41,7 +41,7 @@ SELECT ruststream.subscribe('mails', 'mails', 'send'), ruststream.subscribe('job
 SELECT ruststream.publish('jobs', '{}');
 SQL
 	my ($table) = run_command([ 'psql', '-X', '-d', $node->connstr($edition), '-c', 'TABLE ruststream.status' ]);
-	like($table, qr/\A(.{1,120}\n){4}\(2 rows\)/, "$edition: status fits in 120 columns");
+	like($table, qr/\A(.{1,130}\n){4}\(2 rows\)/, "$edition: status fits in 130 columns");
 	is( $node->safe_psql(
 			$edition, q{SELECT capped, workers_wanted FROM ruststream.stat_subscription WHERE subscription = 'mails'}),
 		'f|1',
@@ -69,7 +69,7 @@ SELECT ruststream.heartbeat('web', 1, 'epoch',
 FROM ruststream.subscriptions;
 SELECT string_agg(DISTINCT state, ','), blocks_of_status() FROM ruststream.status;
 SQL
-	is($state, 'external', "$edition: the ten queues are healthy");
+	is($state, 'ok', "$edition: the ten queues are healthy");
 	cmp_ok($blocks, '<=', 1.2 * $earlier_blocks{$edition}, "$edition: status reads few blocks for them ($blocks)");
 }
 

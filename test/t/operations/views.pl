@@ -145,7 +145,7 @@ sub while_held
 
 	$node->safe_psql('postgres', "BEGIN; $sql; PREPARE TRANSACTION 'held'");
 	is(status('calm', 'state'), 'locked', $what);
-	is(status('moody', 'state'), 'running', 'while one queue is locked, status shows the others');
+	is(status('moody', 'state'), 'ok', 'while one queue is locked, status shows the others');
 	$node->safe_psql('postgres', "ROLLBACK PREPARED 'held'");
 	is(status('calm', 'state'), 'no_workers', 'status shows the queue after the lock was released');
 }

@@ -424,8 +424,7 @@ is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{reme
 publish('claimed', "partition_key => 'a', priority => 0");
 is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy},
 	undef, 'nor that for a more urgent task');
-is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"),
-	'external', 'its subscription is not locked');
+is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"), 'ok', 'its subscription is not locked');
 $session->query_safe('ROLLBACK; BEGIN; SELECT id FROM claimed WHERE id = 1 FOR UPDATE');
 is_cause('claimed', 1, 'locked');
 $session->query_safe('ROLLBACK');

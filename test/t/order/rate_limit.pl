@@ -91,7 +91,7 @@ SQL
 		"$database: why names the limit");
 	like(
 		sql(q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'daily'}),
-		qr/^external\|.*rate_limit of 1 per 1 day/,
+		qr/^ok\|.*rate_limit of 1 per 1 day/,
 		"$database: status names the limit");
 	for my $period ('70000000 mons -2100000000 days +1 s', '-100000000 days +2400000001 h')
 	{

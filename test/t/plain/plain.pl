@@ -370,7 +370,7 @@ for my $case (
 		$work, state_of('kept_safe'), $fix, 'SELECT count(*), max(attempt) FROM kept_safe');
 	like("$out\n$error", qr/\Abroken\n2\|1\n.*ERROR: .*$message/, "no attempt is used up after $break");
 }
-is(run_as('app', @work, done('kept_safe'), state_of('kept_safe')), "1,2\nexternal", 'the fixed subscription continues');
+is(run_as('app', @work, done('kept_safe'), state_of('kept_safe')), "1,2\nok", 'the fixed subscription continues');
 
 is( run_as(
 		'app',
@@ -538,7 +538,7 @@ is( run_as(
 	'the wait of a row grows from one CALL to the next');
 run_as('app', age_plain_score());
 is(run_as('app', state_of('backed_off'), q{SELECT FROM ruststream.resume('backed_off')}, state_of('backed_off')),
-	"failing\nexternal", 'status says that rows keep failing, until a resume');
+	"failing\nok", 'status says that rows keep failing, until a resume');
 is( run_as(
 		'app',
 		q{CREATE FUNCTION again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry()'},

@@ -142,7 +142,7 @@ for my $case (grep { /^[^#]/ } split /\n/, slurp_file(source_dir() . '/test/core
 SELECT h.score, coalesce(ruststream_internal.health_state(
 	ruststream_internal.is_failing(h, to_timestamp($now)), max_wait => '300 s', longest_wait => '$wait s',
 	idle => to_timestamp($now) - coalesce(h.completed_at, 'epoch'), has_dead => '$has_bad_task', stuck_age => NULL),
-	'running')
+	'ok')
 FROM ruststream_internal.subscription AS s, ruststream_internal.health_of(s.id, ARRAY[$counters]) AS h
 WHERE s.kind = '$kind'
 SQL

@@ -140,7 +140,7 @@ sub test_grants
 			map { "SELECT FROM ruststream.$_" }
 			  qw(stat_subscription stat_function stat_queue stat_worker subscriptions schedules schedule_runs running_delivery failure)
 		),
-		'external|1',
+		'ok|1',
 		"$when: the monitor reads the views");
 	for my $role (qw(publisher monitor))
 	{

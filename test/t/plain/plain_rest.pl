@@ -124,10 +124,10 @@ for my $handler (sort keys %poll)
 	heartbeat('jobs', 24 * $HOUR);
 	is(sql('SELECT seen_at <= now() FROM ruststream.external_workers'), 't', 'a heartbeat shows when it was sent');
 	pass_time('23 h');
-	is(state_of('jobs'), 'external', "handler $handler: a task may wait for a resting worker");
+	is(state_of('jobs'), 'ok', "handler $handler: a task may wait for a resting worker");
 	is(sql('SELECT count(*) FROM ruststream.external_workers'), 1, '.. which stays listed');
 	heartbeat('jobs', 0);
-	is(state_of('jobs'), 'external', '.. and is not behind when it wakes');
+	is(state_of('jobs'), 'ok', '.. and is not behind when it wakes');
 	pass_time('1 h 61 s');
 	is(state_of('jobs'), 'unserved', '.. but a killed worker is missed after poll_interval and a minute');
 	heartbeat('jobs', 0);
@@ -139,7 +139,7 @@ for my $handler (sort keys %poll)
 sql(q{SELECT ruststream.schedule('yearly', '8760 h', 'tick'), ruststream.run_now('yearly');});
 heartbeat('yearly', $HOUR);
 pass_time('50 min');
-is(state_of('yearly'), 'external', "a schedule's run may wait for the rest that the heartbeat has announced");
+is(state_of('yearly'), 'ok', "a schedule's run may wait for the rest that the heartbeat has announced");
 pass_time('11 min 1 s');
 is(state_of('yearly'), 'unserved', '.. and a minute');
 
@@ -153,7 +153,7 @@ sql(q{SELECT ruststream.subscribe('fresh', ruststream.create_queue('fresh'), 'ha
 	"INSERT INTO fresh $old_task INSERT INTO claimed $old_task",
 	q{SELECT ruststream.schedule('nightly', '24 h', 'tick');},
 	q{UPDATE ruststream.schedule SET due = now() - interval '30 min', run_at = now() - interval '30 min';});
-is(state_of($_), 'external', "$_: the resting worker cannot know of it yet") for qw(fresh nightly);
+is(state_of($_), 'ok', "$_: the resting worker cannot know of it yet") for qw(fresh nightly);
 is(state_of('known'), 'unserved', '.. but it has ignored an older subscription');
 is(state_of('claimed'), 'unserved', '.. and would not begin to claim tasks');
 heartbeat('jobs', $HOUR);

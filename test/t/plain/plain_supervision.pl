@@ -252,7 +252,7 @@ for my $case (
 		qr/^broken\|a claim takes longer than $setting .* a lock /,
 		"$queue: status names the setting, and a lock as another cause");
 	ask($_) for 'DROP TRIGGER delay ON jobs', $drain;
-	like(result() . ask($status), qr/,completed\|external/, "$queue: the next claim clears that, and no task fails");
+	like(result() . ask($status), qr/,completed\|ok/, "$queue: the next claim clears that, and no task fails");
 }
 
 # ---------------------------------------------------------------- lost sessions

@@ -99,7 +99,7 @@ sub recovers
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	wait_for_empty($node, "$role.jobs", "$what: the subscription resumes after the fix");
-	wait_for($node, state_of($role), "$what: status shows that it runs", 'running');
+	wait_for($node, state_of($role), "$what: status shows that it runs", 'ok');
 	# Each failed start delays the next one.  Alter the subscription to reset that delay, or this
 	# test would take minutes.
 	$node->safe_psql('postgres', "UPDATE ruststream_internal.subscription SET name = name WHERE name = '$role'");

@@ -62,7 +62,7 @@ wait_for($node, "SELECT count(*) $workers", 'one worker remains', '1');
 wait_for(
 	$node,
 	"SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status",
-	'no subscription waits for a slot', 'running');
+	'no subscription waits for a slot', 'ok');
 wait_for(
 	$node,
 	"SELECT count(*) $workers AND (xact_start IS NOT NULL OR backend_xmin IS NOT NULL)",
@@ -343,7 +343,7 @@ wait_for_empty($roles, 'shaky.jobs', 'a task is delivered after a failed claim')
 $roles->safe_psql('postgres', "INSERT INTO shaky.jobs (payload) VALUES ('{}')");
 wait_until_empty($roles, 'shaky.jobs');
 is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
-	'running', 'the subscription is no longer shown as broken');
+	'ok', 'the subscription is no longer shown as broken');
 $roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
 
 my $many = long_run() ? 40 : 12;
@@ -351,7 +351,7 @@ new_role($roles, "r$_", 'SELECT') for 1 .. $many;
 wait_for($roles, 'SELECT sum(delivered) FROM ruststream_internal.full_status', "$many roles share four workers", $many);
 wait_for(
 	$roles,
-	q(SELECT count(*) FROM ruststream.status WHERE state <> 'running'),
+	q(SELECT count(*) FROM ruststream.status WHERE state <> 'ok'),
 	'status shows no role that waits for a slot without a task', '0');
 $roles->safe_psql('postgres', "INSERT INTO r7.jobs (payload) VALUES ('{}')");
 wait_for_empty($roles, 'r7.jobs', 'a role without a worker gets one for a new task');

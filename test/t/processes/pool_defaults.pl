@@ -83,7 +83,7 @@ for my $role (@roles)
 wait_for(
 	$node,
 	"SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status",
-	'no idle role waits for a process', 'running');
+	'no idle role waits for a process', 'ok');
 
 # A role that has neither process drains a task that has woken no worker.
 my $resting =

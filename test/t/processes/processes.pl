@@ -210,12 +210,12 @@ wait_for(
 	"SELECT state = 'broken' AND explanation LIKE '%brittle_handler%' FROM ruststream.status WHERE subscription = 'brittle'",
 	'if its handler is dropped, the subscription is broken, and status names the handler');
 is($node->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'jobs'"),
-	'running', 'the other subscription still runs');
+	'ok', 'the other subscription still runs');
 $node->safe_psql('postgres', q(CREATE FUNCTION brittle_handler(job brittle) RETURNS void LANGUAGE sql AS ''));
 wait_for_empty($node, 'brittle', 'the subscription resumes when the handler exists again');
 wait_for(
 	$node,
-	"SELECT state = 'running' FROM ruststream.status WHERE subscription = 'brittle'",
+	"SELECT state = 'ok' FROM ruststream.status WHERE subscription = 'brittle'",
 	'status shows that it runs again');
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('brittle')");
 
@@ -294,12 +294,12 @@ for my $limit ('max_workers', 'max_worker_processes')
 		"SELECT state = 'no_slot' FROM ruststream.status WHERE subscription = 'second'",
 		"$limit: status shows that a subscription waits for a worker slot");
 	is($small->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'empty'"),
-		'running', "$limit: a subscription of the same role that has no tasks does not wait");
+		'ok', "$limit: a subscription of the same role that has no tasks does not wait");
 	$blocker->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($small, 'second', "$limit: the waiting subscription is served after the running delivery");
 	wait_for(
 		$small,
-		"SELECT state = 'running' FROM ruststream.status WHERE subscription = 'second'",
+		"SELECT state = 'ok' FROM ruststream.status WHERE subscription = 'second'",
 		"$limit: status shows no waiting subscription any more");
 	$blocker->quit;
 	$small->stop;
@@ -322,8 +322,9 @@ SQL
 is($plain->safe_psql('postgres', 'SELECT count(*) FROM done'), '2', 'without preloading, inserting and draining work');
 is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'),
 	'0', 'without preloading, stat_worker shows no workers');
-is($plain->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
-	'workers_off', 'without preloading, status says so');
+is( $plain->safe_psql('postgres', 'SELECT state, healthy, explanation FROM ruststream.status'),
+	'unserved|f|add ruststream to shared_preload_libraries',
+	'without preloading, status says so');
 is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"),
 	'16', 'without preloading, the settings exist');
 

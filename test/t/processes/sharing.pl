@@ -41,7 +41,7 @@ SQL
 wait_for($node, "SELECT count(*) $blocked", 'one role gets three of the four workers', '3');
 sql("INSERT INTO own (payload) VALUES ('{}')");
 wait_for($node, state_of('own'), 'status shows that its other subscription gets no worker', 'no_slot');
-is(sql(state_of('slow')), 'running', 'the subscription that has the workers is running');
+is(sql(state_of('slow')), 'ok', 'the subscription that has the workers is running');
 
 my @callers = map { $node->background_psql('postgres', extra_params => [ '-U', 'greedy' ]) } 1 .. 4;
 $_->query_until(qr/calls/, "\\echo calls\nSELECT ruststream.autonomous('SELECT pg_advisory_xact_lock_shared(1)');\n")

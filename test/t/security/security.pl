@@ -186,7 +186,7 @@ wait_for(
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql("ALTER TABLE parts_all OWNER TO CURRENT_USER");
 wait_for_empty($node, 'parts', "the task is delivered when a superuser owns parts_all again");
-wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
+wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'ok');
 sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
 
 sql('ALTER FUNCTION parts_handle OWNER TO bob');
@@ -199,7 +199,7 @@ wait_for(
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql('ALTER FUNCTION parts_handle OWNER TO CURRENT_USER');
 wait_for_empty($node, 'parts', 'the task is delivered when a superuser owns the handler again');
-wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
+wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'ok');
 
 # A GRANT on a column of our tables has no effect, so deliveries continue.
 sql('SET client_min_messages = error; GRANT UPDATE (handler) ON ruststream_internal.subscription TO bob');
@@ -354,7 +354,7 @@ like(
 		'monitor',
 		q{SELECT state, failed FROM ruststream_internal.full_status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}
 	),
-	qr/^broken\|0\n(running|locked)\|1$/,
+	qr/^broken\|0\n(ok|locked)\|1$/,
 	'pg_monitor sees numbers and states');
 like(asked('stranger', 'SELECT FROM ruststream_internal.' . $_), qr/permission denied/, "no ordinary role can read $_")
   for 'queue', 'subscription', 'failure_history', 'subscription_id';

@@ -29,20 +29,35 @@ seconds_since(const sqlite_mysql *me, const char *text)
 	return json_real((double) (me->now - time) / RS_SECOND);
 }
 
+/* Return true if a state needs no operator's attention.  On PostgreSQL, the view says that. */
+static bool
+is_healthy(const char *state)
+{
+	static const char *const healthy[] = {"ok", "degraded", "behind", "paused", "no_workers"};
+
+	for (size_t i = 0; i < sizeof(healthy) / sizeof(healthy[0]); i++)
+	{
+		if (is_equal(state, healthy[i]))
+			return true;
+	}
+	return false;
+}
+
 /* The texts that come from rows may not be UTF-8.  They then become null. */
 static void
 add_status(void *arg, const ruststream_status *row)
 {
 	json_array_append_new(
 		json_object_get(arg, row->subscription != NULL ? "subscriptions" : "unsubscribed"),
-		json_pack("{s:s?, s:s, s:s, s:o?, s:I, s:I, s:o, s:o, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
-				  "subscription", row->subscription, "queue", row->queue, "state", row->state,
-				  "explanation", json_string(row->explanation), "workers",
-				  (json_int_t) row->workers, "workers_wanted", (json_int_t) row->workers_wanted,
-				  "ready", count_json(row->ready), "waiting", count_json(row->waiting), "running",
-				  count_json(row->running), "dead", count_json(row->dead), "capped", row->capped,
-				  "since", json_string(row->oldest), "delivered", (json_int_t) row->delivered,
-				  "failed", (json_int_t) row->failed, "last_error", json_string(row->last_error)));
+		json_pack(
+			"{s:s?, s:s, s:s, s:b, s:o?, s:I, s:I, s:o, s:o, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
+			"subscription", row->subscription, "queue", row->queue, "state", row->state, "healthy",
+			is_healthy(row->state), "explanation", json_string(row->explanation), "workers",
+			(json_int_t) row->workers, "workers_wanted", (json_int_t) row->workers_wanted, "ready",
+			count_json(row->ready), "waiting", count_json(row->waiting), "running",
+			count_json(row->running), "dead", count_json(row->dead), "capped", row->capped, "since",
+			json_string(row->oldest), "delivered", (json_int_t) row->delivered, "failed",
+			(json_int_t) row->failed, "last_error", json_string(row->last_error)));
 }
 
 #define COUNTERS "subscription,acked,retried,delayed,discarded,dead_lettered,lease_lost,transient"
