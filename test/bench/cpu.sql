@@ -17,7 +17,7 @@ FROM pg_proc WHERE oid = 'ruststream.create_queue'::regproc \gset
 	SELECT format('CREATE TABLE task_%s PARTITION OF task FOR VALUES IN (%1$s)', generate_series(0, 199)) \gexec
 	SELECT ruststream.attach_queue('task', 'id', payload_column => 'payload', delete_finished => true);
 \else
-	SELECT ruststream.create_queue('task', CASE :'case' WHEN 'leases' THEN 'lease' ELSE 'row_lock' END::ruststream.form,
+	SELECT ruststream.create_queue('task', form => CASE :'case' WHEN 'leases' THEN 'lease' ELSE 'row_lock' END::ruststream.form,
 		partition_key => :'case' = 'partition keys' :without_history);
 \endif
 \if :is_batch

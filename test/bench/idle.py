@@ -121,7 +121,7 @@ class Case:
             return lambda: [*python, "work", "tasks"]
         self.db.execute(SQL_HANDLER)
         self.db.execute(
-            "SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', %s), %s)",
+            "SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', form => %s), %s)",
             ["row_lock", "note"] if self.kind == "SQL handler" else ["lease", None],
         )
         self.db.execute("INSERT INTO jobs (payload) VALUES ('1')")

@@ -29,11 +29,11 @@ SELECT ruststream.create_queue('job', groups => true);
 SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
 
 FIFO = """
-SELECT ruststream.create_queue('job', 'lease', groups => true, fifo => true);
+SELECT ruststream.create_queue('job', form => 'lease', groups => true, fifo => true);
 SELECT ruststream.subscribe('job', 'job', NULL, group_name => '*')"""
 
 TRIGGER = """
-SELECT ruststream.create_queue('job', 'lease', groups => true);
+SELECT ruststream.create_queue('job', form => 'lease', groups => true);
 CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
 CREATE TRIGGER keep BEFORE INSERT OR UPDATE ON job FOR EACH ROW EXECUTE FUNCTION keep();
 SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
