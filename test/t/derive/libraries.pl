@@ -112,7 +112,10 @@ my @definitions = (q{SELECT ruststream.derive('total', deltas => true)}, q{SELEC
 
 queue_works('alone');
 ok(loaded('ruststream', 'SELECT'), "a session has the queue's library");
-ok(!loaded('ruststream_derive', q{SELECT ruststream.create_queue('other'); CALL ruststream.wait_for()}),
+ok( !loaded(
+		'ruststream_derive',
+		q{SELECT ruststream.subscribe('idle', ruststream.create_queue('other'), NULL); CALL ruststream.wait_for('idle'); SELECT ruststream.unsubscribe('idle')}
+	),
 	'the queue does not load the second one');
 
 admin('CREATE EXTENSION ruststream_derive');

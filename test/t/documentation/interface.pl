@@ -71,6 +71,11 @@ like(
   q{refresh('s')},
   q{run_pending('s')}, q{why(subscription => 's', key => '1')};
 
+like(
+	($node->psql('plain', 'CALL ruststream.wait_for()'))[2],
+	qr/needs the name of a subscription.*HINT:  Pass a name/s,
+	'plain: wait_for asks for a name');
+
 # ----------------------------------------------------------- the kept internals
 
 my $kept = slurp_file("$source/test/t/documentation/kept-internals.sql");

@@ -70,7 +70,7 @@ SELECT ruststream.subscribe('jobs', 'jobs', 'handle'), ruststream.schedule('year
 SQL
 queue_works('one extension');
 is(admin('SELECT count(*) FROM pg_event_trigger'), 5, 'the queue needs five event triggers');
-is(messages('CALL ruststream.wait_for()'), '', 'wait_for exists, and has nothing to wait for');
+like(messages('CALL ruststream.wait_for()'), qr/ERROR:  0A000: .*HINT:  Pass a name/s, 'wait_for needs a name');
 like(messages(q{SELECT ruststream.unsubscribe('jobs', 'done')}), qr/ERROR:  42809/, 'unsubscribe refuses a source');
 like(messages(q{CALL ruststream.wait_for('unknown')}), qr/ERROR:  42704/, 'wait_for refuses an unknown name');
 like(
