@@ -55,6 +55,35 @@ SQL
 	sql("SELECT ruststream.unschedule('ahead')", database => $database);
 }
 
+# -------------------------------------------------------------- a new owner
+
+sql('CREATE DATABASE owners; CREATE ROLE first_owner LOGIN; CREATE ROLE deployer LOGIN IN ROLE first_owner');
+sql(<<'SQL', database => 'owners');
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
+GRANT CREATE ON SCHEMA public TO first_owner;
+SET ROLE first_owner;
+SELECT ruststream.create_queue('jobs');
+SQL
+for my $case (
+	[ 'schedule', 'unschedule', q{schedule('owned', '@yearly', 'tick')} ],
+	[ 'subscription', 'unsubscribe', q{subscribe('owned', 'jobs', NULL)} ])
+{
+	my ($kind, $delete, $call) = @$case;
+	my $define = "SELECT ruststream.$call";
+	my $messages = sub { ($node->psql('owners', $_[0]))[2] };
+
+	is($messages->("SET ROLE first_owner; $define; $define"), '', "the owner repeats a $kind without a warning");
+	like(
+		$messages->("SET ROLE deployer; $define"),
+		qr/WARNING:  $kind "owned" now belongs to role "deployer" instead of "first_owner".*HINT: .*ruststream\.$delete,/s,
+		'.. but a member of the owner gets one');
+	is( $messages->(
+			"SELECT ruststream.$delete('owned'); SET ROLE first_owner; $define; SELECT ruststream.$delete('owned')"),
+		'',
+		'.. whose hint works');
+}
+
 # --------------------------------------------------- changes during a run
 
 sql(<<'SQL');
