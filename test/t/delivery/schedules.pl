@@ -55,6 +55,17 @@ SQL
 	sql("SELECT ruststream.unschedule('ahead')", database => $database);
 }
 
+# ------------------------------------------- a statement in place of a handler
+
+for my $database (qw(postgres plain))
+{
+	like(
+		($node->psql($database, "SELECT ruststream.schedule('tidy', '\@daily', '$_')"))[2],
+		qr/HINT: .*command => /,
+		"$database: the handler $_ gets a hint about command"
+	) for 'ANALYZE', 'tidy()', 'SELECT tidy()', 'DELETE FROM session', 'lower';
+}
+
 # -------------------------------------------------------------- a new owner
 
 sql('CREATE DATABASE owners; CREATE ROLE first_owner LOGIN; CREATE ROLE deployer LOGIN IN ROLE first_owner');
