@@ -175,6 +175,8 @@ shows(
 	'a task has a page with its story');
 ok(index($browser->value(q{document.querySelector('details').textContent}), "line 1\n$evil") >= 0,
 	'.. and its traceback');
+is($browser->value(q{document.querySelector('[data-key=History]').textContent.split('at RAISE').length - 1}),
+	1, '.. with one call stack');
 ok(!$browser->value(q{document.querySelector('main img, main script')}), '.. where markup does nothing');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and which fits on a phone');
@@ -310,6 +312,23 @@ $browser->click('[data-key="found mails"] .task:last-child a');
 $browser->click('[data-key=History] summary');
 shows('[data-key=History]', qr/dead.*line 1\nline 2/s, 'a dead task has its traceback, even if its failure is gone');
 app('DROP TABLE ruststream_tasks.task', 'DELETE FROM mails');
+
+# A task that waits for its retry has no header with the place of the error, so the page must take it from the failure.
+app(q{SELECT ruststream.subscribe('retried', ruststream.create_queue('retried'), 'send', workers => 0, retry_delay => '1 h')},
+	q{SELECT ruststream.publish('retried', '{"wrong": "x"}')},
+	q{CALL ruststream.drain('retried')});
+for my $case ([ 'retried', 'Failures', 'a subscription' ], [ 'retried/1', 'History', 'a task that is not dead' ])
+{
+	my ($address, $part, $what) = @$case;
+
+	$browser->go("$place#$address");
+	$browser->click("[data-key=$part] details:last-of-type summary");
+	shows(
+		"[data-key=$part]",
+		qr/Call stack\s+PL\/pgSQL function \S*send\(jsonb\) line 5 at RAISE/,
+		"$what shows where its SQL handler failed");
+}
+app(q{SELECT ruststream.unsubscribe('retried')}, 'DROP TABLE retried');
 
 if (has_extension())
 {
