@@ -250,15 +250,22 @@ count_json(int64_t count)
 	return json_integer((json_int_t) count);
 }
 
+/* Return a JSON string that keeps the bytes of a text, and so cannot be printed as JSON. */
+static json_t *
+raw_value(const char *text)
+{
+	return text != NULL ? json_string_nocheck(text) : json_null();
+}
+
 static void
-add_row(json_t *rows, const ruststream_status *row)
+add_row(json_t *rows, const ruststream_status *row, json_t *(*as_json)(const char *text))
 {
 	json_t *object = json_object();
 
-	json_object_set_new(object, "subscription", text_value(row->subscription));
-	json_object_set_new(object, "queue", text_value(row->queue));
-	json_object_set_new(object, "state", text_value(row->state));
-	json_object_set_new(object, "explanation", text_value(row->explanation));
+	json_object_set_new(object, "subscription", as_json(row->subscription));
+	json_object_set_new(object, "queue", as_json(row->queue));
+	json_object_set_new(object, "state", as_json(row->state));
+	json_object_set_new(object, "explanation", as_json(row->explanation));
 	json_object_set_new(object, "workers", json_integer((json_int_t) row->workers));
 	json_object_set_new(object, "workers_wanted", json_integer((json_int_t) row->workers_wanted));
 	json_object_set_new(object, "ready", count_json(row->ready));
@@ -266,75 +273,143 @@ add_row(json_t *rows, const ruststream_status *row)
 	json_object_set_new(object, "running", count_json(row->running));
 	json_object_set_new(object, "dead", count_json(row->dead));
 	json_object_set_new(object, "capped", json_boolean(row->capped));
-	json_object_set_new(object, "oldest", text_value(row->oldest));
+	json_object_set_new(object, "oldest", as_json(row->oldest));
 	json_object_set_new(object, "delivered", json_integer((json_int_t) row->delivered));
 	json_object_set_new(object, "failed", json_integer((json_int_t) row->failed));
-	json_object_set_new(object, "last_error", text_value(row->last_error));
-	json_object_set_new(object, "last_error_at", text_value(row->last_error_at));
+	json_object_set_new(object, "last_error", as_json(row->last_error));
+	json_object_set_new(object, "last_error_at", as_json(row->last_error_at));
 	json_array_append_new(rows, object);
 }
 
-static void
-print_count(int64_t count)
+/* Return a text of a row that add_row has made, or NULL. */
+static const char *
+text_in(const json_t *row, const char *column)
 {
-	if (count < 0)
-		printf("%9s", "-");
-	else
-		printf("%9lld", (long long) count);
+	return json_string_value(json_object_get(row, column));
+}
+
+/* Return a name of a row as the table shows it.  The buffer has MOST_SHOWN bytes. */
+static const char *
+shown_name(const json_t *row, const char *column, char *buffer)
+{
+	const char *name = text_in(row, column);
+
+	return name != NULL ? printable(name, buffer, MOST_SHOWN) : "-";
+}
+
+/* Return the number of characters in a text in UTF-8.  The widths of printf count bytes. */
+static int
+count_characters(const char *text)
+{
+	int count = 0;
+
+	for (; *text != '\0'; text++)
+	{
+		if (((unsigned char) *text & 0xC0) != 0x80)
+			count++;
+	}
+	return count;
+}
+
+/* Return the width of a column of names, which is that of its heading or its longest name. */
+static int
+column_width(const json_t *rows, const char *column)
+{
+	int width = count_characters(column);
+
+	for (size_t i = 0; i < json_array_size(rows); i++)
+	{
+		char shown[MOST_SHOWN];
+		int length = count_characters(shown_name(json_array_get(rows, i), column, shown));
+
+		if (length > width)
+			width = length;
+	}
+	return width;
 }
 
 static void
-print_row(const ruststream_status *row, bool is_first)
+print_name(const json_t *row, const char *column, int width)
 {
-	const char *failed_at = row->last_error_at != NULL ? row->last_error_at : "";
-	char name[256];
-	char queue[256];
+	char shown[MOST_SHOWN];
+	const char *name = shown_name(row, column, shown);
+
+	printf("%s%*s  ", name, width - count_characters(name), "");
+}
+
+static void
+print_count(const json_t *row, const char *column, int width)
+{
+	const json_t *count = json_object_get(row, column);
+
+	if (json_is_null(count))
+		printf("%*s", width, "-");
+	else
+		printf("%*lld", width, (long long) json_integer_value(count));
+}
+
+static void
+print_row(const json_t *row, int name_width, int queue_width)
+{
+	const char *explanation = text_in(row, "explanation");
+	const char *last_error = text_in(row, "last_error");
+	const char *failed_at = text_in(row, "last_error_at");
 	char shown[MOST_SHOWN];
 
-	if (is_first)
-		printf("%-20s %-20s %-15s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
-			   "waiting", "running", "dead", "delivered", "failed");
-	printf("%-20s %-20s %-15s ",
-		   row->subscription == NULL ? "-" : printable(row->subscription, name, sizeof(name)),
-		   printable(row->queue, queue, sizeof(queue)), row->state);
-	print_count(row->ready);
-	print_count(row->waiting);
-	print_count(row->running);
-	print_count(row->dead);
-	printf("%10lld%9lld", (long long) row->delivered, (long long) row->failed);
-	if (row->capped && row->ready >= 0)
+	print_name(row, "subscription", name_width);
+	print_name(row, "queue", queue_width);
+	printf("%-15s ", text_in(row, "state"));
+	print_count(row, "ready", 9);
+	print_count(row, "waiting", 9);
+	print_count(row, "running", 9);
+	print_count(row, "dead", 9);
+	print_count(row, "delivered", 10);
+	print_count(row, "failed", 9);
+	if (json_is_true(json_object_get(row, "capped")) &&
+		!json_is_null(json_object_get(row, "ready")))
 		printf("  (counted up to 10,000)");
 	putchar('\n');
 	/* A worker records some problems as failures too, such as the reason why it cannot prune. */
-	if (row->explanation != NULL &&
-		(row->last_error == NULL || strstr(row->last_error, row->explanation) == NULL))
-		printf("    %s\n", printable(row->explanation, shown, sizeof(shown)));
-	if (row->last_error != NULL)
-		printf("    last error, %s: %s\n", failed_at,
-			   printable(row->last_error, shown, sizeof(shown)));
+	if (explanation != NULL && (last_error == NULL || strstr(last_error, explanation) == NULL))
+		printf("    %s\n", printable(explanation, shown, sizeof(shown)));
+	if (last_error != NULL)
+		printf("    last error, %s: %s\n", failed_at != NULL ? failed_at : "",
+			   printable(last_error, shown, sizeof(shown)));
 }
 
+static void
+print_table(const json_t *rows)
+{
+	int name_width = column_width(rows, "subscription");
+	int queue_width = column_width(rows, "queue");
+
+	printf("%-*s  %-*s  %-15s %9s%9s%9s%9s%10s%9s\n", name_width, "subscription", queue_width,
+		   "queue", "state", "ready", "waiting", "running", "dead", "delivered", "failed");
+	for (size_t i = 0; i < json_array_size(rows); i++)
+		print_row(json_array_get(rows, i), name_width, queue_width);
+}
+
+/* Only collect the row, because the widths of the table depend on all rows. */
 void
 show_status_row(void *arg, const ruststream_status *row)
 {
 	status_output *output = arg;
 
-	if (output->asked->json && output->rows == NULL)
+	if (output->rows == NULL)
 		output->rows = json_array();
-	if (output->asked->json)
-		add_row(output->rows, row);
-	else
-		print_row(row, output->count == 0);
-	output->count++;
+	add_row(output->rows, row, output->asked->json ? text_value : raw_value);
 }
 
 void
 end_status(status_output *output)
 {
-	if (output->asked->json && output->count == 0)
-		printf("[]\n");
+	if (output->rows == NULL)
+		puts(output->asked->json ? "[]" : "no subscriptions");
 	else if (output->asked->json)
 		print_json(stdout, output->rows);
-	else if (output->count == 0)
-		printf("no subscriptions\n");
+	else
+	{
+		print_table(output->rows);
+		json_decref(output->rows);
+	}
 }

@@ -246,6 +246,19 @@ like(
 	'a worker reports a pause that was set with SQL');
 is(sql('SELECT count(*) FROM leased'), 1, '.. and delivers nothing');
 is(sql('SELECT state FROM ruststream_status'), 'paused', '.. and the status shows the pause');
+{
+	my $name = "rechnungen_f\xC3\xBCr_kunden_im_ausland";
+	my $queue = 'invoices_for_customers_abroad';
+
+	sql("CREATE TABLE $queue (id INTEGER PRIMARY KEY, until TEXT)");
+	must('attach', $url, $queue, qw(--id id --locked-until until --delete-finished --create-index));
+	must('subscribe', $url, $name, $queue, '--handler', 'SELECT 1');
+	utf8::decode(my $table = must('status', $url));
+	my @starts = map { /^(\S+ +)(\S+ +)/ ? length($1) . ' ' . length($2) : () } split /\n/, $table;
+	is_deeply(\@starts, [ ('34 31') x 3 ], 'status widens its columns for long names') or diag($table);
+	must('unsubscribe', $url, $name);
+	must('detach', $url, $queue);
+}
 run('resume', $url, 'sql');
 ($code, $out) = run('work', $url, '--drain', '--json');
 is($out, qq({"delivered":1,"failed":0}\n), 'the counts in JSON');
