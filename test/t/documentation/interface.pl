@@ -76,6 +76,23 @@ like(
 	qr/needs the name of a subscription.*HINT:  Pass a name/s,
 	'plain: wait_for asks for a name');
 
+# ------------------------------------------------------ the duration of retries
+
+# The backoff doubles by default, and the jitter shortens each delay by up to a quarter.
+my $retries = slurp_file("$source/docs/queues/retries.md");
+for my $case ([ 5, 'second' ], [ 10, 'minute' ], [ 20, 'hour' ])
+{
+	my ($attempts, $unit) = @$case;
+	my $range = $node->safe_psql('extension', <<"SQL");
+SELECT round(0.75 * sum(delay)) || ' to ' || round(sum(delay))
+FROM generate_series(0, $attempts - 2) AS doublings,
+	LATERAL (SELECT least(interval '$declared{retry_delay}' * 2 ^ doublings, '$declared{max_retry_delay}')) AS d (span),
+	LATERAL (SELECT extract(epoch FROM span) / extract(epoch FROM interval '1 $unit')) AS u (delay)
+SQL
+	ok( $retries =~ /^\| $attempts \| $range ${unit}s \|$/m,
+		"the guide says that $attempts attempts last $range ${unit}s");
+}
+
 # ----------------------------------------------------------- the kept internals
 
 my $kept = slurp_file("$source/test/t/documentation/kept-internals.sql");
