@@ -221,6 +221,20 @@ def test_a_failed_attempt_is_one_failure_of_the_schedule(db, work):
 
 
 @pytest.mark.long
+def test_a_run_is_final_when_its_task_has_no_further_attempt(db, work):
+    cron("0 3 1 6 *", name="x", max_attempts=2, retry_delay=3600)(lambda at: 1 / 0)
+    runs = "SELECT is_final, row_count FROM ruststream.schedule_runs"
+    work()
+    reach_time(db, "x")
+    db.until(lambda: look(db, "x") == [("failed", 1)])
+    assert db.execute(runs).fetchall() == [(False, None)]
+    db.execute("UPDATE ruststream_tasks.task SET retry_after = now()")
+    db.until(lambda: look(db, "x") == [("failed", 2)] and db.column(runs) == [True])
+    assert db.tasks("outcome") == ["dead"]
+    assert db.execute(runs).fetchall() == [(True, None)]
+
+
+@pytest.mark.long
 def test_a_slow_cron_misses_times_and_has_no_transaction(db, work):
     seen = []
 
