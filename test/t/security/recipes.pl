@@ -96,12 +96,11 @@ for my $example (
 	[ 'follow-by-trigger', 'comment VALUES (7, 70)', q{changed_posts WHERE payload = '70'} ],
 	[ 'outbox', 'orders (total) VALUES (70)', q{outbox WHERE payload -> 'total' = '70'} ],
 	[ 'two-jobs', 'orders VALUES (700)', 'order_mail WHERE payload = 700' ],
-	[ 'after-others', q{part (payload) VALUES ('{"import": 700}')}, 'import WHERE open_parts = 1' ])
+	[ 'debounce', 'line VALUES (70, 1)', q{changed_invoice WHERE payload = '70'} ])
 {
 	my ($name, $insert, $result) = @$example;
 	my $script = slurp_file(source_dir() . "/examples/$name.sql") =~ s/^--\s+(ALTER TABLE .*?;).*/$1/msr;
 
-	$script .= 'INSERT INTO import VALUES (700);' if $name eq 'after-others';
 	like(sql(<<"SQL"), qr/^found 1\z/m, "the advice of $name.sql makes its trigger fire on a replica");
 BEGIN;
 CREATE EXTENSION ruststream;
