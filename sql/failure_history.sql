@@ -197,9 +197,9 @@ LANGUAGE sql AS $$ SELECT ruststream.retry_after((p->>'delay')::interval) $$;
 SELECT ruststream.alter_subscription('waits', handler => 'later');
 DELETE FROM waits;
 INSERT INTO waits (id, payload) VALUES (1, '{"delay": "2 hours"}'), (2, '{"delay": "1 mon"}'), (3, '{}');
-SELECT clock_timestamp() AS before \gset
+SELECT clock_timestamp() AS before, extract(epoch FROM now() + '1 mon' - now()) || ' s' AS month \gset
 CALL ruststream.drain('waits');
-SELECT id, CASE id WHEN 1 THEN retry_after - '2 hours'::interval WHEN 2 THEN retry_after - '720 hours'::interval
+SELECT id, CASE id WHEN 1 THEN retry_after - '2 hours'::interval WHEN 2 THEN retry_after - :'month'::interval
 		ELSE retry_after - '3 hours'::interval END BETWEEN :'before' AND clock_timestamp() + CASE id WHEN 3 THEN '1 hour' ELSE '0' END::interval AS as_wanted
 	FROM waits ORDER BY id;
 -- an attempt with the largest possible value does not overflow
