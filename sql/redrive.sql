@@ -45,9 +45,11 @@ CALL ruststream.drain('fax "machine"');
 RESET client_min_messages;
 SELECT id, group_name, attempt, shown(headers) FROM jobs ORDER BY id;
 
--- The headers of two rows name no origin.  They move only if the caller names a group.
+-- The headers of two rows name no origin.  They move only if the caller names them and a group.
 SELECT ruststream.redrive('jobs');
 SELECT count(*) FROM jobs WHERE group_name = 'dead';
+SELECT ruststream.redrive('jobs', group_name => 'fax');
+SELECT ruststream.redrive('jobs', 5, 'fax') + ruststream.redrive('jobs', 6, 'fax') AS adopted;
 SELECT ruststream.redrive('jobs', group_name => 'fax');
 SELECT ruststream.redrive('jobs', group_name => 'fax');
 SELECT ruststream.redrive('jobs');
@@ -121,7 +123,7 @@ DROP TRIGGER swallow ON orders;
 
 -- Dead letters are found among many rows without a sequential scan.
 INSERT INTO jobs (group_name, payload) SELECT 'mail', '{}' FROM generate_series(1, 20000);
-INSERT INTO jobs (group_name, payload) SELECT 'dead', '{}' FROM generate_series(1, 10);
+INSERT INTO jobs (group_name, headers) SELECT 'dead', '{"ruststream-origin-group": "mail"}' FROM generate_series(1, 10);
 SELECT pg_stat_force_next_flush();
 CREATE TABLE before AS SELECT coalesce(seq_scan, 0) AS seq_scan, coalesce(idx_tup_fetch, 0) AS fetched
 FROM pg_stat_user_tables WHERE relid = 'jobs'::regclass;

@@ -405,6 +405,8 @@ app('CREATE TABLE parted (id serial, tenant int, kind text NOT NULL, PRIMARY KEY
 like(act($_, 1), qr/several tasks have this id/, "$_ refuses an id that another partition has too")
   for qw(redrive cancel);
 is(act('redrive', 2), 1, '.. but not a unique one');
+app(q{SELECT ruststream.subscribe('neighbor', 'parted', NULL, dead_letter => 'gone')});
+like(act('redrive'), qr/no known origin/, 'redriving all tasks adopts none from a shared dead-letter group');
 app('DROP TABLE parted');
 
 # This operator fits the id better than the built-in one.  Any role that may create in the search_path could add it.

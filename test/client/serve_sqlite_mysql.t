@@ -81,6 +81,15 @@ sub check
 		"$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
 
+	run('create-queue', $url, qw(shared --groups));
+	run('subscribe', $url, $_, qw(shared --dead-letter grave --exec true)) for qw(left right);
+	run('publish', $url, qw(shared 1 --group grave));
+	my $redriven = $http->post("${place}api/redrive?name=left", { headers => { 'X-Ruststream' => 'page' } });
+	is(decode_json($redriven->{content})->{moved},
+		0, "$engine: redriving all tasks adopts none from a shared dead-letter group");
+	run('unsubscribe', $url, $_) for qw(left right);
+	$sql->('DELETE FROM shared');
+
 	run(@$_) for [ 'create-queue', $url, 'forgotten' ], [ 'publish', $url, 'forgotten', 1 ];
 	$browser->go($place);
 	shows('forgotten has 1 task, but no subscription', "$engine: the page warns of a queue without a subscription");

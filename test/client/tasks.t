@@ -134,7 +134,8 @@ sub redrives
 		is(ask('SELECT COUNT(DISTINCT due) FROM jobs WHERE id < 3'), 1, '.. in the order of their ids');
 	}
 	ask(q{INSERT INTO jobs (kind) VALUES ('lost')});
-	is(redrive() . redrive(qw(--group t)), '01', 'redrive does not guess the origin in a shared group');
+	is(redrive() . redrive(qw(--group t)), '00', 'redrive does not guess the origin in a shared group');
+	is(redrive(ask('SELECT MAX(id) FROM jobs'), qw(--group t)), 1, '.. but an id and a group decide it');
 	return;
 }
 

@@ -59,17 +59,22 @@ move(redriving *work, rs_binding *with, rs_operation operation)
 	return true;
 }
 
-/* Move the rows of a dead-letter group back along a route.  Never guess the origin of a row. */
+/*
+ * Move the rows of a dead-letter group back along a route.  If the dead-letter group is shared, a
+ * row without an origin could belong to any group.  So it moves only if the caller has named both
+ * the row and its group.  status and the console rely on that.
+ */
 static bool
 move_along(redriving *work, rs_binding *with, const rs_value *route)
 {
-	bool is_ambiguous = work->group == NULL && route[ROUTE_IS_SHARED].integer != 0;
+	bool is_ambiguous =
+		route[ROUTE_IS_SHARED].integer != 0 && (work->group == NULL || work->id == NULL);
 
 	if (work->group != NULL && strcmp(work->group, route[ROUTE_GROUP].text) != 0)
 		return true;
 	if (is_ambiguous && work->plan.queue.headers_column == NULL)
 		return rs_refuse(
-			with->session, "Name the group to which the tasks return.",
+			with->session, "Redrive each task with its id, and name the group to which it returns.",
 			"dead-letter group \"%s\" is shared, and no header names a task's original group",
 			route[ROUTE_DEAD_GROUP].text);
 	with->value[RS_PARAM_GROUP] = route[ROUTE_GROUP];

@@ -195,6 +195,7 @@ for my $statement (
 	map { "SELECT ruststream.$_" } q{claim('bait')},
 	q{settle('bait', '1', lease => now()::text)},
 	q{extend('bait', '1', now()::text)},
+	q{retry_now('bait')},
 	q{redrive('bait')})
 {
 	is( run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement),

@@ -188,7 +188,7 @@ for (qw(plain postgres))
 	like(
 		eval { run_as('app', "SELECT ruststream.$_($queue, 1)") } // $@,
 		qr/ERROR: +role "app" may not use schema "private"/,
-		"$database: $_ needs USAGE") for qw(why cancel redrive);
+		"$database: $_ needs USAGE") for qw(why cancel redrive retry_now);
 	like(eval { run_as('app', "SELECT ruststream.$_") } // $@, qr/ERROR: .* schema "?private/, ".. and so does $_")
 	  for "publish(regclass '$queue', '{}')", q{dead_letters('private')};
 }
