@@ -161,11 +161,33 @@ on_each_engine
 	$worker = start({}, 'work', $url, 'late');
 	eventually { $sql->('SELECT COUNT(lease) FROM jobs WHERE id = 5') };
 	$add->('grave', 10);
-	ok(eventually { $status->('late') =~ /^degraded: task 10 is dead .* redrive URL \w+,/ },
-		'degraded names a dead task and its queue');
+	ok(eventually { $status->('late') =~ /^degraded: task 10 is dead .* redrive --group late URL \w+,/ },
+		'degraded names a dead task, its group and its queue');
 	$add->('late', 6, 7);
 	$sql->(q{UPDATE jobs SET due = '2001-01-01 00:00:00' WHERE id IN (5, 7)});
 	like($status->('late'), qr/^behind: task 7 .*whole subscribe/, 'behind names an old task that is not running');
+	like($status->('late'), qr/--workers or --max-wait\)$/, '.. and more workers, but no shared commits for a program');
+
+	$subscribe->(qw(other jobs --dead-letter tomb --exec true));
+	$add->('tomb', 11);
+	$sql->(q{REPLACE INTO ruststream_counter (subscription, score, reached_at) VALUES ('late', 3, 1)});
+	my ($advice) = $status->('late') =~ /^failing: .* run ruststream (redrive .*?), or cancel/;
+	must(map { $_ eq 'URL' ? $url : $_ } split ' ', $advice // 'no advice');
+	is($sql->(q{SELECT id FROM jobs WHERE kind IN ('grave', 'tomb')}), 11,
+		'failing advises a redrive of its own group');
+
+	$subscribe->(qw(quick jobs --handler), 'SELECT 1');
+	$add->('quick', 12);
+	$sql->(q{UPDATE jobs SET due = '2001-01-01 00:00:00' WHERE id = 12});
+	# Lend the hanging worker to this subscription.  Its next heartbeat may take it back.
+	my $behind;
+	eventually
+	{
+		$sql->(q{UPDATE ruststream_worker SET subscription = 'quick' WHERE subscription = 'late'});
+		($behind = $status->('quick')) =~ /^behind/;
+	};
+	like($behind, $server ? qr/--max-wait\)$/ : qr/--deliveries-per-commit\)$/,
+		'behind names shared commits on SQLite');
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 };

@@ -286,6 +286,54 @@ SQL
 	return;
 }
 
+sub test_failing_group
+{
+	sql(<<'SQL');
+SELECT ruststream.create_queue('work', 'lease', groups => true);
+SELECT ruststream.subscribe(name, 'work', NULL) FROM unnest('{print,charge}'::text[]) AS name;
+INSERT INTO work (group_name) VALUES ('print'), ('print'), ('print'), ('charge');
+SQL
+	settle($_, "dead_letter('no')", 3) for qw(print charge);
+	pass_minutes(2);
+	my ($call) = status('print') =~ /^failing.*(ruststream\.redrive\(.*?\))/;
+	is(sql('SELECT ' . ($call // 0) . "; SELECT group_name FROM work WHERE outcome = 'dead'"),
+		"3\ncharge", "$edition: failing advises a redrive of its own group");
+	return;
+}
+
+# A new subscription with old tasks is behind.
+sub test_remedy_for_behind
+{
+	my $workers = $edition eq 'plain' ? 'start more workers' : 'allow more workers with alter_subscription';
+
+	# The extension starts workers, so a rate limit must keep the tasks waiting.
+	my $limit = $edition eq 'plain' ? '' : ", rate_limit => 1, rate_period => '1 d'";
+
+	sql(q{CREATE FUNCTION one(task jsonb) RETURNS void LANGUAGE sql AS ''});
+	for my $case (
+		[ alone => 'row_lock', q{'one'}, "$workers, or let short tasks share commits with deliveries_per_commit" ],
+		[ sharing => 'row_lock', q{'one', deliveries_per_commit => 2}, $workers ],
+		[ batched => 'row_lock', q{'many', batch_size => 2, transactional => false}, $workers ],
+		[ leased => 'lease', q{'one'}, $workers ],
+		[ keyed => 'advisory_lock', q{'one'}, $workers ],
+		[ claimed => 'row_lock', 'NULL', 'start more workers' ])
+	{
+		my ($name, $form, $handler, $remedy) = @$case;
+
+		sql(<<"SQL");
+SELECT ruststream.create_queue('$name', '$form', lock_key => CASE '$form' WHEN 'advisory_lock' THEN '{id}' END);
+CREATE FUNCTION many(tasks ${name}[]) RETURNS void LANGUAGE sql AS '';
+INSERT INTO $name (payload, published_at, retry_after) SELECT '{}', now() - interval '1 h', now() - interval '1 h'
+FROM generate_series(1, 9);
+SELECT ruststream.subscribe('$name', '$name', $handler$limit);
+SELECT ruststream.heartbeat('host', 1, now(), '{"$name": {"slots": 1, "free_slots": 1, "tasks": []}}');
+SQL
+		shows($name, qr/^behind\|.*; to catch up, \Q$remedy\E(;|$)/, "the remedy for behind, $name");
+		sql("SELECT ruststream.unsubscribe('$name')");
+	}
+	return;
+}
+
 sub test_no_subscription
 {
 	my $counts = sub {
@@ -435,6 +483,8 @@ SQL
 	test_backfill();
 	test_resume();
 	test_groups();
+	test_failing_group();
+	test_remedy_for_behind();
 	test_no_subscription();
 	test_oldest_task($_) for qw(row_lock lease);
 	test_dead_run();

@@ -16,7 +16,7 @@ wal_level = logical
 max_wal_senders = 4
 CONF
 my @editions = qw(extension plain);
-my $nothing = qr/raise max_wait$/;
+my $nothing = qr/raise max_wait; to catch up, [^;]*$/;
 
 sub admin { return $node->safe_psql('postgres', $_[0]) }
 sub app { return $node->safe_psql($_[0], $_[1], extra_params => [ '-U', 'app' ]) }
