@@ -170,7 +170,7 @@ wait_until($node, 'SELECT added > 0 FROM ruststream_internal.progress');
 change();
 wait_for($node, "SELECT price = $price * (TABLE tax) FROM offer WHERE id = 1", 'a small change passes a large one');
 offer_turns();
-is(ask($is_fresh) . ask($status), 'frunning|t', 'the large one waits for its own cooldown');
+is(ask($is_fresh) . ask($status), 'fok|t', 'the large one waits for its own cooldown');
 ask(q{SELECT ruststream.refresh('offer', 'SELECT generate_series(1251, 2400)')});
 wait_for($node, $is_fresh, 'a refresh of many keys does not');
 
@@ -186,7 +186,7 @@ wait_until($node, q{SELECT count(*) = 2 FROM ruststream_internal.waiting WHERE l
 change();
 wait_for($node, "SELECT price = $price * (TABLE tax) FROM offer WHERE id = 1", 'a change passes the halves of a batch');
 offer_turns();
-is(ask('SELECT price FROM offer WHERE id = 3') . ask($status), '0running|t', 'these wait for their own cooldown');
+is(ask('SELECT price FROM offer WHERE id = 3') . ask($status), '0ok|t', 'these wait for their own cooldown');
 is(ask(q{SELECT cause FROM ruststream.why(subscription => 'offer', key => '3')}), 'cooldown', 'why says so');
 ask(q{INSERT INTO effort VALUES (20000); SELECT ruststream.resume('offer')});
 wait_for($node, 'SELECT price > 0 FROM offer WHERE id = 3', 'resume ends it');
