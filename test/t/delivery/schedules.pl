@@ -63,7 +63,7 @@ for my $database (qw(postgres plain))
 		($node->psql($database, "SELECT ruststream.schedule('tidy', '\@daily', '$_')"))[2],
 		qr/HINT: .*command => /,
 		"$database: the handler $_ gets a hint about command"
-	) for 'ANALYZE', 'tidy()', 'SELECT tidy()', 'DELETE FROM session', 'lower';
+	) for 'ANALYZE', 'tidy()', 'SELECT tidy()', 'DELETE FROM session', 'lower', 'tidy(30)', 'tidy();';
 }
 
 # -------------------------------------------------------------- a new owner
