@@ -14,7 +14,8 @@ use Test::More;
 
 my $node = new_node('recipe_races', extension => 0, conf => "ruststream.workers = off\nlog_statement = none");
 $node->safe_psql('postgres',
-	'CREATE ROLE app LOGIN; CREATE DATABASE extension OWNER app; CREATE DATABASE plain OWNER app');
+	'CREATE ROLE app LOGIN; CREATE ROLE writer LOGIN; CREATE DATABASE extension OWNER app; CREATE DATABASE plain OWNER app'
+);
 $node->safe_psql('extension', 'CREATE EXTENSION ruststream');
 $node->open_session('plain', 'app')->do(slurp_file(plain_script()));
 
@@ -95,6 +96,10 @@ sub check_debounce
 	is($totals->($oldest), '9|4', '.. a burst that lasts for a minute gets a rebuild');
 	is($totals->($oldest), '', '.. after which the minute starts again');
 	is($totals->(), '9|4', '.. and the end of the burst gets another');
+
+	ask('GRANT INSERT ON line TO writer');
+	sql('INSERT INTO line VALUES (10, 1)', role => 'writer');
+	is($totals->(), '10|1', '.. a writer needs no privilege on the queue');
 	return;
 }
 
@@ -134,6 +139,10 @@ sub check_reminder
 		make_due('reminder');
 		is($sent->(), '', ".. $withdrawal withdraws a reminder that waits for a retry");
 	}
+
+	ask('GRANT INSERT ON appointment TO writer');
+	sql(q{INSERT INTO appointment VALUES (2, '2009-06-01')}, role => 'writer');
+	is($sent->(), 2009, '.. a writer needs no privilege on the queue');
 	return;
 }
 

@@ -83,7 +83,7 @@ SQL
 
 # -------------------------------------------------- triggers of the examples
 
-for my $example (qw(outbox two-jobs))
+for my $example (qw(outbox two-jobs debounce reminder))
 {
 	like(
 		slurp_file(source_dir() . "/examples/$example.sql"),
