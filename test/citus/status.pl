@@ -109,7 +109,7 @@ like(
 	'why names the node of a task');
 like(
 	ask("SELECT cause, remedy FROM ruststream.why('jobs', '$later')"),
-	qr/^not_due\|UPDATE public.jobs /,
+	qr/^not_due\|SELECT ruststream.retry_now\('public.jobs', /,
 	'its remedy names the queue');
 is( ask("SELECT cause, remedy FROM ruststream.why('jobs', '$dead')"),
 	"dead|SELECT ruststream.redrive('public.jobs', '$dead')",

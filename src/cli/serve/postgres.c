@@ -59,9 +59,7 @@ typedef struct postgres
 /*
  * Each returns a single value, which is JSON.  $1 is a subscription or view, $2 a task's id or a
  * choice of tasks, and $3 the OID of the queue that query_with_access has checked.  The member
- * "list" of the value is another query, which returns the tasks.  The member "execute" is a
- * statement that changes a user's table.  The answer then has the statement's number of rows as
- * "count".
+ * "list" of the value is another query, which returns the tasks.
  */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
@@ -295,23 +293,6 @@ use_roles_path(postgres *me)
 	return run(me, "SET LOCAL search_path TO DEFAULT", 0);
 }
 
-/* Run a statement that changes a user's table.  Return its number of rows, or an error answer. */
-static json_t *
-execute(postgres *me, const char *sql)
-{
-	PGresult *result = NULL;
-	json_t *answer;
-
-	if (use_roles_path(me) && PQsendQuery(me->connection, sql))
-		result = await_result(me, me->seconds);
-	if (has_succeeded(result))
-		answer = json_pack("{s:i}", "count", atoi(PQcmdTuples(result)));
-	else
-		answer = error_of(me, NULL);
-	PQclear(result);
-	return answer;
-}
-
 /*
  * Run verify, and add its notices to the answer, because they say what it could not judge.  If this
  * program ends, the server must not continue for an hour.
@@ -374,7 +355,8 @@ query_with_access(postgres *me, question asked, const char *const values[])
 		answer = verify(me, checked);
 	else if (asked == DO_CANCEL && text_of(access, "queue") == NULL)
 		answer = query(me, interrupt_run_sql, checked);
-	else if ((asked == DO_CANCEL || asked == DO_REDRIVE) && !use_roles_path(me))
+	else if ((asked == DO_CANCEL || asked == DO_RETRY || asked == DO_REDRIVE) &&
+			 !use_roles_path(me))
 		answer = error_of(me, NULL);
 	else
 		answer = query(me, statements[asked], checked);
@@ -437,13 +419,6 @@ ask_in_transaction(postgres *me, question asked, const char *const values[])
 
 		answer = list_tasks(me, text_of(first, "list"), json_object_get(first, "choice"));
 		json_decref(first);
-	}
-	if (text_of(answer, "execute") != NULL)
-	{
-		json_t *plan = answer;
-
-		answer = execute(me, text_of(plan, "execute"));
-		json_decref(plan);
 	}
 	if (!run(me, "COMMIT", STATEMENT_SECONDS))
 	{

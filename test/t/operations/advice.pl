@@ -200,6 +200,12 @@ SQL
 		  . sql(q{SELECT string_agg(role, ' ') FROM seen}),
 		$edition eq 'extension' ? '00000 00000|app app' : '42501 42501|',
 		"$edition: retry_now protects a superuser like redrive");
+
+	sql(q{UPDATE later SET retry_after = 'infinity' WHERE id = 1; TRUNCATE seen});
+	my $remedy = sql(q{SELECT remedy FROM ruststream.why('later', 1) WHERE cause = 'not_due'});
+	is( state_of($remedy, $superuser) . '|' . sql('SELECT role FROM seen'),
+		$edition eq 'extension' ? '00000|app' : '42501|',
+		"$edition: .. and so does the remedy for not_due");
 	return;
 }
 

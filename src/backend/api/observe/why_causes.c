@@ -593,7 +593,8 @@ is_not_due(RsWhy *why)
 	if (why->relid == rs_objects()->schedule)
 		remedy = psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name));
 	else
-		remedy = set_column(why, RS_ROLE_RETRY_AFTER, "pg_catalog.now()");
+		remedy = psprintf("SELECT ruststream.retry_now(%s, %s)", quote_literal_cstr(why->label),
+						  quote_literal_cstr(why->task.id_text));
 	return answer(why,
 				  psprintf("Task %s is not due until %s.%s%s", why->task.id_text,
 						   time_text(why->task.retry_after), note, failure),
