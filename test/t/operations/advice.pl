@@ -98,6 +98,17 @@ INSERT INTO ordered (group_name, processed_at, outcome) VALUES ('a', now(), 'dea
 SQL
 	is(state_of(advised_redrive('a')), '55000', "$edition: the advice adopts nothing in a table without headers");
 	is(sql(advised_redrive('ordered')), 2, "$edition: the advice for all groups covers all of them");
+
+	# Task 3 is a dead letter of "ordered".  Tasks 4 and 5 have died in the subscription that reads such letters.
+	sql(<<'SQL');
+SELECT ruststream.subscribe('ordered', 'ordered', NULL, group_name => '*', dead_letter => 'morgue');
+SELECT ruststream.subscribe('morgue', 'ordered', NULL, dead_letter => 'tomb');
+INSERT INTO ordered (group_name, headers, processed_at, outcome)
+VALUES ('morgue', '{"ruststream-origin-group": "a"}', NULL, NULL), ('morgue', '{}', now(), 'dead'),
+	('tomb', '{"ruststream-origin-group": "morgue"}', NULL, NULL);
+SQL
+	is(sql(advised_redrive('ordered') . '; SELECT group_name, outcome FROM ordered WHERE id > 2 ORDER BY id'),
+		"1\na|\nmorgue|dead\ntomb|", "$edition: .. but not the subscription that reads its dead letters");
 	return;
 }
 
