@@ -15,6 +15,7 @@ use FindBin;
 use JSON::PP qw(decode_json);
 use lib "$FindBin::RealBin/../lib";
 use RuststreamTest;
+use Scenarios;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
@@ -56,7 +57,7 @@ is_deeply(\@wide, [], 'the pages are wrapped at 120 columns');
 my ($head, $steps) = slurp_file(source_dir() . '/src/README.md') =~ /^(\| step .*)\n.*\n((?:\|.*\n)+)/m
   or die 'src/README.md has no table of steps';
 my @directories = $head =~ /`(.*?)`/g;
-my $scenarios = slurp_file(source_dir() . '/' . pop @directories);
+my %is_scenario = map { $_ => 1 } scenario_names(source_dir() . '/' . pop @directories);
 my @missing;
 foreach my $step (split /\n/, $steps)
 {
@@ -69,7 +70,7 @@ foreach my $step (split /\n/, $steps)
 		push @missing, "$function in $directory$file"
 		  if slurp_file(source_dir() . "/src/$directory$file") !~ /^(?:CREATE [\w ]+\.)?$function\(/m;
 	}
-	push @missing, grep { $scenarios !~ /^== \Q$_\E$/m } @cells;
+	push @missing, grep { !$is_scenario{$_} } @cells;
 }
 is_deeply(\@missing, [], "the functions and tests of a delivery's steps exist");
 
