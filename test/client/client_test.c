@@ -1501,7 +1501,7 @@ test_released_layout(void)
 {
 #ifdef __LP64__
 	ok(offsetof(ruststream_new_queue, retention) == 48, "the layout of ruststream_new_queue");
-	ok(offsetof(ruststream_queue, published_at_column) == 152, "the layout of ruststream_queue");
+	ok(offsetof(ruststream_queue, retention) == 152, "the layout of ruststream_queue");
 	ok(offsetof(ruststream_subscription, poll_interval) == 176,
 	   "the layout of ruststream_subscription");
 	ok(offsetof(ruststream_task, run_at) == 80, "the layout of ruststream_task");
