@@ -5,7 +5,7 @@ use strict;
 use warnings;
 
 use File::Basename qw(dirname);
-use lib map { dirname(__FILE__) . "/../$_" } qw(client conformance);
+use lib map { dirname(__FILE__) . "/../$_" } qw(client/lib conformance);
 
 use ClientTest qw(must documented eventually);
 use Exporter 'import';

@@ -1,4 +1,4 @@
-# The page's section on Rails.  test/client/schema_dump.t loads the dump into an empty database.
+# The page's section on Rails.  test/client/schema/schema_dump.t loads the dump into an empty database.
 use strict;
 use warnings;
 use FindBin;

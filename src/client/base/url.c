@@ -9,7 +9,7 @@
  * /var/app.db, and sqlite://app.db means app.db.  Each part may contain %XX escapes, except %00.
  *
  * The parser of libcurl cannot replace this one.  It refuses sqlite:app.db, a user without a host
- * as in mysql://app@/shop?socket=PATH, and a password with @ or # (test/client/url_test.c).
+ * as in mysql://app@/shop?socket=PATH, and a password with @ or # (test/client/library/url_test.c).
  *
  *-------------------------------------------------------------------------
  */

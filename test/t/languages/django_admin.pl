@@ -6,7 +6,7 @@ use strict;
 use warnings;
 
 use FindBin;
-use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../client";
+use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../client/lib";
 use Browser;
 use IO::Socket::INET;
 use IPC::Run ();

@@ -1,5 +1,5 @@
 # The polls of the plain edition tell a worker how long it may rest, and no state blames a worker for that rest.
-# test/client/rest.t tests the workers of the command line.
+# test/client/postgres/rest.t tests the workers of the command line.
 use strict;
 use warnings;
 
