@@ -1,5 +1,5 @@
 /*
- * The descriptions of the public objects.  The plain edition has them too, for plain/unsupported.sql.
+ * The descriptions of the public objects.  The plain edition has them too, for plain/catalog/unsupported.sql.
  */
 
 COMMENT ON FUNCTION ruststream.on_change
