@@ -68,7 +68,8 @@ SQL
 	is(sql("SET search_path = pg_catalog; BEGIN; $opening; $show_path", database => $database, role => 'reports'),
 		'pg_catalog', "$database: the remedy for a policy keeps the session's search path");
 
-	my %expected = (delayed => qr/^UPDATE/, ended => qr/^UPDATE/, locked => qr/terminate/, hidden => qr/ALTER POLICY/);
+	my %expected =
+	  (delayed => qr/retry_now/, ended => qr/^UPDATE/, locked => qr/terminate/, hidden => qr/ALTER POLICY/);
 	for my $queue (sort keys %expected)
 	{
 		my $statements = $remedy->($queue);
