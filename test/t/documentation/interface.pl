@@ -110,6 +110,10 @@ is(only_in([ map { /$internal_name/g } @users ], [ $kept =~ /$internal_name/g ])
 my ($steps) = slurp_file("$source/CONTRIBUTING.md") =~ /^## Adding an option\n(.*?)^## /ms;
 my ($first_page) = $steps =~ m{`(docs/\S+)`};
 is(join(' ', grep { !-f "$source/$_" } $steps =~ m{`((?:src|docs)/\S+)`}g), '', 'the files of the steps exist');
+my ($status_steps) = slurp_file("$source/CONTRIBUTING.md") =~ /^## Adding a column to the status\n(.*?)^## /ms
+  or die 'CONTRIBUTING.md has no steps for a column of the status';
+is(join(' ', grep { !-f "$source/$_" } $status_steps =~ m{`((?:src|docs|test)/\S+)`}g),
+	'', '.. and so do those for a column of the status');
 like(slurp_file("$source/$first_page"), qr/^\| setting \| default \|/m, 'their page has the table of options');
 
 # Follow the first two steps.
