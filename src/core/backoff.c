@@ -3,6 +3,10 @@
  * backoff.c
  *	  The delay of a failed row before its next attempt.
  *
+ * Twin: src/python/pg_ruststream/execution/deliveries.py
+ * Twin: src/sql/plain/delivery/search/cursor.sql
+ * Twin: src/sql/plain/delivery/settle/settle.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"

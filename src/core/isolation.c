@@ -4,6 +4,8 @@
  *	  The isolation levels and transaction modes that a table may declare in each
  *	  dialect.
  *
+ * Twin: src/sql/plain/catalog/queue.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"

@@ -3,6 +3,8 @@
  * key.c
  *	  The key template of the advisory lock form.
  *
+ * Twin: src/sql/plain/catalog/queue.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"

@@ -13,6 +13,8 @@
  * - Otherwise ("30 2 * * *") it means times of the day.  Each local time is converted to one real
  *   time, so it occurs exactly once, however the clocks are shifted.
  *
+ * Twin: src/sql/plain/catalog/schedule_time.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"

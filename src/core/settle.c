@@ -7,6 +7,8 @@
  * policy.  Two constant tables contain the steps and operations.  The functions choose an
  * entry.
  *
+ * Twin: src/sql/plain/delivery/settle/settle.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"

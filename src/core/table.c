@@ -3,6 +3,8 @@
  * table.c
  *	  Checks table descriptions and derives the claim form from them.
  *
+ * Twin: src/sql/plain/catalog/queue.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"

@@ -4,6 +4,8 @@
  *	  Check the privileges of a subscription's owner, and prevent roles from running
  *	  code as a superuser or as another role.
  *
+ * Twin: src/sql/plain/catalog/owner.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -8,6 +8,8 @@
  * memory, or an array is full, these functions do nothing, because monitoring
  * must never disturb a delivery.
  *
+ * Twin: src/sql/plain/counters/counters.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

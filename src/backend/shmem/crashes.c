@@ -21,6 +21,8 @@
  * the list is full, or the role has used up its share, the oldest entry of the list or of the role
  * is dropped.
  *
+ * Twin: src/sql/plain/delivery/settle/session_loss.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -10,6 +10,8 @@
  *
  * All kinds of handlers use the same cycle: begin_poll, the poll itself, plan_poll, await_poll.
  *
+ * Twin: src/python/pg_ruststream/worker/pace.py
+ *
  *-------------------------------------------------------------------------
  */
 #include "cli/postgres/session.h"

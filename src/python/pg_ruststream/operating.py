@@ -1,4 +1,7 @@
-"""The commands status, why, redrive and cancel.  Each runs one SQL statement."""
+"""The commands status, why, redrive and cancel.  Each runs one SQL statement.
+
+Twin: src/cli/postgres/commands.c
+"""
 
 import sys
 from argparse import ArgumentParser, Namespace

@@ -3,6 +3,8 @@
  * claim_row.c
  *	  A claimed row as ruststream.claim returns it: its columns as JSON, and its lease as text.
  *
+ * Twin: src/sql/plain/delivery/base/session.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -3,6 +3,8 @@
  * heartbeat.c
  *	  ruststream.heartbeat, by which a worker outside the server reports that it is alive.
  *
+ * Twin: src/sql/plain/api/drain/claim.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

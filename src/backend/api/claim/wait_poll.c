@@ -3,6 +3,8 @@
  * wait_poll.c
  *	  One look for a due row, for ruststream.wait, and the time of the next look.
  *
+ * Twin: src/sql/plain/api/drain/wait.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -10,6 +10,8 @@
  * rs_work_slice runs a single time slice, for a worker outside the server that polls for due
  * subscriptions itself, and then calls ruststream_internal.serve (slice.c).
  *
+ * Twin: src/sql/plain/api/drain/work.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

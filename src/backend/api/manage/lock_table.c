@@ -6,6 +6,8 @@
  * Other sessions queue behind a waiting request.  So each try lasts at most half of
  * deadlock_timeout, and is followed by a pause of the same length in which they can pass.
  *
+ * Twin: src/sql/plain/catalog/table_lock.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

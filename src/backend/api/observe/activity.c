@@ -4,6 +4,8 @@
  *	  Return the subscriptions' counters and the running workers from shared
  *	  memory, for the views.  Reset the counters.
  *
+ * Twin: src/sql/plain/api/observe/status.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -7,6 +7,8 @@
  * from the table must take them too.  So any role can take such a lock and hold it as long as it
  * likes.
  *
+ * Twin: src/sql/plain/api/observe/why.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

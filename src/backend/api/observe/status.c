@@ -4,6 +4,8 @@
  *	  Other functions that the views call: the state of this server, and the
  *	  privileges of the reader.
  *
+ * Twin: src/sql/plain/api/observe/status.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

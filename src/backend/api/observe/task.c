@@ -6,6 +6,8 @@
  * This reads the table without a query, because a query would run the code that users have attached
  * to the table.
  *
+ * Twin: src/sql/plain/api/observe/why.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -6,6 +6,8 @@
  * The list at the end of this file has all causes, in the order in which they must be removed.
  * Those that concern the whole subscription are checked in why_subscription.c.
  *
+ * Twin: src/sql/plain/api/observe/why.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

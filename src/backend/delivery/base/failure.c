@@ -7,6 +7,9 @@
  * exactly one record.  A claim adds one for an expired lease (search/expired.c).  The owner of our
  * catalogs writes it, because the subscription's owner has no privileges on that table.
  *
+ * Twin: src/sql/plain/counters/counters.sql
+ * Twin: src/sql/plain/delivery/settle/settle.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -16,6 +16,8 @@
  * next row.  A worker that could not get a group lock tries again soon
  * (RsRemainingRows.was_blocked).
  *
+ * Twin: src/sql/plain/delivery/base/keys.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -16,6 +16,9 @@
  * If the session ends, its keys are free, and its rows are due immediately.  A handler
  * that releases its own key has lost the row, so we check the key before each COMMIT.
  *
+ * Twin: src/sql/plain/delivery/base/keys.sql
+ * Twin: src/sql/plain/delivery/deliver.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -13,6 +13,8 @@
  * heartbeat moves the token forward while the handler runs (shmem/lease.h).  A settlement first
  * tells the heartbeat to stop extending the lease, and then accepts the old or the new token.
  *
+ * Twin: src/sql/plain/delivery/deliver.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -10,6 +10,8 @@
  * The transaction holds the row's lock until its end.  So no other session can claim the
  * row before the commit, and a crash at any point releases it unchanged.
  *
+ * Twin: src/sql/plain/delivery/deliver.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -12,6 +12,8 @@
  * published_at tells when a row has arrived.  If that is missing or in the future, xmin does.  It
  * is the second choice, because it changes with an update, and is the same for a whole transaction.
  *
+ * Twin: src/sql/plain/delivery/search/fair.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

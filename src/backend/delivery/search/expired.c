@@ -7,6 +7,8 @@
  * records the failure, in the same transaction.  A rollback brings the lease back for the next
  * claim, so the counters in shared memory change only at the commit.
  *
+ * Twin: src/sql/plain/delivery/settle/settle.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

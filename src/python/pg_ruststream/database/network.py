@@ -1,4 +1,7 @@
-"""Notice that the other end of a connection is gone, or cannot be reached."""
+"""Notice that the other end of a connection is gone, or cannot be reached.
+
+Twin: src/cli/postgres/session.c
+"""
 
 import os
 import re

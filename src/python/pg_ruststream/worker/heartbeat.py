@@ -1,4 +1,7 @@
-"""The worker's rows in ruststream.external_workers.  No task depends on them."""
+"""The worker's rows in ruststream.external_workers.  No task depends on them.
+
+Twin: src/cli/postgres/heartbeat.c
+"""
 
 import json
 import os

@@ -4,6 +4,8 @@ The server gives each poll a limit, which covers poll_interval and the known due
 Within that limit, a loop polls more rarely the longer the worker is idle.  Finally it
 rests, and polls only at the limit or after NOTIFY ruststream.  The loops share their idle
 time, because a schedule enqueues tasks, and a task may publish to an SQL handler.
+
+Twin: src/cli/postgres/pace.c
 """
 
 import math

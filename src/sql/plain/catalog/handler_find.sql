@@ -1,5 +1,7 @@
 /*
  * Find the handler of a subscription, and check that it fits the queue.
+ *
+ * Twin: src/backend/catalog/handler_find.c
  */
 
 -- Return the reason why a function cannot be a subscription's handler, or NULL.

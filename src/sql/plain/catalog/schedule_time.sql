@@ -1,6 +1,9 @@
 /*
  * Compute the times of a schedule, and move it from one to the next.  src/core/schedule.c says how the times are found.
  * Both editions must compute those in test/core/expected/schedule.txt.
+ *
+ * Twin: src/backend/api/manage/schedule.c
+ * Twin: src/core/schedule.c
  */
 
 -- Read a field of a cron expression: the values that it allows.  Day 0 is the last one of the month.

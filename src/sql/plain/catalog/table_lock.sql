@@ -1,5 +1,7 @@
 /*
  * Lock a queue's table for a change of its definition, without stalling the application.
+ *
+ * Twin: src/backend/api/manage/lock_table.c
  */
 
 /*

@@ -1,5 +1,7 @@
 /*
  * Publishing: an INSERT with the caller's privileges.
+ *
+ * Twin: src/backend/api/manage/publish.c
  */
 
 /*

@@ -1,5 +1,8 @@
 /*
  * Show dead letters, and make dead or waiting tasks due.
+ *
+ * Twin: src/backend/api/manage/redrive.c
+ * Twin: src/backend/api/observe/dead_letters.c
  */
 
 -- Implement redrive and retry_now.  The statements run with the caller's search path, which triggers may expect.

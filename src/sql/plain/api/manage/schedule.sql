@@ -1,5 +1,7 @@
 /*
  * Define, start and delete schedules.  src/backend/api/manage/schedule.c says how they work.
+ *
+ * Twin: src/backend/api/manage/schedule.c
  */
 
 -- Raise an error unless the schedule exists.

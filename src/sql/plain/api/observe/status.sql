@@ -5,6 +5,11 @@
  * role with EXECUTE can call them directly.  So unless their caller is a member of the owner, they return no row id and
  * no error text, and plan no query that could reach a user's code.  They also turn off debug_print_plan, which would
  * show the values of their variables.
+ *
+ * Twin: src/backend/api/observe/activity.c
+ * Twin: src/backend/api/observe/depth.c
+ * Twin: src/backend/api/observe/groups.c
+ * Twin: src/backend/api/observe/status.c
  */
 
 -- A role that may read the views sees all subscriptions.  Only members of the owner see errors and the ids of rows.

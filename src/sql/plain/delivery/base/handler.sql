@@ -1,5 +1,7 @@
 /*
  * The functions that tell a handler about its delivery.
+ *
+ * Twin: src/backend/delivery/base/handler.c
  */
 
 CREATE OR REPLACE FUNCTION ruststream.delivery()

@@ -9,6 +9,9 @@
  * then gives the row up.  That costs an attempt, but never a second ack.
  *
  * Any role can take any advisory lock.  So a schedule has a row in memo in place of that lock.
+ *
+ * Twin: src/backend/delivery/base/lock_set.c
+ * Twin: src/backend/delivery/form/advisory.c
  */
 
 -- Return the keys that other sessions have reserved.

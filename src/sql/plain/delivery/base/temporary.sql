@@ -1,5 +1,7 @@
 /*
  * Drop the temporary objects that a handler has created, so that the next handler can use the same names.
+ *
+ * Twin: src/backend/api/drain/drain_session.c
  */
 
 -- Return the OIDs of the objects in this session's temporary schema.

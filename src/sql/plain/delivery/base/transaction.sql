@@ -1,6 +1,8 @@
 /*
  * Begin and end the transactions of our procedures.  A procedure that commits cannot have a SET clause, so these
  * routines qualify all names.
+ *
+ * Twin: src/backend/delivery/base/transaction.c
  */
 
 -- End the transaction, and set the isolation level of the next one before any other statement runs.

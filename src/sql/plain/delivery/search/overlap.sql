@@ -1,10 +1,11 @@
 /*
- * workers_per_key above 1: the rows of a partition key overlap.  src/backend/delivery/search/ordering_group.c has the
- * same rules.
+ * workers_per_key above 1: the rows of a partition key overlap.
  *
  * In the row lock form, a key has that many group locks, whose numbers are the seeds of the hash.  In the lease form, a
  * claim counts the key's leases under its one group lock.  Expired leases count too, because they can still be
  * extended.
+ *
+ * Twin: src/backend/delivery/search/ordering_group.c
  */
 
 /*

@@ -3,6 +3,8 @@
  *
  * PL/pgSQL cannot start a timer.  The only one is the statement_timeout of the whole CALL, which fires once.  So an
  * interruption also ends the CALL, after the task has been settled.
+ *
+ * Twin: src/backend/delivery/interrupt.c
  */
 
 -- Return the statement_timeout of the session, or NULL if there is none.

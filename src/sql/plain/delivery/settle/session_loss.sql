@@ -14,6 +14,9 @@
  *	3. The task has a record already.  A record without a pid keeps the task suspect until it has finished.
  *
  * So in that form, the first lost session of a task goes unrecorded, and the task gets one more start.
+ *
+ * Twin: src/backend/delivery/settle/give_up.c
+ * Twin: src/backend/shmem/crashes.c
  */
 
 -- Return the key of a delivery's record.  With coalescing, a task inherits the record of the task that it replaces.
