@@ -1,4 +1,5 @@
 import com.github.kagkarlsson.scheduler.Scheduler;
+import com.github.kagkarlsson.scheduler.jdbc.MySQL8JdbcCustomization;
 import com.github.kagkarlsson.scheduler.task.helper.Tasks;
 import com.zaxxer.hikari.HikariDataSource;
 import java.sql.SQLException;
@@ -8,7 +9,8 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 
 /**
- * For each line "SOCKET TASKS" of the input, run that many tasks with db-scheduler, and print a line.
+ * For each line "SOCKET TASKS MODE" of the input, run that many tasks with db-scheduler, and print a line.
+ * MODE is its way to poll: "fetch" or "lock-and-fetch".
  * One process serves all rounds, because Java is slow until it has compiled the code.
  */
 public class DbScheduler {
@@ -21,24 +23,29 @@ public class DbScheduler {
                 pool.setJdbcUrl("jdbc:mariadb://localhost/app?user=root&localSocket=" + input.next());
                 pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
                 pool.setMaximumPoolSize(3);
-                work(pool, input.nextInt());
+                work(pool, input.nextInt(), input.next());
             }
             System.out.println("finished");
         }
     }
 
-    private static void work(HikariDataSource pool, int tasks) throws InterruptedException {
+    private static void work(HikariDataSource pool, int tasks, String mode) throws InterruptedException {
         var remaining = new CountDownLatch(tasks);
         var task = Tasks.oneTime("insert").execute((instance, context) -> {
             insert(pool, Long.parseLong(instance.getId()));
             remaining.countDown();
         });
-        var scheduler = Scheduler.create(pool, task)
+        var builder = Scheduler.create(pool, task)
             .threads(1)
             .pollingInterval(Duration.ofMillis(100))
-            .pollUsingFetchAndLockOnExecute(0.5, PREFETCH) // It refuses "lock and fetch" on MariaDB.
-            .alwaysPersistTimestampInUTC()
-            .build();
+            .alwaysPersistTimestampInUTC();
+        if (mode.equals("lock-and-fetch")) {
+            // Its dialect for MariaDB refuses this mode, but the one for MySQL works there too.
+            builder.jdbcCustomization(new MySQL8JdbcCustomization(true)).pollUsingLockAndFetch(0.5, PREFETCH);
+        } else {
+            builder.pollUsingFetchAndLockOnExecute(0.5, PREFETCH);
+        }
+        var scheduler = builder.build();
         scheduler.start();
         boolean finished = remaining.await(2, TimeUnit.MINUTES);
         scheduler.stop();
