@@ -264,6 +264,10 @@ sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 subscribe("$EFFECT; SET TRANSACTION READ ONLY", '--transactional', 'off');
 work();
 is(left(), '02', 'SET TRANSACTION in a handler does not affect the settlement');
+like(
+	(run('subscribe', $url, qw(s jobs --handler), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; $EFFECT"))[2],
+	qr/cannot run in its delivery's transaction/,
+	'.. but a transactional handler cannot begin with it, even with leases');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
 must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf 'retry_after \377why' >$RUSTSTREAM_OUTCOME});
@@ -292,7 +296,7 @@ for my $form (long_run() ? sort keys %FORM : 'row_lock')
 		'ROLLBACK',
 		'TRUNCATE other',
 		'SET autocommit = 1',
-		$form eq 'row_lock' ? 'SET TRANSACTION ISOLATION LEVEL SERIALIZABLE' : ())
+		'SET TRANSACTION ISOLATION LEVEL SERIALIZABLE')
 	{
 		my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler), "$EFFECT; $statement");
 
