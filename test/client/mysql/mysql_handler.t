@@ -361,7 +361,7 @@ for my $form (sort keys %FORM)
 		'1,3', "$form: a statement that is too long fails only its task");
 	like(
 		sql('SELECT id, message FROM ruststream_failure'),
-		qr/\A2 .*max_allowed_packet.*\z/,
+		qr/\A2 .*max_allowed_packet \(1048576 bytes\).*\z/,
 		'.. and the failure names the limit');
 }
 
