@@ -16,8 +16,11 @@ my $cc = $ENV{CC} // 'gcc';
 chomp(my $programs = `$pg_config --bindir`);
 system_or_bail($cc, '-shared', '-fPIC', '-O1', '-o', "$place/clock.so", source_dir() . '/test/torture/clock.c');
 
+# Skip the files of the regression tests, which may be running in the same directory.
 my $source = "$place/source";
-system_or_bail('cp', '-a', source_dir(), $source);
+mkdir $source or die "mkdir: $!";
+system_or_bail('cp', '-a',
+	(grep { !m{/(?:tmp_check\w*|results|output_iso|log|regression\.\w+)\z} } glob(source_dir() . '/*')), $source);
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'plain');
 system_or_bail('make', '-s', '-C', "$source/test/torture/programs", 'python');
 
