@@ -189,7 +189,11 @@ def stuck_row_lock(site):
     """The claim of a row lock gets no answer, but the heartbeats would."""
     site.relay.deafens = lambda client, data: b"ruststream.claim('q', 1)" in data
     site.work()
-    site.until(lambda: site.relay.deaf)
+    # A claim that is still on its way could lock the new task, which would count as running.
+    has_claimed = "state = 'idle in transaction' AND query ~ 'claim..q., 1'"
+    site.until(f"count(*) = 1 {WORKER} AND {has_claimed}")
+    if site.edition == "plain":  # The poller may connect after the claim's child.
+        site.until(lambda: len(site.relay.clients) >= 3)
     site.db.execute("SELECT ruststream.publish('q', '1')")
     with site.keeping_sessions():
         site.until_logged()

@@ -103,7 +103,8 @@ sub run_on_new_server
 		my ($name, $result) = ($1, $2);
 		is($result, 'PASSED', $name);
 	}
-	ok($passed, 'pytest succeeds') or diag($output);
+	# The results are above, so begin with the causes.
+	ok($passed, 'pytest succeeds') or diag($output =~ s/\A.*?^(?==+ (?:ERRORS|FAILURES) =+$)//msr);
 	return;
 }
 
