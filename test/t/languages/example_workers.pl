@@ -260,6 +260,11 @@ sub test_cases
 		q{SELECT count(*) FROM dead WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE 'SELECT pg_sleep%')},
 		'3',
 		'a timeout is a failure, and ends the running statement');
+	$id = $publish->('nap');
+	$becomes->(
+		"SELECT outcome FROM cases WHERE id = $id",
+		'dead', 'a handler that ignores its timeout holds up no claim');
+	$worker->signal('USR2');
 	$worker->kill_kill;
 
 	$start->();
