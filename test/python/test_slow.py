@@ -74,9 +74,8 @@ class Site:
         url = f"{self.relay.url}&application_name=worker{settings}"
         self.worker = self.app.work("--database", url, "--grace=0", "--concurrency=2")
         self.until("EXISTS (SELECT FROM ruststream.external_workers)")
-        self.until(
-            lambda: len(self.relay.clients) >= 2
-        )  # with the waiter or the poller
+        # The waiter or the poller must have finished connecting, which has a time limit.
+        self.until(f"count(*) >= 2 {WORKER} AND query <> ''")
 
     def start_task(self):
         """Start task 1, which runs until its gate opens."""
@@ -145,8 +144,10 @@ def absent_standby(site):
     both_editions.wait()
     try:
         configure(site.admin, "SET synchronous_standby_names = absent")
-        # The checkpointer publishes the setting before it serves this request.
-        site.admin.execute("CHECKPOINT")
+        # The server passes a reload on to its processes before it accepts a new session.
+        # The checkpointer then publishes the setting before it serves this request.
+        with psycopg.connect(dbname="postgres", autocommit=True) as later:
+            later.execute("CHECKPOINT")
         site.app.enqueue("step", 1)
         site.until(f"count(*) = 1 {WORKER} AND wait_event = 'SyncRep'")
         with site.keeping_sessions():
