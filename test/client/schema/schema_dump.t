@@ -65,6 +65,12 @@ RUBY
 	deploy($url) for 1, 2;
 	ok(delivers($url, $sql), '.. and after the script, a task runs');
 
+	is(in_project(qw(ruby -W0 -rlogger -ractive_record -e), <<"RUBY"), 'nil', "a model can read a queue's defaults");
+ActiveRecord::Base.establish_connection($connection)
+class Email < ActiveRecord::Base; self.table_name = "email"; end
+print Email.new.retry_after.inspect
+RUBY
+
 	attach_orders($url);
 	must('subscribe', $url, qw(billing orders --handler), 'SELECT 1');
 	$sql->("INSERT INTO orders (id, due) VALUES (1, '2020-01-01 00:00:00')");
