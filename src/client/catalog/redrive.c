@@ -36,15 +36,18 @@ enum
 {
 	ROUTE_GROUP,
 	ROUTE_DEAD_GROUP,
-	ROUTE_IS_SHARED /* another group has the same dead-letter group */
+	ROUTE_IS_SHARED, /* another group has the same dead-letter group */
+	ROUTE_IS_READ    /* a subscription reads the dead-letter group */
 };
 
 /* A route that starts at a dead-letter group comes last, so that its rows do not move twice. */
 static const char routes_query[] =
-	"WITH route AS (SELECT DISTINCT COALESCE(group_name, name) AS origin, dead_letter"
-	" FROM ruststream_subscription WHERE queue = ? AND dead_letter IS NOT NULL)"
+	"WITH reader AS (SELECT DISTINCT COALESCE(group_name, name) AS origin, dead_letter"
+	" FROM ruststream_subscription WHERE queue = ?),"
+	" route AS (SELECT * FROM reader WHERE dead_letter IS NOT NULL)"
 	" SELECT origin, dead_letter,"
-	" (SELECT COUNT(*) > 1 FROM route AS other WHERE other.dead_letter = route.dead_letter)"
+	" (SELECT COUNT(*) > 1 FROM route AS other WHERE other.dead_letter = route.dead_letter),"
+	" dead_letter IN (SELECT origin FROM reader)"
 	" FROM route ORDER BY origin IN (SELECT dead_letter FROM route), origin";
 
 /* Run an operation's statement for all tasks or for one, if the queue has it.  Count the rows. */
@@ -62,21 +65,26 @@ move(redriving *work, rs_binding *with, rs_operation operation)
 /*
  * Move the rows of a dead-letter group back along a route.  If the dead-letter group is shared, a
  * row without an origin could belong to any group.  So it moves only if the caller has named both
- * the row and its group.  status and the console rely on that.
+ * the row and its group.  If a subscription reads that group, a row whose headers name no origin
+ * was published there, and moves only if the caller has named it.  status and the console rely on
+ * both rules.
  */
 static bool
 move_along(redriving *work, rs_binding *with, const rs_value *route)
 {
+	bool has_headers = work->plan.queue.headers_column != NULL;
 	bool is_ambiguous =
 		route[ROUTE_IS_SHARED].integer != 0 && (work->group == NULL || work->id == NULL);
 
 	if (work->group != NULL && strcmp(work->group, route[ROUTE_GROUP].text) != 0)
 		return true;
-	if (is_ambiguous && work->plan.queue.headers_column == NULL)
+	if (is_ambiguous && !has_headers)
 		return rs_refuse(
 			with->session, "Redrive each task with its id, and name the group to which it returns.",
 			"dead-letter group \"%s\" is shared, and no header names a task's original group",
 			route[ROUTE_DEAD_GROUP].text);
+	if (route[ROUTE_IS_READ].integer != 0 && work->id == NULL && has_headers)
+		is_ambiguous = true;
 	with->value[RS_PARAM_GROUP] = route[ROUTE_GROUP];
 	with->value[RS_PARAM_DEAD_GROUP] = route[ROUTE_DEAD_GROUP];
 	with->value[RS_PARAM_ORIGIN] = is_ambiguous ? RS_VALUE_NULL : route[ROUTE_GROUP];

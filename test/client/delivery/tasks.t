@@ -136,6 +136,12 @@ sub redrives
 	ask(q{INSERT INTO jobs (kind) VALUES ('lost')});
 	is(redrive() . redrive(qw(--group t)), '00', 'redrive does not guess the origin in a shared group');
 	is(redrive(ask('SELECT MAX(id) FROM jobs'), qw(--group t)), 1, '.. but an id and a group decide it');
+
+	must('subscribe', $url, qw(t jobs --exec true));
+	must('subscribe', $url, qw(lost jobs --exec true));
+	ask(q{INSERT INTO jobs (kind, headers) VALUES ('lost', '{"ruststream-origin-group":"s"}'), ('lost', NULL)});
+	is(redrive(qw(--group s)) . redrive(), '10', 'redrive leaves the reader of a dead-letter group its own tasks');
+	is(redrive(ask('SELECT MAX(id) FROM jobs')), 1, '.. unless it gets their id');
 	return;
 }
 

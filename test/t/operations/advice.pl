@@ -109,6 +109,19 @@ VALUES ('morgue', '{"ruststream-origin-group": "a"}', NULL, NULL), ('morgue', '{
 SQL
 	is(sql(advised_redrive('ordered') . '; SELECT group_name, outcome FROM ordered WHERE id > 2 ORDER BY id'),
 		"1\na|\nmorgue|dead\ntomb|", "$edition: .. but not the subscription that reads its dead letters");
+
+	# Task 6 was published to the dead-letter group, for the subscription that reads it.
+	sql(q{SELECT ruststream.publish('ordered', '6', 'morgue')});
+	is(sql(advised_redrive('ordered') . '; SELECT group_name FROM ordered WHERE id = 6'),
+		"0\nmorgue", "$edition: .. and does not take that subscription's own task for a dead letter");
+	sql(<<'SQL');
+SELECT ruststream.create_queue('tiers', 'lease', groups => true);
+SELECT ruststream.subscribe('fast', 'tiers', NULL, dead_letter => 'slow'), ruststream.subscribe('slow', 'tiers', NULL);
+INSERT INTO tiers (group_name, headers) VALUES ('slow', '{"ruststream-origin-group": "fast"}'), ('slow', '{}');
+SQL
+	is(sql(advised_redrive('fast') . '; SELECT group_name FROM tiers ORDER BY id'),
+		"1\nfast\nslow", "$edition: the advice for one group spares such a task too");
+	is(sql(q{SELECT ruststream.redrive('tiers', 2)}), 1, "$edition: .. which moves only with its id");
 	return;
 }
 
