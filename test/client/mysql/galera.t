@@ -165,7 +165,8 @@ for my $form (qw(row_lock lease))
 	for my $case (
 		[ 'a handler', '', 1, '--handler', $COUNT ],
 		[ 'a handler without pipelining', '&pipeline=off', 1, '--handler', $COUNT ],
-		[ 'a handler that fails once', '', 1, '--handler', "$COUNT; $FAILS_ONCE" ],
+		# A drain would not wait for a retry with a backoff, however short.
+		[ 'a handler that fails once', '', 1, qw(--on-error retry --handler), "$COUNT; $FAILS_ONCE" ],
 		[
 			'a batch', '', 2,
 			qw(--batch-size 2 --transactional off --handler),
