@@ -277,6 +277,13 @@ stop($_) for values %slow;
 # ---------------------------------------------------------- an expired lease
 
 app(q{CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no renewal''; END'});
+# A sequence also counts the claims that roll back.
+app(<<'SQL');
+CREATE SEQUENCE claims;
+CREATE FUNCTION count_claim() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM nextval(''claims''); RETURN NEW; END';
+CREATE TRIGGER count_claim BEFORE UPDATE ON outside FOR EACH ROW WHEN (NEW.attempt > OLD.attempt)
+EXECUTE FUNCTION count_claim()
+SQL
 for my $arguments (\@EXEC, [ @EXEC, qw(--batch-size 2) ], [ @URL, qw(--concurrency 1) ])
 {
 	my $is_url = $arguments->[1] eq '--url';
@@ -290,6 +297,13 @@ for my $arguments (\@EXEC, [ @EXEC, qw(--batch-size 2) ], [ @URL, qw(--concurren
 	my $attempt = "SELECT attempt FROM outside WHERE id = $id";
 	eventually { ClientTest::contents("$worker->{files}.err") =~ /claims wait/ || app($attempt) > 2 };
 	is(app($attempt), 2, "$name: a worker does not claim the task that another worker of its process runs");
+	if (!$is_url)
+	{
+		my $claims = app('SELECT last_value FROM claims');
+
+		eventually { app('SELECT last_value FROM claims') > $claims + 1 };
+		is(scalar(() = ClientTest::contents("$worker->{files}.err") =~ /claims wait/g), 1, '.. and logs its wait once');
+	}
 	app('DROP TRIGGER refuse ON outside');
 	$is_url ? answer($request) : let_program_finish();
 	completes('outside', $id, '.. and the task completes');
