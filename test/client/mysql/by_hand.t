@@ -380,7 +380,7 @@ on_server(
 		fails => 1
 	],
 	[ 'XA', "XA START 'x'; $STORE; XA END 'x'; XA COMMIT 'x' ONE PHASE", off => 1 ],
-	[ 'SET TRANSACTION', "$STORE; SET SESSION TRANSACTION READ ONLY" ],
+	[ 'SET TRANSACTION', "$STORE; SET SESSION TRANSACTION READ ONLY", off => 1 ],
 	[ 'LOCK TABLES', "LOCK TABLES result WRITE; $STORE; UNLOCK TABLES", off => 1 ],
 	[
 		'LOCK TABLES without UNLOCK',

@@ -296,7 +296,9 @@ for my $form (long_run() ? sort keys %FORM : 'row_lock')
 		'ROLLBACK',
 		'TRUNCATE other',
 		'SET autocommit = 1',
-		'SET TRANSACTION ISOLATION LEVEL SERIALIZABLE')
+		'SET TRANSACTION ISOLATION LEVEL SERIALIZABLE',
+		'SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE',
+		q{SET @@session.transaction_isolation = 'SERIALIZABLE'})
 	{
 		my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler), "$EFFECT; $statement");
 
