@@ -268,6 +268,8 @@ like(
 	(run('subscribe', $url, qw(s jobs --handler), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; $EFFECT"))[2],
 	qr/cannot run in its delivery's transaction/,
 	'.. but a transactional handler cannot begin with it, even with leases');
+is((run('subscribe', $url, qw(s jobs --handler), "$EFFECT; SET \@a = IF(1, \@\@tx_isolation, 0), \@tx_isolation = 1"))[0],
+	0, '.. although it may read the level');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
 must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf 'retry_after \377why' >$RUSTSTREAM_OUTCOME});
@@ -298,7 +300,7 @@ for my $form (long_run() ? sort keys %FORM : 'row_lock')
 		'SET autocommit = 1',
 		'SET TRANSACTION ISOLATION LEVEL SERIALIZABLE',
 		'SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE',
-		q{SET @@session.transaction_isolation = 'SERIALIZABLE'})
+		q{SET @a = IF(1, 2, 3), @@session.transaction_isolation = 'SERIALIZABLE'})
 	{
 		my ($code, undef, $err) = run('subscribe', $url, qw(s jobs --handler), "$EFFECT; $statement");
 
