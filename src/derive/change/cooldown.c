@@ -26,9 +26,10 @@
 #include "utils/timestamp.h"
 
 /*
- * A cheap live run often exceeds its allowance a little, which must not cost a new version of the
+ * A cheap run often exceeds its allowance a little, which must not cost a new version of the
  * progress.  Up to this cost in microseconds, only its process remembers the saved time
- * that it has used.  No process remembers the other cooldowns, so these are always stored.
+ * that it has used.  It remembers only the live cooldown, so cheap halves cause no cooldown, which
+ * suits their mostly right keys.  But retries can go on forever, so always store the bulk cooldown.
  */
 #define UNSTORED_COST 5000
 
@@ -103,7 +104,7 @@ charge(RsRun *run, rs_run_cost cost, TimestampTz *end)
 		return;
 	*end = now + cooldown;
 	run->progress.paced_at = now;
-	run->progress.is_changed |= end != &run->progress.live_cooldown || cooldown > 0 ||
+	run->progress.is_changed |= end == &run->progress.bulk_cooldown || cooldown > 0 ||
 								cost.cooldown > 0 || cost.cost > UNSTORED_COST;
 }
 

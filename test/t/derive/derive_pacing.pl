@@ -188,7 +188,7 @@ wait_for($node, "SELECT price = $price * (TABLE tax) FROM offer WHERE id = 1", '
 offer_turns();
 is(ask('SELECT price FROM offer WHERE id = 3') . ask($status), '0ok|t', 'these wait for their own cooldown');
 is(ask(q{SELECT cause FROM ruststream.why(subscription => 'offer', key => '3')}), 'cooldown', 'why says so');
-ask(q{INSERT INTO effort VALUES (20000); SELECT ruststream.resume('offer')});
+ask(q{INSERT INTO effort VALUES (100000); SELECT ruststream.resume('offer')});
 wait_for($node, 'SELECT price > 0 FROM offer WHERE id = 3', 'resume ends it');
 is(progress(q{split_cooldown > '2001-01-01'}), 't', 'an expensive half begins the next one');
 ask('ALTER TABLE offer DROP CONSTRAINT not_second; DROP TRIGGER toil_first ON offer; DELETE FROM effort');
