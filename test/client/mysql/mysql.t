@@ -268,8 +268,10 @@ like(
 	(run('subscribe', $url, qw(s jobs --handler), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; $EFFECT"))[2],
 	qr/cannot run in its delivery's transaction/,
 	'.. but a transactional handler cannot begin with it, even with leases');
-is((run('subscribe', $url, qw(s jobs --handler), "$EFFECT; SET \@a = IF(1, \@\@tx_isolation, 0), \@tx_isolation = 1"))[0],
-	0, '.. although it may read the level');
+is( (   run('subscribe', $url, qw(s jobs --handler),
+			"$EFFECT; SET \@a = IF(1, \@\@tx_isolation, 0), \@tx_isolation = 1"))[0],
+	0,
+	'.. although it may read the level');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
 must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf 'retry_after \377why' >$RUSTSTREAM_OUTCOME});

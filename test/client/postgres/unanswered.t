@@ -297,6 +297,7 @@ for my $arguments (\@EXEC, [ @EXEC, qw(--batch-size 2) ], [ @URL, qw(--concurren
 	my $attempt = "SELECT attempt FROM outside WHERE id = $id";
 	eventually { ClientTest::contents("$worker->{files}.err") =~ /claims wait/ || app($attempt) > 2 };
 	is(app($attempt), 2, "$name: a worker does not claim the task that another worker of its process runs");
+
 	if (!$is_url)
 	{
 		my $claims = app('SELECT last_value FROM claims');
