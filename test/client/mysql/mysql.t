@@ -268,10 +268,14 @@ like(
 	(run('subscribe', $url, qw(s jobs --handler), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; $EFFECT"))[2],
 	qr/cannot run in its delivery's transaction/,
 	'.. but a transactional handler cannot begin with it, even with leases');
-is( (   run('subscribe', $url, qw(s jobs --handler),
-			"$EFFECT; SET \@a = IF(1, \@\@tx_isolation, 0), \@tx_isolation = 1"))[0],
+is( (   run('subscribe', $url,
+			qw(s jobs --handler), "$EFFECT; SET \@a = IF(1, \@\@tx_isolation, 0), \@tx_isolation = 1"))[0],
 	0,
 	'.. although it may read the level');
+sql(q{SET GLOBAL sql_mode = 'NO_BACKSLASH_ESCAPES'});
+is((run('subscribe', $url, qw(s jobs --handler), q{SET @path = 'C:\', @note = 'paid, transaction done'}))[0],
+	0, '.. or name it in a string, whatever the SQL mode is');
+sql('SET GLOBAL sql_mode = DEFAULT');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
 must('subscribe', $url, 's', 'jobs', qw(--retry-delay 1h --exec), q{printf 'retry_after \377why' >$RUSTSTREAM_OUTCOME});
