@@ -236,6 +236,20 @@ want_release_tools() {
 	want python3-wheel /usr/lib/python3/dist-packages/wheel/__init__.py
 }
 
+# The packages for test/lint/new-files, which gets its other linters from PyPI and npm.
+want_linters() {
+	want git /usr/bin/git
+	want cppcheck /usr/bin/cppcheck
+	want libperl-critic-perl /usr/bin/perlcritic
+	want shellcheck /usr/bin/shellcheck
+	want black /usr/bin/black
+	want pyflakes3 /usr/bin/pyflakes3
+	want python3-pip /usr/lib/python3/dist-packages/pip/__init__.py
+	want nodejs /usr/bin/node
+	want npm /usr/bin/npm
+	command -v go >/dev/null || want golang-go /usr/bin/go
+}
+
 # The packages for the web page of "ruststream serve", and a browser to test it.
 want_browser() {
 	want libmicrohttpd-dev /usr/include/microhttpd.h
