@@ -1,5 +1,5 @@
 /*
- * The install script of ruststream_derive.  "make" concatenates it from the files in src/sql/derive.list.
+ * A script of ruststream_derive.  "make" concatenates it from the files in src/sql/derive.list.
  */
 
 -- complain if the script is sourced in psql rather than run by CREATE EXTENSION

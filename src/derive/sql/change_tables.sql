@@ -187,3 +187,8 @@ COMMENT ON TABLE ruststream_internal.change IS 'recorded changes that wait for a
 COMMENT ON TABLE ruststream_internal.waiting IS 'keys that wait for a later run';
 COMMENT ON TABLE ruststream_internal.progress IS 'the state of the runs of each subscription';
 COMMENT ON TABLE ruststream_internal.loss IS 'the reasons why changes may have been lost';
+
+-- This table stays empty.  Only its dump has rows: see restore.sql.
+CREATE TABLE ruststream_internal.dumped_view (LIKE ruststream_internal.dumped);
+ALTER TABLE ruststream_internal.dumped_view REPLICA IDENTITY FULL;
+COMMENT ON TABLE ruststream_internal.dumped_view IS 'carries the rows of ruststream_derive through a dump';

@@ -3,6 +3,21 @@
  * privileges an administrator may have changed.
  */
 
+-- A trigger cannot be a member of an extension.  Let DROP EXTENSION drop ours on the queue's tables without CASCADE.
+DO $$
+DECLARE
+	command pg_catalog.text;
+BEGIN
+	FOR command IN
+		SELECT format('ALTER TRIGGER %I ON %s DEPENDS ON EXTENSION ruststream_derive', t.tgname, t.tgrelid::regclass)
+		FROM pg_extension AS e JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid)
+			JOIN pg_trigger AS t ON d.classid = 'pg_proc'::regclass AND t.tgfoid = d.objid
+		WHERE e.extname = 'ruststream_derive' AND t.tgrelid = 'ruststream_internal.subscription'::regclass
+	LOOP
+		EXECUTE command;
+	END LOOP;
+END $$;
+
 GRANT EXECUTE ON FUNCTION ruststream.derive, ruststream.explain, ruststream.on_change, ruststream.refresh,
 	ruststream.run_pending, ruststream.verify TO PUBLIC;
 GRANT SELECT ON ruststream.sources, ruststream.stat_view, ruststream_internal.visible_target TO PUBLIC;

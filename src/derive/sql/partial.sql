@@ -197,12 +197,12 @@ BEGIN
 	RETURN NULL;
 END $$;
 
-CREATE TRIGGER forget_partials AFTER DELETE ON ruststream_internal.derived FOR EACH ROW WHEN (old.has_deltas)
+CREATE OR REPLACE TRIGGER forget_partials AFTER DELETE ON ruststream_internal.derived FOR EACH ROW WHEN (old.has_deltas)
 	EXECUTE FUNCTION ruststream_internal.forget_partials();
 ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials;
 
 -- A subscription outlives its view.  Its partial aggregates must not keep pg_restore --clean from dropping their types.
-CREATE TRIGGER forget_partials_of_view AFTER UPDATE ON ruststream_internal.derived FOR EACH ROW
+CREATE OR REPLACE TRIGGER forget_partials_of_view AFTER UPDATE ON ruststream_internal.derived FOR EACH ROW
 	WHEN (old.has_deltas AND old.view IS NOT NULL AND new.view IS NULL)
 	EXECUTE FUNCTION ruststream_internal.forget_partials();
 ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials_of_view;

@@ -5,11 +5,6 @@
  * refresh replaces it, because the restore may have loaded other rows than the original had.
  */
 
--- This table stays empty.  Only its dump has rows.
-CREATE TABLE ruststream_internal.dumped_view (LIKE ruststream_internal.dumped);
-ALTER TABLE ruststream_internal.dumped_view REPLICA IDENTITY FULL;
-COMMENT ON TABLE ruststream_internal.dumped_view IS 'carries the rows of ruststream_derive through a dump';
-
 /*
  * If the query of a materialized view relies on a primary key, as GROUP BY may, a restore creates it only after all
  * rows have been loaded.  So the dump has only the name of such a target, and leaves out such sources.  matview.sql
@@ -136,6 +131,6 @@ BEGIN
 	RETURN NULL;
 END $$;
 
-CREATE TRIGGER restore_dumped BEFORE INSERT ON ruststream_internal.dumped_view FOR EACH ROW
+CREATE OR REPLACE TRIGGER restore_dumped BEFORE INSERT ON ruststream_internal.dumped_view FOR EACH ROW
 	EXECUTE FUNCTION ruststream_internal.restore_dumped_view();
 ALTER TABLE ruststream_internal.dumped_view ENABLE ALWAYS TRIGGER restore_dumped;

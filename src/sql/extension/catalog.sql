@@ -11,9 +11,9 @@ RETURNS trigger
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_changed';
 
-CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.queue
+CREATE OR REPLACE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.queue
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
-CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.subscription
+CREATE OR REPLACE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.subscription
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
 ALTER TABLE ruststream_internal.queue ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER changed;
@@ -77,7 +77,7 @@ BEGIN
 	RETURN old;
 END $$;
 
-CREATE TRIGGER delete_schedule BEFORE DELETE ON ruststream_internal.subscription FOR EACH ROW
+CREATE OR REPLACE TRIGGER delete_schedule BEFORE DELETE ON ruststream_internal.subscription FOR EACH ROW
 	WHEN (old.kind = 'schedule') EXECUTE FUNCTION ruststream_internal.delete_schedule();
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER delete_schedule;
 
@@ -95,3 +95,9 @@ CREATE OR REPLACE FUNCTION ruststream_internal.check_library(extension name)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_check_library';
+
+-- For upgrade/privileges.sql: execute a GRANT or REVOKE so that pg_dump takes it for an administrator's change.
+CREATE OR REPLACE FUNCTION ruststream_internal.outside_script(command text)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_outside_script';

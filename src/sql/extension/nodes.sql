@@ -11,27 +11,11 @@
  * fires no trigger.
  */
 
-CREATE TABLE ruststream_internal.node_definition (
-	queue oid, -- on the coordinator
-	name text, -- of a subscription; empty in the row of the queue
-	definition jsonb NOT NULL,
-	resumes bigint NOT NULL DEFAULT 0, -- ruststream.resume counts here, because it may change nothing else
-	PRIMARY KEY (queue, name)
-);
-
--- The coordinator reads this local copy, because a read through Citus restricts what the user's transaction can do
--- afterwards.
-CREATE TABLE ruststream_internal.sent_definition (
-	queue oid,
-	name text,
-	definition jsonb NOT NULL,
-	PRIMARY KEY (queue, name)
-);
-CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.sent_definition
+CREATE OR REPLACE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.sent_definition
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
 
 -- Return true on a server of Citus that is not the coordinator.  Needs Citus.
-CREATE FUNCTION ruststream_internal.is_node()
+CREATE OR REPLACE FUNCTION ruststream_internal.is_node()
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -43,7 +27,7 @@ END $$;
 /* ---------------------------------------------------------- the coordinator */
 
 -- Identify a table for all nodes.  The id of a shard survives a rename, and the name survives the split of a shard.
-CREATE FUNCTION ruststream_internal.table_for_nodes(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.table_for_nodes(relation regclass)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -55,7 +39,7 @@ BEGIN
 END $$;
 
 -- Return the rows that node_definition should have for a queue.  A copied subscription has to wait for resume.
-CREATE FUNCTION ruststream_internal.definitions_for_nodes(shell regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.definitions_for_nodes(shell regclass)
 RETURNS TABLE (name text, definition jsonb)
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -80,7 +64,7 @@ $$;
  * Store the definition of a subscription, or of the queue if the name is empty.  The caller has locked its row.  If
  * nothing has changed, write nothing, because a write needs all nodes.
  */
-CREATE FUNCTION ruststream_internal.send_definition(shell regclass, subscription text)
+CREATE OR REPLACE FUNCTION ruststream_internal.send_definition(shell regclass, subscription text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -106,7 +90,7 @@ END $$;
 
 -- Return true if the nodes know a queue or a subscription.  They do not if the table was distributed after it was
 -- attached.
-CREATE FUNCTION ruststream_internal.is_on_nodes(shell oid, subscription text)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_on_nodes(shell oid, subscription text)
 RETURNS boolean
 LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -115,7 +99,7 @@ SELECT EXISTS (SELECT FROM ruststream_internal.sent_definition AS d WHERE d.queu
 $$;
 
 -- Row trigger on ruststream_internal.queue and ruststream_internal.subscription: pass a change on to the nodes.
-CREATE FUNCTION ruststream_internal.tell_nodes()
+CREATE OR REPLACE FUNCTION ruststream_internal.tell_nodes()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -159,17 +143,17 @@ EXCEPTION
 			HINT = 'Start the node. To stop all deliveries meanwhile, set ruststream.workers = off on the other nodes.';
 END $$;
 
-CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
+CREATE OR REPLACE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
 	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
 	EXECUTE FUNCTION ruststream_internal.tell_nodes();
-CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
+CREATE OR REPLACE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
 	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
 	EXECUTE FUNCTION ruststream_internal.tell_nodes();
 ALTER TABLE ruststream_internal.queue ENABLE ALWAYS TRIGGER tell_nodes;
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER tell_nodes;
 
 -- Send the definitions again in which a name has changed.
-CREATE FUNCTION ruststream_internal.send_names()
+CREATE OR REPLACE FUNCTION ruststream_internal.send_names()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -195,7 +179,7 @@ END $$;
  * older table that still has the name is not taken for it.  After a split, any role can give the free id to a table of
  * its own.
  */
-CREATE FUNCTION ruststream_internal.table_on_node(identity jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.table_on_node(identity jsonb)
 RETURNS regclass
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -210,7 +194,7 @@ BEGIN
 END $$;
 
 -- Return true if a node has a queue for itself, and not from the coordinator.  NULL, for no queue, is local too.
-CREATE FUNCTION ruststream_internal.is_local_queue(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_local_queue(relation regclass)
 RETURNS boolean
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -220,7 +204,7 @@ SELECT relation IS NULL OR EXISTS (SELECT FROM pg_class WHERE oid = relation)
 $$;
 
 -- Make a row of one of our tables contain the wanted values.  A new row also gets the initial values.
-CREATE FUNCTION ruststream_internal.store_on_node(catalog regclass, key name, wanted jsonb, initial jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.store_on_node(catalog regclass, key name, wanted jsonb, initial jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -236,7 +220,7 @@ BEGIN
 END $$;
 
 -- Return the columns of a subscription that show that it was made in this database.
-CREATE FUNCTION ruststream_internal.made_here()
+CREATE OR REPLACE FUNCTION ruststream_internal.made_here()
 RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -253,7 +237,7 @@ $$;
  * No statement runs needlessly, because each one wakes the supervisor.  The replication role turns off the trigger
  * keep_to_coordinator.
  */
-CREATE FUNCTION ruststream_internal.follow_coordinator(shard regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_coordinator(shard regclass)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -335,7 +319,7 @@ END $$;
  * A node leaves out the columns that were dropped before it got the table, so its numbers can be lower than those of
  * the coordinator.  A higher number belongs to a column that has already replaced the attached one, so do not store it.
  */
-CREATE FUNCTION ruststream_internal.number_columns_on_node()
+CREATE OR REPLACE FUNCTION ruststream_internal.number_columns_on_node()
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -370,13 +354,13 @@ BEGIN
 END $$;
 
 -- Reset a subscription's score and its counts of crashes on this server.
-CREATE FUNCTION ruststream_internal.reset_failures(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.reset_failures(subscription_id integer)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_reset_failures';
 
 -- Row trigger on each shard of node_definition: apply a change in the transaction that makes it.
-CREATE FUNCTION ruststream_internal.definition_changed()
+CREATE OR REPLACE FUNCTION ruststream_internal.definition_changed()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -409,9 +393,9 @@ BEGIN
 	RETURN NULL;
 END $$;
 
-CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.node_definition
+CREATE OR REPLACE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.node_definition
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
-CREATE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.node_definition
+CREATE OR REPLACE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.node_definition
 	FOR EACH ROW EXECUTE FUNCTION ruststream_internal.definition_changed();
 ALTER TABLE ruststream_internal.node_definition ENABLE ALWAYS TRIGGER changed;
 
@@ -420,7 +404,7 @@ ALTER TABLE ruststream_internal.node_definition ENABLE ALWAYS TRIGGER changed;
  * coordinator.  It must call regularly, because nothing tells it that Citus has made this server a node, or has copied
  * the definitions to it.
  */
-CREATE FUNCTION ruststream_internal.supervise_node()
+CREATE OR REPLACE FUNCTION ruststream_internal.supervise_node()
 RETURNS integer
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -457,7 +441,7 @@ END $$;
  * Citus repeats DROP TABLE and REASSIGN OWNED on the nodes, where they must not lock the rows of such a queue.  The
  * coordinator's change arrives in another connection of the same transaction, which would wait for these rows forever.
  */
-CREATE FUNCTION ruststream_internal.is_from_coordinator(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_from_coordinator(queue regclass)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -473,7 +457,7 @@ END $$;
 
 -- Row trigger on ruststream_internal.queue and ruststream_internal.subscription: on a node, refuse to change what the
 -- coordinator has defined.
-CREATE FUNCTION ruststream_internal.keep_to_coordinator()
+CREATE OR REPLACE FUNCTION ruststream_internal.keep_to_coordinator()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -494,17 +478,17 @@ BEGIN
 		HINT = 'Connect to the coordinator. To stop the workers of one node, set ruststream.workers = off there.';
 END $$;
 
-CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
+CREATE OR REPLACE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.queue
+	FOR EACH ROW WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
 	EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
-CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
+CREATE OR REPLACE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription
+	FOR EACH ROW WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
 	EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
 
 /* ------------------------------------------------------------- create_queue */
 
 -- Return the column by which a table is distributed.
-CREATE FUNCTION ruststream_internal.distribution_column(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.distribution_column(relation regclass)
 RETURNS name
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -518,7 +502,7 @@ BEGIN
 END $$;
 
 -- Distribute a new table beside another one.  Of an existing table, only check that it is distributed in that way.
-CREATE FUNCTION ruststream_internal.colocate(queue regclass, is_new boolean, by_column name, other regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.colocate(queue regclass, is_new boolean, by_column name, other regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

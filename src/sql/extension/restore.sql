@@ -11,13 +11,6 @@
  * would fail for that role.
  */
 
--- This table stays empty.  Only its dump has rows.
-CREATE TABLE ruststream_internal.dumped (
-	rows jsonb NOT NULL -- rows that are restored together: an array for each name of one of our tables
-);
-ALTER TABLE ruststream_internal.dumped REPLICA IDENTITY FULL;
-COMMENT ON TABLE ruststream_internal.dumped IS 'carries the rows of the other tables through a dump';
-
 -- pg_dump appends this text to its SELECT, which may read only system views.
 SELECT pg_extension_config_dump('ruststream_internal.dumped', $filter$
 	WHERE false
@@ -106,7 +99,7 @@ BEGIN
 END $$;
 
 -- The trigger runs as the restoring role, so that role must be allowed to write the other tables.
-CREATE TRIGGER restore_dumped BEFORE INSERT ON ruststream_internal.dumped FOR EACH ROW
+CREATE OR REPLACE TRIGGER restore_dumped BEFORE INSERT ON ruststream_internal.dumped FOR EACH ROW
 	EXECUTE FUNCTION ruststream_internal.restore_dumped();
 ALTER TABLE ruststream_internal.dumped ENABLE ALWAYS TRIGGER restore_dumped;
 

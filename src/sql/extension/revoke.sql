@@ -1,6 +1,7 @@
 /*
  * Revoke all privileges but the owner's, because ALTER DEFAULT PRIVILEGES may have granted some while the objects were
- * created.  The scripts of both extensions include this file, and each changes only its own objects.
+ * created.  The scripts of both extensions include this file, and each changes only its own objects.  In an update,
+ * upgrade/privileges.sql repeats the administrator's grants afterwards.
  */
 DO $$
 DECLARE
@@ -17,8 +18,10 @@ BEGIN
 			SELECT 'SCHEMA ' || nspname, nspowner, nspacl
 			FROM pg_namespace WHERE (tableoid, oid) IN (TABLE member)
 			UNION ALL
-			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass, relowner, relacl
-			FROM pg_class WHERE (tableoid, oid) IN (TABLE member)
+			-- REVOKE on a table also applies to its columns.
+			SELECT CASE c.relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || c.oid::regclass, c.relowner,
+				c.relacl || a.attacl
+			FROM pg_class AS c JOIN pg_attribute AS a ON a.attrelid = c.oid WHERE (c.tableoid, c.oid) IN (TABLE member)
 			UNION ALL
 			SELECT 'ROUTINE ' || oid::regprocedure, proowner,
 				coalesce(proacl, acldefault('f', proowner))

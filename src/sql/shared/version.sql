@@ -7,7 +7,7 @@ LANGUAGE sql STABLE PARALLEL SAFE
 AS $$ SELECT '@VERSION@'::pg_catalog.text $$;
 
 /*
- * lock_for_update: lock our tables and views.  The updates to later versions call this before they change one.
+ * lock_for_update: lock our tables and views.  An update calls this before it changes one.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.lock_for_update()
 RETURNS void

@@ -224,7 +224,7 @@ SQL
 
 # Version 99 has another column, a table and a function that publish calls.  It lacks obsolete() and a variant of pause.
 my $next = $script =~ s/'\Q$version\E'/'99'/gr;
-$next =~ s/only append columns\.\n\s*\*\/\n\K/IF installed < '{99}' THEN
+$next =~ s/rules of upgrade\/steps\.sql\.\n\K/IF installed < '{99}' THEN
 	ALTER TABLE ruststream_internal.subscription ADD COLUMN invented text;
 	CREATE TABLE ruststream_internal.invented ();
 END IF;\n/ or die 'the file has no place for steps';

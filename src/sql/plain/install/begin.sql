@@ -125,6 +125,7 @@ DECLARE
 	lost pg_catalog.text; -- what is missing, and cannot be restored
 	namesake pg_catalog.text; -- a user's routine with one of our names
 	executors pg_catalog.text; -- the roles that may execute all routines
+	inherited_grants pg_catalog.text[];
 	command pg_catalog.text;
 BEGIN
 IF is_new THEN

@@ -30,6 +30,7 @@ END LOOP;
 -- Our routines call each other with the caller's privileges.  So a role that could execute them all gets the new ones.
 FOR command IN SELECT format('GRANT EXECUTE ON ROUTINE %s TO %s', p.oid::regprocedure, executors) FROM pg_proc AS p
 	WHERE p.pronamespace = ANY (schemas) AND p.oid <> ALL (old_objects) AND executors IS NOT NULL
+	UNION ALL SELECT unnest(inherited_grants)
 LOOP
 	EXECUTE command;
 END LOOP;

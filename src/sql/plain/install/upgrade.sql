@@ -4,9 +4,9 @@
  */
 ELSE
 	-- The later files create a lost view again, but the rows of a lost table are gone.
-	IF to_regprocedure('ruststream_internal.relations()') IS NULL THEN
+	IF to_regprocedure('ruststream_internal.public_objects()') IS NULL THEN
 		lost := 'functions';
-	ELSE
+	ELSIF to_regprocedure('ruststream_internal.relations()') IS NOT NULL THEN -- the first builds of 0.3 lack it
 		SELECT 'tables: ' || string_agg(r.key, ', ' ORDER BY r.key) INTO lost
 		FROM jsonb_each_text(ruststream_internal.relations()) AS r
 		WHERE r.value = 'r' AND to_regclass(r.key) IS NULL;
@@ -61,11 +61,10 @@ ELSE
 			SELECT count(*) FROM pg_proc AS o WHERE o.ctid = ANY (old_routines) AND o.pronamespace = internal)
 	) AS e (name));
 
-	/*
-	 * The steps of each version belong here, oldest first: IF installed < '{0,4}' THEN ALTER TABLE ..; END IF;
-	 *
-	 * A step changes tables and types.  It also drops what CREATE OR REPLACE cannot change.  A running CALL finishes
-	 * its time slice with the old code, so only append columns.
-	 */
+	-- The steps for this edition's own objects, oldest first.  They follow the rules of upgrade/steps.sql.
+	IF EXISTS (SELECT FROM pg_proc AS p
+		WHERE p.pronamespace = internal AND p.proname = 'try_to_delete' AND 'done' <> ALL (p.proargnames))
+	THEN
+		DROP FUNCTION ruststream_internal.try_to_delete;
+	END IF;
 END IF;
-
