@@ -12,14 +12,15 @@
 
 #include "cli/postgres/session.h"
 
-/* The columns of ruststream_internal.due_handlers. */
+/* The columns of ruststream_internal.due_handlers, followed by the version of the schema. */
 enum
 {
 	DUE_NAME,
 	DUE_WORKERS,
 	DUE_IS_DUE,
 	DUE_HAS_TIMEOUT,
-	DUE_POLL_INTERVAL_MS
+	DUE_POLL_INTERVAL_MS,
+	DUE_VERSION
 };
 
 /* The time after an error until the next try. */

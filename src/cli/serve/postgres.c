@@ -374,8 +374,8 @@ not_installed(const char *message, const char *hint)
 }
 
 /*
- * Run the statement of a question, or name the extension that it lacks.  Check that each time,
- * because extensions can be created and dropped while this program runs.
+ * Run the statement of a question, or name the extension or the update that it lacks.  Check that
+ * each time, because extensions can be created, updated and dropped while this program runs.
  */
 static json_t *
 query_if_installed(postgres *me, question asked, const char *const values[])
@@ -383,14 +383,21 @@ query_if_installed(postgres *me, question asked, const char *const values[])
 	static const char sql[] =
 		"SELECT pg_catalog.jsonb_build_object("
 		"'queues', pg_catalog.to_regclass('ruststream.subscriptions') IS NOT NULL,"
-		" 'views', pg_catalog.to_regclass('ruststream.sources') IS NOT NULL)";
+		" 'views', pg_catalog.to_regclass('ruststream.sources') IS NOT NULL,"
+		" 'version', " SCHEMA_VERSION ", 'is_extension', " IS_EXTENSION ")";
 	json_t *installed = query(me, sql, values);
 	bool has_queues = json_is_true(json_object_get(installed, "queues"));
 	bool has_derive = json_is_true(json_object_get(installed, "views"));
+	bool is_extension = json_is_true(json_object_get(installed, "is_extension"));
+	const char *version = text_of(installed, "version");
+	rs_error error;
+	bool is_served = version == NULL || check_version(version, is_extension, &error);
 
 	if (text_of(installed, "error") != NULL)
 		return installed;
 	json_decref(installed);
+	if (!is_served)
+		return not_installed(error.message, error.hint);
 	if (!has_derive && (asked == ASK_VIEW || asked == DO_REFRESH || asked == DO_VERIFY))
 		return not_installed(NO_DERIVE, NO_DERIVE_HINT);
 	if (!has_queues)

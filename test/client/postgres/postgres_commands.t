@@ -292,8 +292,52 @@ like((run('explain', ClientTest::url() . '?mode=rwc'))[2], qr/needs PostgreSQL/,
 
 # -------------------------------------------------------------------- upgrade
 
-sql(q{CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE AS $$ SELECT '0.2.9'::text $$});
-gives(0, qr/\Aupgraded the plain SQL edition from 0\.2\.9 to \Q$version\E\n\z/, 'install');
+sub set_version
+{
+	my ($number) = @_;
+	server()->sql($database,
+		"CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE AS \$\$ SELECT '$number'::text \$\$"
+	);
+	return;
+}
+
+for my $name (has_extension() ? 'postgres' : (), 'fresh')
+{
+	use_database($name);
+	sql(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('app.outside', 'lease'), NULL)});
+	my $newer = qr/has ruststream 0\.100, but this program needs \Q$version\E.*Update the command line/s;
+	my $older = $name eq 'fresh' ? qr/Run ruststream install/ : qr/Run ALTER EXTENSION ruststream UPDATE/;
+	my @commands =
+	  (['status'], [qw(pause outside)], [qw(why app.outside 1)], [qw(work --drain)], [qw(work outside --exec true)]);
+
+	set_version('0.3');
+	gives(5, $older, @$_) for @commands, $name eq 'fresh' ? () : ['install'];
+	set_version('0.100');
+	gives(5, $newer, @$_) for @commands, ['install'];
+
+	# The poller of the plain SQL edition has the subscription "s".
+	for my $arguments ([qw(outside --exec true)], [qw(outside --url http://127.0.0.1:1/)], $name eq 'fresh' ? [] : ())
+	{
+		set_version($version);
+		my $running = start({ RUSTSTREAM_HTTP_SECRET => 'secret' }, 'work', $url, '--trace', @$arguments);
+		eventually { `cat $running->{files}.out` =~ /ruststream\.claim|due_handlers/ };
+		set_version('0.100');
+
+		# An idle worker notices the update when it wakes for a task.
+		eventually
+		{
+			sql(q{SELECT ruststream.publish('app.outside', '1')});
+			`cat $running->{files}.err` =~ $newer
+		};
+		kill 'TERM', $running->{pid};
+		like((finish($running))[2], $newer, "$name: work @$arguments notices an update");
+	}
+	set_version($version);
+	sql(q{SELECT ruststream.unsubscribe('outside')}, 'DROP TABLE app.outside CASCADE');
+}
+
+set_version('0.3');
+gives(0, qr/\Aupgraded the plain SQL edition from 0\.3 to \Q$version\E\n\z/, 'install');
 is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'),
 	"$version|2", '.. and keeps the subscriptions');
 
