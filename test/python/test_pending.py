@@ -267,19 +267,6 @@ def test_cron(db, work):
         pg_ruststream.apply(db.connection)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("edition", ["plain"], indirect=True)
-def test_apply_upgrades_only_an_older_edition(db, connection):
-    [packaged] = db.column("SELECT ruststream.version()")
-    for installed, expected in ("99.0", "99.0"), ("0.2.9", packaged):
-        db.execute(
-            "CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text"
-            f" LANGUAGE sql AS $$SELECT '{installed}'$$"
-        )
-        pg_ruststream.apply(connection)
-        assert db.column("SELECT ruststream.version()") == [expected]
-
-
 @pytest.mark.parametrize(
     "setting",
     [

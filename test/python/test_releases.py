@@ -1,4 +1,4 @@
-"""Workers of an older release, which lack a function or expect other settings."""
+"""Workers of an older release of the application, which lack a function or expect other settings."""
 
 import time
 

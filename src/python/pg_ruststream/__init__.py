@@ -28,6 +28,7 @@ from .api.tasks import (
     unschedule,
     unschedule_async,
 )
+from .api.versions import VersionMismatch
 from .database.adapters import Adapter, AsyncAdapter
 from .testing import run_pending, run_pending_async
 from .worker.worker import Worker
@@ -43,6 +44,7 @@ __all__ = [
     "Retry",
     "Snooze",
     "Task",
+    "VersionMismatch",
     "Worker",
     "apply",
     "begin",

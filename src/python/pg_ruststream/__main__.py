@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 from psycopg.errors import DuplicateSchema, InsufficientPrivilege
 
-from . import MissingExtension, apply, operating
+from . import MissingExtension, VersionMismatch, apply, operating
 from .worker.command import LOG_FORMAT, Command, add_arguments
 
 
@@ -31,7 +31,7 @@ def _apply(options: Namespace) -> None:
             extension=options.derive or options.extension,
             prune=options.prune,
         )
-    except MissingExtension as error:
+    except (MissingExtension, VersionMismatch) as error:
         raise SystemExit(error) from None
     except Exception as error:
         cause = getattr(error, "orig", error)  # SQLAlchemy wraps psycopg's errors.

@@ -3,6 +3,7 @@
 from functools import cache
 from typing import Any
 
+from .api import versions
 from .api.definitions import SCHEMA
 
 _SCHEMAS = {"ruststream", "ruststream_internal", SCHEMA}
@@ -50,6 +51,7 @@ def filters(connection: Any) -> dict[str, Any]:
     The filters skip our schemas.  They also skip these objects unless a model declares
     them: queues, derived tables, and the columns and indexes that
     those need.  The connection is a Connection of SQLAlchemy, whose role must own them.
+    Autogenerate raises VersionMismatch if the database has another version of ruststream.
     """
 
     # Query only during autogenerate.  A query before context.configure would begin a
@@ -58,6 +60,7 @@ def filters(connection: Any) -> dict[str, Any]:
     def objects() -> set[tuple[str | None, str, str, str | None]]:
         found: set[tuple[str | None, str, str, str | None]] = set()
         query = connection.exec_driver_sql
+        versions.check(query(versions.INSTALLED).all())
         if query("SELECT to_regclass('ruststream.subscriptions')").scalar():
             for schema, is_visible, table, kind, name in query(_OBJECTS):
                 found.add((schema, table, kind, name))

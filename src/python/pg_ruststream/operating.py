@@ -1,4 +1,4 @@
-"""The commands status, why, redrive and cancel.  Each runs one SQL statement.
+"""The commands status, why, redrive and cancel.  Each calls the SQL interface.
 
 Twin: src/cli/postgres/commands.c
 """
@@ -11,6 +11,7 @@ from typing import Any
 import psycopg
 from psycopg.errors import InvalidSchemaName, UndefinedTable
 
+from .api import versions
 from .api.definitions import APPLY, TABLE
 from .database.adapters import check_url, execute
 
@@ -112,9 +113,10 @@ def _run(options: Namespace) -> None:
         check_url(options.database)
         with psycopg.connect(options.database, autocommit=True) as connection:
             connection.add_notice_handler(_print_notice)
+            versions.check(execute(connection, versions.INSTALLED))
             options.function(connection, options)
     except (InvalidSchemaName, UndefinedTable) as error:
         message = error.diag.message_primary
         raise SystemExit(f"{message}: check --database, or {APPLY}") from None
-    except (psycopg.Error, ValueError) as error:
+    except (psycopg.Error, ValueError, versions.VersionMismatch) as error:
         raise SystemExit(f"{options.command} failed: {error}") from None

@@ -11,6 +11,7 @@ import psycopg
 from psycopg.sql import quote
 
 from .api.debouncing import SKIP_WINDOWS
+from .api import versions
 from .api.definitions import MAX_ATTEMPTS, TABLE, queues
 from .api.extension import HAS_VIEWS
 from .api.outcomes import Discard, Snooze
@@ -83,6 +84,7 @@ class _Drain:
             return await self.adapter.run(connection, *statements)
 
     async def run(self, delayed: bool, raise_errors: bool) -> int:
+        versions.check(await self.query(versions.INSTALLED))
         async with self.adapter.connection() as connection:
             subscriptions = await deliveries.load(self.adapter, connection)
         self.locked = {s.name: LockedQueue(s) for s in subscriptions if not s.lease}

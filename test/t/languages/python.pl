@@ -13,7 +13,7 @@ use RuststreamTest;
 use Test::More;
 
 my $elsewhere =
-  qr/test_(?:causes|children|debounce|drain|poller|process|resting|roles|schedules|silence|situations|slow)/;
+  qr/test_(?:causes|children|debounce|drain|poller|process|resting|roles|schedules|silence|situations|slow|updates)/;
 run_pytest(grep { !/$elsewhere/ } glob(source_dir() . '/test/python/test_*.py'));
 
 if (long_run())

@@ -12,6 +12,7 @@ from django.db import DatabaseError, connection, transaction
 
 from ..api import applying, definitions
 from ..api.extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
+from ..api.versions import VersionMismatch
 from .adapter import Django
 from .immediate import NEEDS_POSTGRESQL
 from .operations import Derive
@@ -58,7 +59,7 @@ def install(plan: Any) -> None:
         applying.apply(
             Django(), extension=extension, with_steps=False, template=template
         )
-    except MissingExtension as error:
+    except (MissingExtension, VersionMismatch) as error:
         if template:
             # The next run would stop to ask about this database, or --keepdb would use it.
             connection.creation.destroy_test_db(verbosity=0)

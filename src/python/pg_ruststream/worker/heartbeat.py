@@ -41,7 +41,7 @@ class Heartbeat:
     def send(self, subscriptions: dict[str, Any], rest: float) -> None:
         """Report the worker, which may now be silent for `rest` seconds.
 
-        Raise an error only if the connection is lost.
+        Raise an error only if the connection is lost, or if the schema has been updated.
         """
         if rest:
             for each in subscriptions.values():
@@ -53,8 +53,9 @@ class Heartbeat:
         now = time.monotonic()
         self.due_at, self.rests_until = now + INTERVAL, now + rest
         try:
-            self._call(self.session, report)
+            version = self._call(self.session, report)
             self.listed = list(subscriptions)
+            self.session.check_version(version)
         except psycopg.Error as error:
             if self.session.is_lost:
                 raise
@@ -75,11 +76,13 @@ class Heartbeat:
             thread.start()
             thread.join(_SIGN_OFF)
 
-    def _call(self, session: Session, subscriptions: dict[str, Any]) -> None:
+    def _call(self, session: Session, subscriptions: dict[str, Any]) -> str:
+        """Send a heartbeat, and return the version of the schema."""
         report = json.dumps(subscriptions, ensure_ascii=False)
         arguments = ", ".join(quote(each) for each in (*self.identity, report))
         with session.transaction():
-            session.run(
+            rows = session.run(
                 "SET LOCAL synchronous_commit = off",
-                f"SELECT ruststream.heartbeat({arguments})",
+                f"SELECT ruststream.version(), ruststream.heartbeat({arguments})",
             )
+        return str(rows[0][0])

@@ -19,11 +19,13 @@ class Mailbox:
     Python 3.13, SimpleQueue.get can miss its timeout, and then waits for the next item.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, grace: float = 0) -> None:
+        self.grace = grace
         self.calls: deque[Callable[[], Any]] = deque()
         self.wakeup = threading.Lock()  # The reader acquires it, and post releases it.
         self.is_stopping = False
         self.grace_ends_at = math.inf
+        self.refusal: Exception | None = None  # why the worker has stopped itself
         self.read_at = time.monotonic()  # for the probe
 
     def post(self, function: Callable[..., Any], *arguments: Any) -> None:
@@ -41,6 +43,12 @@ class Mailbox:
         self.grace_ends_at = min(self.grace_ends_at, time.monotonic() + grace)
         self.is_stopping = True
         self.post(log.info, "finishing the running tasks, for at most %g s", grace)
+
+    def refuse(self, error: Exception) -> None:
+        """Stop the worker, which raises the error when its tasks have finished."""
+        if not self.is_stopping:
+            self.refusal = error
+            self.stop(self.grace)
 
     def read(self, end: Callable[[], float]) -> None:
         """Make the calls that arrive until a time, which each of them can change."""

@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from django.core.management.base import BaseCommand
+from django.core.management.base import BaseCommand, CommandError
 from django.db import connection, transaction
 
 from ....api import applying, definitions
+from ....api.versions import VersionMismatch
 from ...adapter import Django
 from ...apps import prune
 
@@ -15,7 +16,10 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with transaction.atomic():
-            applying.apply(Django(), with_steps=False)  # This waits for a migrate.
+            try:
+                applying.apply(Django(), with_steps=False)  # This waits for a migrate.
+            except VersionMismatch as error:
+                raise CommandError(error) from None
             for name, step in definitions.steps.items():
                 if name.startswith("on_change "):
                     step(connection.connection, prunes=True)
