@@ -55,8 +55,10 @@
 {% macro warn_of_broken_subscriptions() %}
 	{% if execute and ruststream.find_relation(api.Relation.create(schema='ruststream', identifier='status')) %}
 		{% set query %}
-			SELECT subscription, explanation FROM ruststream_internal.full_status
-			WHERE owner = current_user AND state = 'broken' ORDER BY 1
+			SELECT subscription, explanation FROM ruststream.status
+			WHERE state = 'broken'
+				AND subscription IN (SELECT name FROM ruststream.subscriptions WHERE owner = current_user)
+			ORDER BY 1
 		{% endset %}
 		{% for name, explanation in run_query(query) %}
 			{% do exceptions.warn('Subscription "' ~ name ~ '" is broken: ' ~ explanation) %}
