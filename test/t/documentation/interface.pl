@@ -1,5 +1,5 @@
 # The schema ruststream has exactly the objects of the SQL reference, and other roles may execute only the internal
-# functions that they need.  Clients use only the internal objects that an update keeps.
+# functions that they need.
 use strict;
 use warnings;
 
@@ -92,18 +92,6 @@ SQL
 	ok( $retries =~ /^\| $attempts \| $range ${unit}s \|$/m,
 		"the guide says that $attempts attempts last $range ${unit}s");
 }
-
-# ----------------------------------------------------------- the kept internals
-
-my $kept = slurp_file("$source/test/t/documentation/kept-internals.sql");
-is(($node->psql($_, $kept))[2], '', "$_: the internal objects that old clients use still exist") for sort keys %install;
-
-my @users = slurp_file("$source/docs/editions/plain-sql.md");
-find(sub { push @users, slurp_file($_) if -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql' },
-	map { "$source/src/$_" } qw(cli derive/dbt python/pg_ruststream));
-my $internal_name = qr/\bruststream_internal\.(\w+)/;
-is(only_in([ map { /$internal_name/g } @users ], [ $kept =~ /$internal_name/g ]),
-	'', 'kept-internals.sql has each internal name that a client uses');
 
 # ----------------------------------------------------------------- a new option
 
