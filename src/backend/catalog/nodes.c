@@ -14,12 +14,11 @@
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 
-/* Return true if this database has Citus, and a version of our extension that supports it. */
+/* Return true if this database has Citus, and our extension. */
 static bool
 has_definitions(void)
 {
-	return rs_has_citus() && rs_objects_if_installed() != NULL &&
-		   OidIsValid(get_relname_relid("node_definition", rs_objects()->schema));
+	return rs_has_citus() && rs_objects_if_installed() != NULL;
 }
 
 static bool

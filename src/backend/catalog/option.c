@@ -32,10 +32,7 @@ rs_option_column(const char *name)
 bool
 rs_option_is_set(const RsRow *row, const char *name)
 {
-	AttrNumber column = get_attnum(rs_objects()->subscription, name);
-
-	/* Until ALTER EXTENSION, the table lacks the options that are new in this library. */
-	return column != InvalidAttrNumber && !rs_row_isnull(row, column);
+	return !rs_row_isnull(row, rs_option_column(name));
 }
 
 /* Return the value of an option, or 0 if it is not set. */

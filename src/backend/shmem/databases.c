@@ -73,6 +73,7 @@ rs_database_get(Oid dboid)
 	database->wanted = false;
 	database->closing = 0;
 	database->has_subs = false;
+	database->awaited = RS_AWAITS_NOTHING;
 	database->lacks_subs = false;
 	database->opens_connections = false;
 	database->started_at = 0;
@@ -234,6 +235,23 @@ rs_supervisor_settled(bool has_subs, bool lacks_subs)
 		rs_wake_launcher();
 	}
 	LWLockRelease(rs_shared->lock);
+}
+
+bool
+rs_supervisor_awaits(RsAwaitedUpdate awaited)
+{
+	RsDatabase *database;
+	bool is_new = false;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	database = rs_database_find(my_database);
+	if (database != NULL && database->cookie == my_database_cookie)
+	{
+		is_new = database->awaited != awaited;
+		database->awaited = awaited;
+	}
+	LWLockRelease(rs_shared->lock);
+	return is_new;
 }
 
 bool

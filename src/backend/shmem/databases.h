@@ -57,6 +57,9 @@ extern bool rs_supervisor_wanted(void);
  */
 extern void rs_supervisor_settled(bool has_subs, bool lacks_subs);
 
+/* Store the awaited update.  Return true if it has changed, even since an earlier supervisor. */
+extern bool rs_supervisor_awaits(RsAwaitedUpdate awaited);
+
 /*
  * Return true if this idle supervisor must exit: its process is needed, or it has been idle for
  * long and is not the server's last one.  The launcher starts the next one at "returns_at", or when

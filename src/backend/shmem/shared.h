@@ -57,6 +57,14 @@
 #define RS_RATE_BUCKETS 6
 #define RS_RATE_BUCKET_USEC INT64CONST(10000000)
 
+/* The extension of a database whose update the workers wait for. */
+typedef enum RsAwaitedUpdate
+{
+	RS_AWAITS_NOTHING,
+	RS_AWAITS_QUEUE, /* no subscription gets workers */
+	RS_AWAITS_DERIVE /* those that have runs get none */
+} RsAwaitedUpdate;
+
 /*
  * A database that has a supervisor or may need one.  RsShared.lock guards everything except
  * "failures".
@@ -69,6 +77,7 @@
  *	closing > 0		a command needs the database without sessions, so no process of ours may
  *					start or attach
  *	has_subs		the last supervisor has found subscriptions
+ *	awaited			the update for which the last supervisor has waited
  *
  * If none of the four holds, the entry is free and dboid is invalid.
  */
@@ -78,6 +87,7 @@ typedef struct RsDatabase
 	bool wanted;
 	int closing; /* the number of transactions that keep the database closed */
 	bool has_subs;
+	RsAwaitedUpdate awaited;
 	bool lacks_subs; /* some of its subscriptions got no RsSharedSub */
 
 	/* One of our processes there has used dblink or postgres_fdw, so it may be a client, too. */

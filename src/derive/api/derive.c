@@ -31,7 +31,7 @@ RS_DERIVE_FUNCTION_INFO(rs_sql_derive);
 RS_DERIVE_FUNCTION_INFO(rs_sql_verify);
 RS_DERIVE_FUNCTION_INFO(rs_sql_redefine);
 RS_DERIVE_FUNCTION_INFO(rs_sql_check_view);
-RS_DERIVE_FUNCTION_INFO(rs_sql_derived_fingerprint);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_derived_fingerprint);
 
 /* The arguments of derive. */
 enum

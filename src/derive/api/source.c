@@ -23,9 +23,9 @@ RS_DERIVE_FUNCTION_INFO(rs_sql_add_source);
 RS_DERIVE_FUNCTION_INFO(rs_sql_remove_source);
 RS_DERIVE_FUNCTION_INFO(rs_sql_subscribe_to_changes);
 RS_DERIVE_FUNCTION_INFO(rs_sql_function_of);
-RS_DERIVE_FUNCTION_INFO(rs_sql_alter_table);
-RS_DERIVE_FUNCTION_INFO(rs_sql_wake_runs);
-RS_DERIVE_FUNCTION_INFO(rs_sql_stop_runs);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_alter_table);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_wake_runs);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_stop_runs);
 
 /* The arguments of add_source. */
 enum

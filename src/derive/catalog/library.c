@@ -22,7 +22,7 @@
 
 #include "miscadmin.h"
 
-RS_DERIVE_FUNCTION_INFO(rs_sql_is_preloaded);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_is_preloaded);
 
 static bool is_preloaded = false;
 
@@ -58,7 +58,7 @@ rs_require_preloaded(void)
 }
 
 const Pg_finfo_record *
-rs_derive_function_info(void)
+rs_derive_function_info(bool checks_version)
 {
 	static const Pg_finfo_record version_1 = {1};
 
@@ -68,6 +68,11 @@ rs_derive_function_info(void)
 				errdetail("It comes from build %s, and ruststream comes from build %s.",
 						  RUSTSTREAM_BUILD, rs_queue_build),
 				errhint("Install both libraries from the same build, and restart the server."));
+	if (checks_version)
+	{
+		rs_require_served_version("ruststream");
+		rs_require_served_version(RS_DERIVE_EXTENSION);
+	}
 	return &version_1;
 }
 

@@ -9,6 +9,7 @@
 #define RUSTSTREAM_DERIVE_LIBRARY_H
 
 #include "backend/backend.h"
+#include "backend/catalog/version.h"
 
 /*
  * Load the queue's library, and return true if it comes from the same build.  Otherwise the caller
@@ -22,19 +23,18 @@ extern bool rs_derive_preloaded(void);
 /* Raise 55000 if the server preloads the queue's library, but not this one. */
 extern void rs_require_preloaded(void);
 
-/* Return the calling convention of our SQL functions.  Raise 55000 if the builds differ. */
-extern const Pg_finfo_record *rs_derive_function_info(void);
+/*
+ * Return the calling convention of our SQL functions.  Raise 55000 if the builds differ.  With
+ * checks_version, also do so if one of the two extensions has another version than the libraries.
+ */
+extern const Pg_finfo_record *rs_derive_function_info(bool checks_version);
 
 /*
- * Use this instead of PG_FUNCTION_INFO_V1.  The server asks for a function's calling convention
- * before the first call in a session, so no function runs with the queue of another build.
+ * Use these instead of their counterparts in backend/catalog/version.h, so that no function runs
+ * with the queue of another build.
  */
-#define RS_DERIVE_FUNCTION_INFO(name)                                                              \
-	extern PGDLLEXPORT const Pg_finfo_record *pg_finfo_##name(void);                               \
-	const Pg_finfo_record *pg_finfo_##name(void)                                                   \
-	{                                                                                              \
-		return rs_derive_function_info();                                                          \
-	}                                                                                              \
-	extern PGDLLEXPORT Datum name(PG_FUNCTION_ARGS)
+#define RS_DERIVE_FUNCTION_INFO(name) RS_FUNCTION_INFO_FROM(name, rs_derive_function_info(true))
+#define RS_DERIVE_ANY_VERSION_FUNCTION_INFO(name)                                                  \
+	RS_FUNCTION_INFO_FROM(name, rs_derive_function_info(false))
 
 #endif /* RUSTSTREAM_DERIVE_LIBRARY_H */

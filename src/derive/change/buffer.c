@@ -26,7 +26,7 @@
 #include "utils/memutils.h"
 #include "utils/syscache.h"
 
-RS_DERIVE_FUNCTION_INFO(rs_sql_flush_changes);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_flush_changes);
 
 /* A buffer is full at this many rows or bytes. */
 #define FULL_ROWS 1000

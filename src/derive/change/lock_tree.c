@@ -19,7 +19,7 @@
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
 
-RS_DERIVE_FUNCTION_INFO(rs_sql_lock_tree);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_lock_tree);
 
 /* Lock all tables of a tree and return InvalidOid, or lock none and return one that is in use. */
 static Oid

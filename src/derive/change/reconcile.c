@@ -54,7 +54,7 @@
 #include "utils/lsyscache.h"
 #include "utils/portal.h"
 
-RS_DERIVE_FUNCTION_INFO(rs_sql_reconcile_at_commit);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_reconcile_at_commit);
 
 static bool reconciles_at_commit = false;
 static int32 named_subscription = 0; /* by this transaction's last rs_reconcile_at_commit */

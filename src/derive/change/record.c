@@ -23,7 +23,7 @@
 #include "utils/memutils.h"
 #include "utils/rel.h"
 
-RS_DERIVE_FUNCTION_INFO(rs_sql_record_change);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_record_change);
 
 /* ---------------------------------------------------------------- recorders */
 

@@ -17,6 +17,7 @@
 
 #include "derive/change/change.h"
 #include "backend/compat.h"
+#include "backend/derive_methods.h"
 
 #include "catalog/namespace.h"
 #include "catalog/partition.h"
@@ -166,6 +167,9 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 	List *recorded;
 	ListCell *cell;
 
+	/* A newer version may expect other entries, so the write must fail instead of being lost. */
+	rs_refuse_newer_version("ruststream");
+	rs_refuse_newer_version(RS_DERIVE_EXTENSION);
 	if (!is_traced && !has_privs_of_role(owner, rs_relation_owner(relation)))
 		return NULL;
 	recorded = find_columns(source, RS_SOURCE_RECORDED, RS_SOURCE_RECORDED_NUMBERS, is_copied,

@@ -27,8 +27,8 @@
 #include "utils/lsyscache.h"
 #include "utils/partcache.h"
 
-RS_DERIVE_FUNCTION_INFO(rs_sql_create_trigger);
-RS_DERIVE_FUNCTION_INFO(rs_sql_drop_trigger);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_create_trigger);
+RS_DERIVE_ANY_VERSION_FUNCTION_INFO(rs_sql_drop_trigger);
 
 /* Lock a table, and become its owner until rs_leave_owner. */
 static void
@@ -53,7 +53,7 @@ enter_table(Oid table, LOCKMODE mode)
 static List *
 load_partition_keys(Oid table, const char *subscription)
 {
-	const RsRow *row = rs_subscription_row(subscription);
+	const RsRow *row = rs_subscription_row_for_writer(subscription);
 	Oid owner = row != NULL ? rs_subscription_owner(row) : InvalidOid;
 	List *opened = NIL;
 	List *partitions;

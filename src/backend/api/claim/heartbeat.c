@@ -13,7 +13,7 @@
 
 #include "miscadmin.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_heartbeat);
+RS_FUNCTION_INFO(rs_sql_heartbeat);
 
 /* ruststream.heartbeat(host, pid, started_at, subscriptions).  See sql/shared/heartbeat.sql. */
 Datum

@@ -28,7 +28,7 @@
 #include "utils/fmgroids.h"
 #include "utils/memutils.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_work);
+RS_FUNCTION_INFO(rs_sql_work);
 
 /* Skip a subscription for this long if it cannot deliver. */
 #define BROKEN_COOLDOWN (10 * USECS_PER_SEC)

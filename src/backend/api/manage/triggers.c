@@ -18,9 +18,9 @@
 #include "utils/inval.h"
 #include "utils/rel.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_changed);
-PG_FUNCTION_INFO_V1(rs_sql_wake_trigger);
-PG_FUNCTION_INFO_V1(rs_sql_announce);
+RS_ANY_VERSION_FUNCTION_INFO(rs_sql_changed);
+RS_ANY_VERSION_FUNCTION_INFO(rs_sql_wake_trigger);
+RS_ANY_VERSION_FUNCTION_INFO(rs_sql_announce);
 
 /*
  * Statement trigger on the tables that define subscriptions: tell other sessions that the table has

@@ -23,10 +23,10 @@
 #include "utils/builtins.h"
 #include "utils/tuplestore.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_counters);
-PG_FUNCTION_INFO_V1(rs_sql_percentiles);
-PG_FUNCTION_INFO_V1(rs_sql_workers);
-PG_FUNCTION_INFO_V1(rs_sql_reset_stats);
+RS_FUNCTION_INFO(rs_sql_counters);
+RS_FUNCTION_INFO(rs_sql_percentiles);
+RS_FUNCTION_INFO(rs_sql_workers);
+RS_FUNCTION_INFO(rs_sql_reset_stats);
 
 #define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 8)
 

@@ -20,8 +20,8 @@
 #include "miscadmin.h"
 #include "utils/builtins.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_is_here);
-PG_FUNCTION_INFO_V1(rs_sql_no_workers);
+RS_ANY_VERSION_FUNCTION_INFO(rs_sql_is_here);
+RS_ANY_VERSION_FUNCTION_INFO(rs_sql_no_workers);
 
 /* ------------------------------------------------------------------ this server */
 
