@@ -199,6 +199,9 @@ app('SELECT ruststream.resume()');
 views_are_right('restored');
 $database = 'postgres';
 
+# Its workers would load the installed library in addition to the copies below.
+admin('DROP DATABASE copy WITH (FORCE)');
+
 # --------------------------------------------- another build, or none at all
 
 app(<<'SQL');
