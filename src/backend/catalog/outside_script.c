@@ -11,11 +11,13 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/version.h"
+
 #include "commands/extension.h"
 #include "executor/spi.h"
 #include "utils/builtins.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_outside_script);
+RS_FUNCTION_INFO(rs_sql_outside_script);
 Datum
 rs_sql_outside_script(PG_FUNCTION_ARGS)
 {
