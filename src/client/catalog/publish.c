@@ -111,17 +111,23 @@ bind_due_time(rs_binding *with, const ruststream_task *task)
 	return rs_bind_now(with) && rs_bind_due(with, rs_microseconds(task->run_at) - with->now);
 }
 
+/* This also accepts an earlier version of our tables, so an application works before the upgrade.
+ */
 static bool
 publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows *id)
 {
 	rs_binding with = rs_binding_of(session, plan);
+	int version = 0;
 
+	if (!rs_check_installed(session, &version))
+		return false;
 	if (task->table == NULL)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the task has no table name");
 	if (task->delay != 0 && task->run_at != 0)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", "Omit one of them.",
 						"delay and run_at cannot be combined");
-	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan))
+	if (!rs_load_queue_of_version(session, plan, task->table, version) ||
+		!rs_bind_queue(session, plan))
 		return false;
 	if (!choose_columns(session, plan, task))
 		return false;
@@ -149,17 +155,13 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 }
 
 ruststream_code
-ruststream_publish_sized(ruststream *handle, const ruststream_task *task, size_t task_size,
-						 char *id, size_t size)
+ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, size_t size)
 {
 	rs_plan plan = {0};
 	rs_arena arena = {0};
 	rs_rows returned = {.arena = &arena};
 	const char *text = "";
-	ruststream_task given;
-	bool done = rs_read_options(handle, &given, sizeof(given), task, task_size) &&
-				rs_enter(handle, RS_NEEDS_TABLES) &&
-				publish(handle->session, &plan, &given, &returned);
+	bool done = rs_enter(handle, 0) && publish(handle->session, &plan, task, &returned);
 
 	if (done && returned.count > 0)
 		text = rs_text_of_id(&arena, returned.row[0]);

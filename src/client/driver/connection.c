@@ -49,32 +49,6 @@ rs_enter(ruststream *handle, int needs)
 	return (needs & RS_NEEDS_TABLES) == 0 || rs_check_version(handle->session);
 }
 
-/*
- * An older caller's structure is shorter, and its missing options become zero.  A newer caller's is
- * longer, and must not use the additional options.
- *
- * Each such structure ends with an int64_t, so that no padding follows.  Otherwise the next release
- * could put an option into bytes that an older caller has not initialized.
- */
-bool
-rs_read_options(ruststream *handle, void *ours, size_t our_size, const void *given,
-				size_t given_size)
-{
-	const unsigned char *bytes = given;
-
-	memset(ours, 0, our_size);
-	memcpy(ours, given, MIN(our_size, given_size));
-	for (size_t i = our_size; i < given_size; i++)
-	{
-		if (bytes[i] != 0)
-			return rs_error_set(
-				&handle->error, RUSTSTREAM_MISUSE, "",
-				"Install the version of libruststream that the program was built with.",
-				"the program sets an option that version %s does not have", ruststream_version());
-	}
-	return true;
-}
-
 ruststream_code
 rs_leave(ruststream *handle, rs_arena *arena, bool succeeded)
 {

@@ -1445,71 +1445,6 @@ test_batch_memory(void)
 	ruststream_close(db);
 }
 
-/*
- * Play a program whose header lacks the last option of each structure.  The memory behind its
- * structures holds invalid values, which the library must not read.  Then play a newer program.
- */
-static void
-test_other_releases(void)
-{
-	ruststream *db = begin();
-	ruststream_new_queue created = {.name = "old", .has_retention = true, .retention = -1};
-	ruststream_queue queue = {.table = "old",
-							  .id_column = "id",
-							  .locked_until_column = "locked_until",
-							  .retry_after_column = "retry_after",
-							  .processed_at_column = "processed_at",
-							  .outcome_column = "outcome",
-							  .create_index = true,
-							  .has_retention = true,
-							  .retention = -1};
-	ruststream_subscription subscription = {.name = "old", .queue = "old", .poll_interval = -1};
-	ruststream_task task = {.table = "old", .delay = 1, .run_at = 1};
-	size_t created_size = offsetof(ruststream_new_queue, retention);
-	char statements[8192] = "";
-	struct
-	{
-		ruststream_task task;
-		int64_t option;
-	} newer = {.task.table = "old"};
-
-	must(db, ruststream_create_queue_sql_sized(db, &created, created_size, collect, statements));
-	must(db, ruststream_create_queue_sized(db, &created, created_size));
-	must(db, ruststream_attach_sized(db, &queue, offsetof(ruststream_queue, retention)));
-	must(db, ruststream_subscribe_sized(db, &subscription,
-										offsetof(ruststream_subscription, poll_interval)));
-	must(db, ruststream_publish_sized(db, &task, offsetof(ruststream_task, run_at), NULL, 0));
-	is(sql("SELECT poll_interval_ms FROM ruststream_subscription WHERE name = 'old'"), "1000",
-	   "an older program gets the default of a new option");
-	ok(ruststream_create_queue(db, &created) != RUSTSTREAM_OK &&
-		   ruststream_attach(db, &queue) != RUSTSTREAM_OK &&
-		   ruststream_subscribe(db, &subscription) != RUSTSTREAM_OK &&
-		   ruststream_publish(db, &task, NULL, 0) != RUSTSTREAM_OK,
-	   "a current program passes its whole structures");
-
-	ok(ruststream_publish_sized(db, &newer.task, sizeof(newer), NULL, 0) == RUSTSTREAM_OK,
-	   "a newer program works");
-	newer.option = 1;
-	ok(ruststream_publish_sized(db, &newer.task, sizeof(newer), NULL, 0) == RUSTSTREAM_MISUSE,
-	   ".. unless it sets an unknown option");
-	ruststream_close(db);
-}
-
-/* Check the offset of each structure's last member in 0.3.  These numbers must never change. */
-static void
-test_released_layout(void)
-{
-#ifdef __LP64__
-	ok(offsetof(ruststream_new_queue, retention) == 48, "the layout of ruststream_new_queue");
-	ok(offsetof(ruststream_queue, retention) == 152, "the layout of ruststream_queue");
-	ok(offsetof(ruststream_subscription, poll_interval) == 176,
-	   "the layout of ruststream_subscription");
-	ok(offsetof(ruststream_task, run_at) == 80, "the layout of ruststream_task");
-	ok(offsetof(ruststream_status, last_error_at) == 120, "the layout of ruststream_status");
-	ok(offsetof(ruststream_delivery, published_at) == 72, "the layout of ruststream_delivery");
-#endif
-}
-
 int
 main(int argc, char **argv)
 {
@@ -1553,8 +1488,6 @@ main(int argc, char **argv)
 	test_busy_head();
 	test_second_process();
 	test_errors();
-	test_other_releases();
-	test_released_layout();
 	test_batch_refusals();
 	test_batch_memory();
 	return done_testing();

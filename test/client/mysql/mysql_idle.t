@@ -216,10 +216,10 @@ subtest 'polls miss no task and no change' => sub {
 	eventually { state_of('timed') eq 'ok' };
 
 	$await_quiet->();
-	sql('INSERT INTO ruststream_version VALUES (2)');
-	ok(wait_for(q{SELECT COUNT(*) FROM ruststream_worker WHERE explanation LIKE '%version 2%'}, scalar @all),
+	sql('INSERT INTO ruststream_version VALUES (99)');
+	ok(wait_for(q{SELECT COUNT(*) FROM ruststream_worker WHERE explanation LIKE '%version 99%'}, scalar @all),
 		'.. and an upgrade of our tables');
-	sql('DELETE FROM ruststream_version WHERE version = 2');
+	sql('DELETE FROM ruststream_version WHERE version = 99');
 	wait_for(q{SELECT COUNT(*) FROM ruststream_worker WHERE state = 'broken'}, 0);
 
 	$await_quiet->();

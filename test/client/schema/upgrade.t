@@ -1,191 +1,350 @@
-# Upgrades of the client's tables, to a version 2 that this file invents and next_version.c installs.  Also restores.
+# install upgrades what the earlier releases (test/releases) have stored, to the schema of a new installation.
 use strict;
 use warnings;
 use FindBin;
-use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
+use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance", "$FindBin::Bin/../../releases";
 use ClientTest;
+use Digest::SHA qw(sha1_hex);
+use File::Temp qw(tempdir);
 use MysqlServer;
+use Releases qw(releases unpack_release);
 use Test::More;
 
-# The upgrade fails between its two changes until the table "gate" exists.
-my $CHANGES = <<'SQL';
-CREATE TABLE IF NOT EXISTS ruststream_note (name VARCHAR(190));
-DELETE FROM gate;
-INSERT INTO ruststream_note SELECT name FROM ruststream_subscription;
-SQL
+# If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
+my $VERSION = 2;
+my %DIGEST =
+  (sqlite => '89c6cfdafd51417c43a636bd75a5b0a59d69b6df', mysql => 'c1803b86257dee978f390b770a09f42bc27a2c6c');
 
-# $new_version is the statement that writes the version.  $tables_left is the number of tables that an interrupted
-# upgrade leaves, and $catalog is the FROM clause that finds them by name.
+my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
+
+my $directory = tempdir('ruststream-upgrade.XXXXXX', TMPDIR => 1, CLEANUP => 1);
+my @releases = releases();
+my %program_of = map { $_ => build($_) } @releases;
+
+# Build the command line of a release, and return its path.
+sub build
+{
+	my ($release) = @_;
+	my $client = unpack_release($release, $directory) . '/src/client';
+
+	system(qw(make -s -j2 -C), $client, 'CFLAGS=-O0', 'DRIVERS=sqlite mysql', 'HTTP=', 'build/ruststream') == 0
+	  or die "could not build $release\n";
+	return "$client/build/ruststream";
+}
+
+# Run a program, and return its output.  Die if it fails.
+sub output_of
+{
+	my (@command) = @_;
+
+	open(my $out, '-|', 'sh', '-c', '"$@" 2>&1', 'sh', @command) or die "sh: $!\n";
+	my $said = join '', <$out>;
+	close($out) or die "@command: $said\n";
+	return $said;
+}
+
+# Start with an empty database, and store each kind of object with a command line.  In each queue, task 1 is done, task 2
+# is dead, task 3 is due, and task 4 is delayed.
+sub fill
+{
+	my ($db, $program) = @_;
+	my $command = sub { my ($name, @rest) = @_; output_of($program, $name, $db->{url}, @rest) };
+
+	$db->{empty}->();
+	$command->('install');
+	$db->{sql}->('CREATE TABLE effect (source VARCHAR(20), id BIGINT)');
+	for my $queue (@{ $db->{forms} })
+	{
+		my @key = $queue eq 'advisory_lock' ? qw(--lock-key key-{id}) : ();
+
+		$command->('create-queue', $queue, '--form', $queue, @key, qw(--groups --partition-key --unique-key));
+		$command->(
+			'subscribe', $queue, $queue,
+			qw(--max-attempts 1 --handler),
+			"INSERT INTO effect VALUES ('$queue', :id)");
+		$command->('publish', $queue, '{}', '--group', $queue);
+	}
+	$db->{sql}->($db->{own_table});
+	$command->(qw(attach own --id id --retry-after due --locked-until locked_until --delete-finished --create-index));
+	$command->(qw(subscribe own own --handler), q{INSERT INTO effect VALUES ('own', :id)});
+	$command->(qw(subscribe yearly --schedule), '0 0 1 1 *', '--handler', q{INSERT INTO effect VALUES ('yearly', 0)});
+	$db->{sql}->($MAKE_RUN_DUE);
+	$command->(qw(work --drain));
+
+	$db->{sql}->($db->{refuse_effects});
+	$command->('publish', $_, '{}', '--group', $_) for @{ $db->{forms} };
+	$command->(qw(work --drain));
+	$db->{sql}->('DROP TRIGGER refuse');
+
+	for my $queue (@{ $db->{forms} })
+	{
+		$command->('publish', $queue, '{}', '--group', $queue, qw(--unique-key once));
+		$command->('publish', $queue, '{}', '--group', $queue, qw(--delay 1h));
+	}
+	$db->{sql}->('INSERT INTO own (id) VALUES (3); DELETE FROM effect');
+	$db->{sql}->($MAKE_RUN_DUE);
+	return;
+}
+
+# Return the rows that an upgrade must not change.
+sub rows
+{
+	my ($db) = @_;
+	my @tables = (@{ $db->{forms} }, 'own', map { "ruststream_$_" } qw(schedule failure counter));
+
+	return $db->{sql}->(join ';', map { "SELECT * FROM $_ ORDER BY 1" } @tables);
+}
+
+# Return the schema and the stored settings as sorted lines, so that the order of columns does not matter.
+sub definitions
+{
+	my ($db) = @_;
+	my @lines = ($db->{schema}->(), $db->{sql}->('SELECT * FROM ruststream_version'));
+
+	for my $table (qw(ruststream_queue ruststream_subscription))
+	{
+		my @columns = split /\n/, $db->{sql}->(sprintf $db->{columns}, $table);
+		push @lines, split /\n/, $db->{sql}->(join ';', map { "SELECT name, '$_', `$_` FROM $table" } @columns);
+	}
+	return [ sort @lines ];
+}
+
+# Upgrade a filled database, and use it.
 sub upgrades
 {
-	my ($url, $sql, $new_version, $catalog, $tables_left) = @_;
-	my $version = sub { return $sql->('SELECT MAX(version) FROM ruststream_version'); };
-	my $next = sub {
-		open(my $out, '-|', program('next_version'), $url, "$CHANGES$new_version;\n", @_) or die "next_version: $!";
-		my $said = join '', <$out>;
-		return close($out) ? 'done' : $said;
-	};
+	my ($db, $name) = @_;
+	my @queues = @{ $db->{forms} };
+	my $url = $db->{url};
 
-	$sql->('CREATE TABLE jobs (id BIGINT NOT NULL PRIMARY KEY); INSERT INTO jobs VALUES (1)');
+	$db->{sql}->(q{REPLACE INTO ruststream_state (subscription, state, checked_at) VALUES ('own', 'running', 0)});
+	for my $command ([qw(work --drain)], ['status'], [qw(pause own)], [qw(create-queue other)])
+	{
+		my ($code, undef, $err) = run($command->[0], $url, @$command[ 1 .. $#$command ]);
+		like("$code $err", qr/^5 .*have version 1.*ruststream install/s, "$name: $command->[0] names install");
+	}
+	is((run('publish', $url, qw(lease {} --group lease)))[0], 0, "$name: publish works before the upgrade");
+
+	my $before = rows($db);
 	must('install', $url);
-	must('attach', $url, qw(jobs --id id --lock-key key-{id} --delete-finished --create-index));
-	must('subscribe', $url, qw(s jobs --exec true --poll-interval 50ms));
-	is($version->(), 1, 'a new database has version 1');
-	like(
-		$next->('check'),
-		qr/have version 1, but this program needs version 2. Run: ruststream install URL/,
-		'the next client asks for an upgrade');
+	is(rows($db), $before, "$name: the upgrade keeps all rows");
+	is_deeply(definitions($db), $db->{wanted}, "$name: .. and gives the definitions of a new installation");
+	is($db->{sql}->(q{SELECT state FROM ruststream_state WHERE subscription = 'own'}),
+		'ok', "$name: .. and renames a stored state");
+	must('install', $url);
+	is_deeply(definitions($db), $db->{wanted}, "$name: a second install changes nothing");
 
-	like($next->(), qr/gate/, 'an interrupted upgrade says why');
-	is($version->(), 1, '.. and leaves version 1');
-	is($sql->("SELECT COUNT(*) FROM $catalog = 'ruststream_note'"),
-		$tables_left, '.. and only changes that the database cannot roll back');
-	$sql->('CREATE TABLE gate (id INTEGER)');
-	my $worker = start({}, 'work', $url);
-	eventually { $sql->('SELECT COUNT(*) FROM jobs') == 0 };
-	is($next->(), 'done', 'the next install completes the upgrade');
-	# On SQLite, the very next claim notices the upgrade.
-	$sql->('INSERT INTO jobs VALUES (2)') if $url =~ /^sqlite/;
-	eventually { $sql->('SELECT state FROM ruststream_worker') eq 'broken' };
-	like($sql->('SELECT explanation FROM ruststream_worker'), qr/have version 2/, '.. which a running worker notices');
-	$sql->('INSERT INTO jobs VALUES (2)') if $url !~ /^sqlite/;
-	is($next->(), 'done', '.. and can be repeated');
-	is($sql->('SELECT name FROM ruststream_note'), 's', '.. the upgrade ran once, and kept the subscription');
-	is($next->('check'), 'done', '.. the next client accepts the tables');
+	is( $db->{sql}->('SELECT COUNT(*) FROM ruststream_status WHERE last_error IS NOT NULL'),
+		scalar @queues,
+		"$name: the view shows the earlier failures");
+	must('redrive', $url, $_) for @queues;
+	must('work', $url, '--drain');
+	is_deeply(
+		[ sort split /\n/, $db->{sql}->('SELECT * FROM effect') =~ tr/|/ /r ],
+		[ sort 'lease 5', 'own 3', 'yearly 0', map { ("$_ 2", "$_ 3") } @queues ],
+		"$name: the due tasks, the dead tasks and the schedule run once");
+	$db->{check}->($name);
+	return;
+}
 
-	for my $command (['install'], [ 'work', '--drain' ], ['status'], [ 'pause', 's' ])
+sub refuses_newer_tables
+{
+	my ($db) = @_;
+	my $newer = $VERSION + 1;
+	my $worker = start({}, 'work', $db->{url}, 'own');
+
+	eventually { $db->{sql}->(q{SELECT workers FROM ruststream_status WHERE subscription = 'own'}) > 0 };
+	$db->{sql}->("UPDATE ruststream_version SET version = $newer");
+	ok(said($worker, qr/have version $newer/), 'a running worker notices newer tables');
+	$db->{sql}->('INSERT INTO own (id) VALUES (4)');
+	for my $command (['install'], [qw(work --drain)], ['status'], [qw(pause own)], [qw(publish lease {})])
 	{
 		my ($name, @rest) = @$command;
-		my ($code, undef, $err) = run($name, $url, @rest);
+		my ($code, undef, $err) = run($name, $db->{url}, @rest);
 		like(
 			"$code $err",
-			qr/^5 .*have version 2, but this program needs version 1\n.*Use a newer version/s,
+			qr/^5 .*have version $newer, but this program needs version $VERSION\n.*Use a newer version/s,
 			"$name refuses newer tables");
 	}
 	kill 'TERM', $worker->{pid};
 	finish($worker);
-	is($version->() . ' ' . $sql->('SELECT COUNT(*) FROM jobs'),
-		'2 1', 'no command and no worker has changed the version or the queue');
+	is($db->{sql}->('SELECT * FROM ruststream_version; SELECT id FROM own'),
+		"$newer\n4", 'no command and no worker has changed the version or the queue');
 	return;
 }
 
-# One ordinary account dumps a database, and another one restores it.
-sub restores
+sub test_engine
 {
-	my ($mysql) = @_;
-	my $dumper = MysqlServer::tool($mysql->is_mariadb ? 'mariadb-dump' : 'mysqldump')
-	  or plan skip_all => 'there is no program for dumps';
-	my ($old, $new) = map { $mysql->url($_) =~ s{/app\?}{/$_?}r } qw(source target);
-	my $omit = documented('editions/client-reference.md', qr/`(--ignore-table=.*?)`/) =~ s/DATABASE/source/r;
-	my $option =
-	  $mysql->is_mariadb ? '--skip-ssl' : documented('editions/client-reference.md', qr/`(--set-gtid-purged=.*?)`/);
-	my $restore = sub {
-		my $dump = join ' ', $dumper, '--no-defaults', $option, '-S', $mysql->socket,
-		  qw(-u source --no-tablespaces), @_, 'source';
-		my $shell = join ' ', $mysql->client(qw(-u target target));
-		$mysql->sql('DROP DATABASE IF EXISTS target; CREATE DATABASE target');
-		# Return only the errors of the restore.  MySQL 9.7's dumper complains about any ordinary account.
-		return scalar `$dump | $shell 2>&1`;
-	};
-	my $repairs = sub {
-		like(
-			join(' ', run('status', $new)),
-			qr/^5 .*ruststream_status is missing.*ruststream install/s,
-			'.. status asks for install');
-		must('install', $new);
-		is($mysql->sql('SELECT subscription, state FROM ruststream_status', 'target'),
-			's no_workers', '.. which creates the view');
-		like((run('work', $new, '--drain'))[2], qr/delivered 1, of which 0/, '.. and the task runs');
-	};
+	my ($engine, $db) = @_;
 
-	$mysql->sql("CREATE DATABASE $_; CREATE USER $_; GRANT ALL ON $_.* TO $_") for qw(source target);
-	must('install', $old);
-	must('create-queue', $old, 'jobs');
-	must('subscribe', $old, qw(s jobs --handler), 'DO 1');
-	must('publish', $old, 'jobs', '{}');
+	fill($db, program());
+	$db->{wanted} = definitions($db);
+	is( $db->{sql}->('SELECT * FROM ruststream_version') . ' ' . sha1_hex(must('install', $db->{url}, '--print')),
+		"$VERSION $DIGEST{$engine}",
+		'the schema has not changed without a new version');
 
-	is($restore->($omit), '', 'another account restores a dump without the view');
-	$repairs->();
-	like($restore->(), qr/^ERROR 1227 /m, 'the server refuses a view of another account');
-	$repairs->();
-	$mysql->sql('CREATE VIEW earlier AS SELECT 1', 'source');
-	like($restore->(), qr/^ERROR 1227 /m, 'a restore that stops at an earlier view leaves a placeholder');
-	$repairs->();
-
-	$mysql->sql('CREATE USER reader; GRANT SELECT ON target.* TO reader');
-	is((run('install', $new =~ s/target\@/reader@/r))[0], 0, 'install does not replace an intact view');
-	return;
-}
-
-# Frameworks drop our tables, or copy them without rows.  $objects is a query for the indexes and the view.
-sub repairs
-{
-	my ($url, $sql, $objects, $of_table) = @_;
-	my @tables = map { "ruststream_$_" } qw(subscription queue version schedule failure counter worker state);
-	my $drop_tables = join '', map { "DROP TABLE $_;" } @tables;
-	my $state = sub { $sql->("$objects; SELECT * FROM ruststream_version; SELECT * FROM ruststream_status") };
-
-	must('install', $url);
-	my $complete = $state->();
-	for my $damage (
-		'DELETE FROM ruststream_version',
-		'DROP VIEW ruststream_status',
-		'DROP TABLE ruststream_counter',
-		"DROP INDEX ruststream_schedule_due$of_table", $drop_tables)
+	for my $release (@releases)
 	{
-		$sql->($damage);
-		must('install', $url);
-		is($state->(), $complete, "install repairs $damage");
+		fill($db, $program_of{$release});
+		upgrades($db, $release);
+		fill($db, $program_of{$release});
+		$db->{restore}->();
+		upgrades($db, "a dump of $release");
 	}
 
-	$sql->("DROP VIEW ruststream_status; $drop_tables");
-	my $printed = must('install', $url, '--print');
-	is($sql->($objects), '', 'install --print creates nothing');
-	$sql->($printed x 2);
-	is($state->(), $complete, '.. and its SQL does the same as install, also if it is repeated');
-	like(join(' ', run('install', $url, qw(--print --wal))), qr/^2 .*cannot be combined/s, '.. but without --wal');
+	fill($db, $program_of{'56321bac'});
+	output_of($program_of{a9434558}, 'install', $db->{url});
+	upgrades($db, '56321bac after the install of a9434558');
+
+	fill($db, $program_of{'56321bac'});
+	$db->{sql}->(must('install', $db->{url}, '--print'));
+	upgrades($db, '56321bac after the SQL of install --print');
+
+	fill($db, $program_of{'56321bac'});
+	$db->{interrupt}->();
+	upgrades($db, 'an interrupted upgrade');
+
+	refuses_newer_tables($db);
 	return;
+}
+
+# Return a line for each column and constraint of a table, and for each other object.
+sub sqlite_schema
+{
+	my $query = q{SELECT type, name, replace(sql, char(10), ' ') FROM sqlite_schema WHERE sql IS NOT NULL};
+	my @lines;
+
+	for my $object (split /\n/, sql($query))
+	{
+		my ($table, $body, $options) = $object =~ /^(table\|[^|]*)[^(]*\((.*)\)(.*)/;
+
+		push @lines, $table ? "$table $options" : $object;
+		push @lines, "$table $1" =~ s/\s+$//r while $table && $body =~ /\s*((?:[^,()]|(\((?:[^()]|(?2))*\)))+)/g;
+	}
+	return @lines;
+}
+
+sub mysql_schema
+{
+	my ($mysql) = @_;
+	my @queries = (
+		'table_name, table_type, engine, table_collation FROM information_schema.tables WHERE table_schema',
+		'table_name, column_name, column_type, is_nullable, column_default, collation_name, extra, column_comment'
+		  . ' FROM information_schema.columns WHERE table_schema',
+		'table_name, index_name, non_unique, seq_in_index, column_name, sub_part'
+		  . ' FROM information_schema.statistics WHERE table_schema',
+		'constraint_name, check_clause FROM information_schema.check_constraints WHERE constraint_schema',
+		'table_name, constraint_name, referenced_table_name, update_rule, delete_rule'
+		  . ' FROM information_schema.referential_constraints WHERE constraint_schema',
+		'table_name, security_type, view_definition FROM information_schema.views WHERE table_schema',
+		'trigger_name, event_object_table, action_statement FROM information_schema.triggers WHERE trigger_schema');
+
+	return split /\n/, $mysql->sql(join ';', map { "SELECT $_ = 'app'" } @queries);
 }
 
 subtest sqlite => sub {
-	repairs(url() . '?mode=rwc', \&sql, "SELECT sql FROM sqlite_schema WHERE name LIKE 'ruststream%' ORDER BY name",
-		'');
-	upgrades(url(), \&sql, 'UPDATE ruststream_version SET version = 2', 'sqlite_schema WHERE name', 0);
+	my $file = url() =~ s/^sqlite://r;
+	my $empty = sub { unlink $file, "$file-wal", "$file-shm"; sql('PRAGMA journal_mode = wal') };
+
+	test_engine(
+		sqlite => {
+			url => url(),
+			sql => \&sql,
+			forms => [qw(lease advisory_lock)],
+			own_table => 'CREATE TABLE own (id INTEGER PRIMARY KEY, due TEXT, locked_until TEXT)',
+			refuse_effects => q{CREATE TRIGGER refuse BEFORE INSERT ON effect BEGIN SELECT RAISE(ABORT, 'no'); END},
+			columns => q{SELECT name FROM pragma_table_info('%s')},
+			schema => \&sqlite_schema,
+			empty => $empty,
+			restore => sub {
+				my $dump = output_of('sqlite3', $file, '.dump');
+				$empty->();
+				sql($dump);
+			},
+			interrupt => sub {
+				my $before = sql('SELECT sql FROM sqlite_schema');
+
+				sql(q{CREATE TRIGGER gate BEFORE UPDATE ON ruststream_version BEGIN SELECT RAISE(ABORT, 'gate'); END});
+				like(join(' ', run('install', url())), qr/^[1-9] .*gate/s, 'an upgrade fails at its last statement');
+				sql('DROP TRIGGER gate');
+				is(sql('SELECT sql FROM sqlite_schema'), $before, '.. and leaves no change');
+			},
+			check => sub { is(sql('PRAGMA integrity_check'), 'ok', "$_[0]: the file is intact") },
+		});
 };
 
 subtest mysql => sub {
 	plan skip_all => MysqlServer::missing() if MysqlServer::missing();
-	my $mysql = MysqlServer->new;
+	# With a binary log, the server refuses some defaults.
+	my $mysql = MysqlServer->new(log_bin => 'binlog', binlog_format => 'ROW');
 	my $sql = sub { return $mysql->sql(@_); };
+	my $empty = sub { $sql->('DROP DATABASE app; CREATE DATABASE app', '') };
+	my $privileges = documented('editions/mysql.md', qr/`install` and `create-queue` need (.*?)\./) =~ s/ and /, /r;
 
-	# Install with the privileges that docs/editions/client-reference.md lists.
-	$sql->(
-		'CREATE USER installs; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON app.* TO installs'
-	);
-	my @install = ('install', $mysql->url('installs'));
-	is((run(@install))[0], 0, 'the documented privileges are sufficient');
-	$sql->('DELETE FROM ruststream_version; DROP TABLE ruststream_schedule');
-	is((run(@install))[0] . $sql->('SELECT COUNT(*) FROM ruststream_schedule'),
-		'00', 'install completes an interrupted installation');
+	$sql->("CREATE USER installs, reader; GRANT $privileges ON app.* TO installs");
+	fill({ mysql_engine($mysql), empty => $empty }, $program_of{'56321bac'});
+	$sql->('GRANT SELECT ON app.ruststream_status TO reader; GRANT INSERT ON app.lease TO reader');
+	my $grants = $sql->('SHOW GRANTS FOR reader');
+	# MySQL lets only root replace a view that root has defined.
+	$sql->('DROP VIEW ruststream_status');
+	is(join('', (run('install', $mysql->url('installs')))[ 0, 2 ]), '0', 'the documented privileges allow an upgrade');
 
-	my $other = $mysql->session;
-	$other->do("DO GET_LOCK('app.ruststream install', 0)");
-	like(join(' ', run(@install)), qr/^6 .*another installation is running/s, 'only one installation runs at a time');
-	$other->do('DO RELEASE_ALL_LOCKS()');
-	$other->close;
+	test_engine(
+		mysql => {
+			mysql_engine($mysql),
+			empty => $empty,
+			restore => sub {
+				my @dumper = $mysql->is_mariadb ? qw(mariadb-dump --skip-ssl) : qw(mysqldump --set-gtid-purged=OFF);
 
-	repairs(
-		$mysql->url('installs'),
-		$sql,
-		"SELECT table_name, index_name, column_name FROM information_schema.statistics WHERE table_schema = 'app'"
-		  . ' ORDER BY 1, 2, seq_in_index',
-		' ON ruststream_schedule');
-	subtest restores => sub { restores($mysql) };
-
-	upgrades(
-		$mysql->url, $sql,
-		'INSERT INTO ruststream_version VALUES (2)',
-		'information_schema.tables WHERE table_name', 1);
+				output_of(
+					MysqlServer::tool($dumper[0]),
+					'--no-defaults', $dumper[1], '-S', $mysql->socket, qw(-u root app -r),
+					"$directory/dump.sql");
+				$empty->();
+				must('install', $mysql->url);
+				output_of('sh', '-c', qq{"\$@" < "$directory/dump.sql"}, 'sh', $mysql->client('app'));
+			},
+			interrupt => sub { interrupt_on_mysql($mysql) },
+			check => sub { is($sql->('SHOW GRANTS FOR reader'), $grants, "$_[0]: the grants remain") },
+		});
 	$mysql->stop;
 };
+
+sub mysql_engine
+{
+	my ($mysql) = @_;
+
+	return (
+		url => $mysql->url,
+		sql => sub { $mysql->sql(@_) },
+		forms => [qw(row_lock lease advisory_lock)],
+		own_table => 'CREATE TABLE own (id BIGINT PRIMARY KEY, locked_until DATETIME(6),'
+		  . q{ due DATETIME(6) NOT NULL DEFAULT '2000-01-01')},
+		refuse_effects => q{CREATE TRIGGER refuse BEFORE INSERT ON effect FOR EACH ROW SIGNAL SQLSTATE '45000'},
+		columns => q{SELECT column_name FROM information_schema.columns WHERE table_schema = 'app'}
+		  . q{ AND table_name = '%s'},
+		schema => sub { mysql_schema($mysql) });
+}
+
+# Kill an upgrade while it waits for a transaction of the application.
+sub interrupt_on_mysql
+{
+	my ($mysql) = @_;
+	my $application = $mysql->session;
+
+	$application->do('BEGIN');
+	$application->do('SELECT COUNT(*) FROM row_lock');
+	my $install = start({}, 'install', $mysql->url);
+	$mysql->wait_for(q{SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'ALTER TABLE `row_lock`%'},
+		1);
+	is( $mysql->sql(
+			q{SET lock_wait_timeout = 20; INSERT INTO row_lock (group_name) VALUES ('other'); SELECT ROW_COUNT()}),
+		1,
+		'the application inserts while an upgrade waits for a long transaction');
+	kill 'KILL', $install->{pid};
+	finish($install);
+	$mysql->wait_for(q{SELECT IS_FREE_LOCK('app.ruststream install')}, 1);
+	$application->close;
+	return;
+}
+
 done_testing();

@@ -146,25 +146,20 @@ scenario 'the index for claims depends on the version of the library' => sub {
 	my $due = q{CASE WHEN "retry_after" IS NULL THEN 0 WHEN substr("retry_after", 5, 1) = '-'}
 	  . q{ THEN ifnull(julianday("retry_after"), 9e9) ELSE 9e9 END};
 	my $outdated = $ours =~ s/CASE .* END/$due/r;
-	my @attach = (
-		'attach', url(),
-		qw(jobs --id id --priority priority --retry-after retry_after --locked-until locked_until),
-		qw(--processed-at processed_at));
 
 	sql('CREATE INDEX of_application ON jobs (julianday(retry_after))');
 	my $before = sql($all);
-	for my $command ([ 'create-queue', url(), 'jobs' ], [ @attach, '--create-index' ])
-	{
-		sql("DROP INDEX $name; $outdated");
-		must(@$command);
-		unlike(sql($all), qr/\Q$due/, "$command->[0] drops that index");
-		is(sql($all), $before, '.. creates the current one, and keeps all others');
-	}
+	sql("DROP INDEX $name; $outdated");
+	must('install', url());
+	is(sql($all), $before, 'install rebuilds that index, and keeps all others');
 	sql($outdated =~ s/$name/${name}_2/r);
-	must(@attach);
-	like(sql($all), qr/\Q$due/, 'without --create-index, attach drops nothing');
-	must(@attach, '--create-index');
-	is(sql($all), $before, 'with it, attach also drops that index if the current one exists');
+	must('install', url());
+	is(sql($all), $before, 'install only drops that index if the current one exists');
+	sql("DROP INDEX $name;" . $outdated =~ s/$name/of_migration/r =~ s/"retry_after"/`retry_after`/gr);
+	must('install', url());
+	is( sql(q{SELECT sql FROM sqlite_schema WHERE name = 'of_migration'}) =~ tr/`/"/r,
+		$ours =~ s/$name/of_migration/r,
+		'an index of a migration keeps its name');
 };
 
 scenario 'an index has our columns, but cannot serve our statements' => sub {

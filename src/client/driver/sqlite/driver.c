@@ -15,7 +15,8 @@
 #include <limits.h>
 #include <time.h>
 
-#include "client/driver/sqlite/schema.sql.h" /* generated */
+#include "client/driver/sqlite/schema.sql.h"  /* generated */
+#include "client/driver/sqlite/upgrade.sql.h" /* generated */
 
 /* The oldest version with RETURNING. */
 #define OLDEST_VERSION 3035000
@@ -352,10 +353,40 @@ find_version(rs_session *base)
 }
 
 static bool
+create_if_missing(rs_session *base, const char *statement, bool is_outdated)
+{
+	char view[65];
+	char drop[100];
+
+	if (is_outdated && sscanf(statement, "CREATE VIEW IF NOT EXISTS %64s", view) == 1)
+	{
+		(void) snprintf(drop, sizeof(drop), "DROP VIEW IF EXISTS %s", view);
+		if (!run_script(base, drop))
+			return false;
+	}
+	return run_script(base, statement);
+}
+
+/* A step of upgrade.sql edits sqlite_schema, which a defensive connection forbids. */
+static bool
+alter(rs_session *base, const char *statement)
+{
+	int was_defensive = 0;
+	bool done;
+
+	(void) sqlite3_db_config(base->native, SQLITE_DBCONFIG_DEFENSIVE, -1, &was_defensive);
+	(void) sqlite3_db_config(base->native, SQLITE_DBCONFIG_DEFENSIVE, 0, (int *) NULL);
+	done = run_script(base, statement);
+	(void) sqlite3_db_config(base->native, SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0, (int *) NULL);
+	(void) sqlite3_db_config(base->native, SQLITE_DBCONFIG_DEFENSIVE, was_defensive, (int *) NULL);
+	return done;
+}
+
+static bool
 make_tables(rs_session *base, void *unused)
 {
 	(void) unused;
-	return rs_make_tables(base, run_script, run_script);
+	return rs_make_tables(base);
 }
 
 static bool
@@ -412,7 +443,10 @@ const rs_driver rs_sqlite_driver = {
 	.interrupt = interrupt,
 	.has_new_commits = has_new_commits,
 	.has_new_schema = has_new_schema,
-	.scripts = (const char *const[]){rs_schema_sql, NULL},
+	.schema = rs_schema_sql,
+	.upgrade = rs_upgrade_sql,
+	.create = create_if_missing,
+	.alter = alter,
 	.install = install,
 	.find_version = find_version,
 };

@@ -1,0 +1,56 @@
+-- The steps that upgrade what earlier releases have stored in SQLite.  They run in the transaction of install.
+--
+-- Each step is a query that returns the statements to run, and no row if its object is up to date.  ../schema.c says
+-- which changes need no step.
+
+-- Version 2 has renamed the healthy state.
+SELECT 'UPDATE ruststream_state SET state = ''ok'' WHERE state = ''running'''
+WHERE EXISTS (SELECT 1 FROM ruststream_state WHERE state = 'running');
+
+-- Version 2 has another expression for {due} (core/template.c).  No claim uses an index with the old one, and two
+-- versions of SQLite can disagree about its entries.  So rebuild such an index under its name, which a migration may
+-- have chosen.  Only drop it if the table already has the new index.
+WITH from_column AS (
+	SELECT name, rtrim(sql, char(9, 10, 13, 32)) AS sql,
+		substr(sql, instr(sql, 'ifnull(julianday(') + length('ifnull(julianday(')) AS rest
+	FROM sqlite_schema
+	WHERE type = 'index' AND instr(sql, ', 9e9) ELSE 9e9 END') > 0
+), with_column AS (
+	SELECT name, sql, substr(rest, 1, instr(rest, '), 9e9) ELSE 9e9 END') - 1) AS due FROM from_column
+), rewritten AS (
+	SELECT name, sql AS old, replace(sql,
+		replace('substr(@, 5, 1) = ''-'' THEN ifnull(julianday(@), 9e9) ELSE 9e9 END', '@', due),
+		replace('substr(@, 5, 1) <> ''-'' THEN 9e9 WHEN instr(@, ''.'') = 0 THEN ifnull(julianday(@), 9e9)'
+			|| ' ELSE ifnull(julianday(substr(@, 1, instr(@, ''.''))'
+			|| ' || substr(substr(@, instr(@, ''.''), 4) + 1.00025, 3, 4)'
+			|| ' || ltrim(substr(@, instr(@, ''.'') + 1), ''0123456789'')), 9e9) END', '@', due)) AS new
+	FROM with_column
+)
+SELECT printf('DROP INDEX "%w"; %s', name, iif(
+	EXISTS (SELECT 1 FROM sqlite_schema WHERE substr(sql, instr(sql, ' ON ')) = substr(new, instr(new, ' ON '))),
+	'', new))
+FROM rewritten
+WHERE new <> old;
+
+-- Since version 2, create-queue gives the column published_at its role.  The old constraint identifies its earlier
+-- tables, so this step precedes the next one.
+SELECT printf('UPDATE ruststream_queue SET published_at_column = ''published_at'' WHERE name = %Q', q.name)
+FROM ruststream_queue AS q JOIN sqlite_schema AS t ON t.type = 'table' AND t.name = q.name COLLATE NOCASE
+WHERE q.published_at_column IS NULL
+	AND t.sql GLOB '*ruststream_retry_after_must_be_iso_8601_text*julianday(retry_after) IS NOT NULL*'
+	AND EXISTS (SELECT 1 FROM pragma_table_info(t.name) WHERE name = 'published_at' AND type LIKE 'datetime');
+
+-- Version 2 has another constraint on retry_after (catalog/create_queue.c), which accepts each row that the old one
+-- accepts.  ALTER TABLE cannot change a constraint, so edit the definition, as SQLite's page about ALTER TABLE
+-- describes.  The new schema_version makes other connections read the definition again.
+SELECT printf('PRAGMA writable_schema = on; UPDATE sqlite_schema SET sql = replace(sql, %Q, %Q) WHERE name IN (%s);'
+		|| ' PRAGMA schema_version = %d; PRAGMA writable_schema = reset',
+	'''-'' AND julianday(retry_after) IS NOT NULL',
+	'''-'' AND julianday(replace(retry_after,''.999'',''.9990'')) IS NOT NULL',
+	names, (SELECT schema_version + 1 FROM pragma_schema_version))
+FROM (
+	SELECT group_concat(quote(name)) AS names
+	FROM sqlite_schema
+	WHERE type = 'table'
+		AND sql GLOB '*ruststream_retry_after_must_be_iso_8601_text*''-'' AND julianday(retry_after) IS NOT NULL*')
+WHERE names IS NOT NULL;
