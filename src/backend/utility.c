@@ -35,6 +35,13 @@ static int wrapper_count = 0;
 
 static ProcessUtility_hook_type next_hook = standard_ProcessUtility;
 
+Node *
+rs_utility_edit(RsUtilityCall *call)
+{
+	call->statement = copyObject(call->statement);
+	return call->statement->utilityStmt;
+}
+
 void
 rs_utility_continue(RsUtilityCall *call)
 {

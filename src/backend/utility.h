@@ -24,6 +24,9 @@ typedef void (*RsUtilityWrapper)(Node *command, ProcessUtilityContext context, R
 /* Add a wrapper inside all earlier ones, unless this process has it already. */
 extern RS_EXPORT void rs_utility_wrap(RsUtilityWrapper wrapper);
 
+/* Return a copy of the command that the wrapper may change.  The copy runs instead. */
+extern Node *rs_utility_edit(RsUtilityCall *call);
+
 /* Run the remaining wrappers, and the command. */
 extern RS_EXPORT void rs_utility_continue(RsUtilityCall *call);
 

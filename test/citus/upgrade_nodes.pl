@@ -38,9 +38,12 @@ for my $release (releases())
 	ask("SELECT ruststream.publish('job', to_jsonb(n), partition_key => n::text) FROM generate_series(11, 20) AS n");
 	$coordinator->safe_psql('postgres', 'ALTER EXTENSION ruststream UPDATE');
 	ask("SELECT ruststream.resume('job')");
-	wait_for($coordinator, 'SELECT count(*), count(DISTINCT task) FROM handled',
+	wait_for(
+		$coordinator,
+		'SELECT count(*), count(DISTINCT task) FROM handled',
 		"$release: each task runs once after the update", '20|20');
-	is_deeply(schema_of($servers[$_], 'postgres'), $new_schemas[$_], "$release: server $_ has the schema of a new installation")
+	is_deeply(schema_of($servers[$_], 'postgres'),
+		$new_schemas[$_], "$release: server $_ has the schema of a new installation")
 	  for 0 .. $#servers;
 }
 

@@ -5,9 +5,9 @@
  *
  * Between the restart with a new library and ALTER EXTENSION .. UPDATE, the old declarations would
  * call our functions with the old arguments.  The server asks for a function's calling convention
- * before its first call in a session, and again if its declaration has changed.  So
- *RS_FUNCTION_INFO checks the version there, which costs later calls nothing.  The server remembers
- *no refusal, so the same session can call the function after the update.
+ * before its first call in a session, and again if its declaration has changed.  So the macro
+ * RS_FUNCTION_INFO checks the version there, which costs later calls nothing.  The server remembers
+ * no refusal, so the same session can call the function after the update.
  *
  * An application must not fail meanwhile.  So publish, the triggers and the functions that follow
  * DDL accept an older version (RS_ANY_VERSION_FUNCTION_INFO).  The supervisor starts no workers.

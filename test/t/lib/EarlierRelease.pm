@@ -27,8 +27,9 @@ sub stage_setting
 {
 	my ($settings) = run_command([ pg_config('--bindir') . '/postgres', '--describe-config' ]);
 
-	return $settings =~ /^(extension_control_path)\t/m ? $1 : pg_config('--version') =~ /Debian|Ubuntu/
-	  ? 'extension_destdir'
+	return
+		$settings =~ /^(extension_control_path)\t/m ? $1
+	  : pg_config('--version') =~ /Debian|Ubuntu/ ? 'extension_destdir'
 	  : '';
 }
 
@@ -54,8 +55,10 @@ sub use_release
 	my $scripts = stage_setting() eq 'extension_destdir' ? $stage : $stage . pg_config('--sharedir') . ':$system';
 
 	$node->append_conf('postgresql.conf', "include = 'release.conf'");
-	append_to_file($node->data_dir . '/release.conf',
-		"dynamic_library_path = '$stage@{[ pg_config('--pkglibdir') ]}:\$libdir'\n@{[ stage_setting() ]} = '$scripts'\n");
+	append_to_file(
+		$node->data_dir . '/release.conf',
+		"dynamic_library_path = '$stage@{[ pg_config('--pkglibdir') ]}:\$libdir'\n@{[ stage_setting() ]} = '$scripts'\n"
+	);
 	return;
 }
 
