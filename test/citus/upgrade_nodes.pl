@@ -25,17 +25,17 @@ for my $release (releases())
 	use_release($_, $source) for @servers;
 	$_->restart for @servers;
 	$coordinator->safe_psql('postgres', 'CREATE EXTENSION ruststream');
-	ask('CREATE TABLE handled (tenant text, task int)',
+	ask('CREATE TABLE handled (tenant int, task int)',
 		"SELECT create_distributed_table('handled', 'tenant')",
-		"SELECT ruststream.create_queue('job', partition_key => true, colocate_with => 'handled')",
+		"SELECT ruststream.create_queue('job', colocate_with => 'handled')",
 		'CREATE FUNCTION handle(task job) RETURNS void LANGUAGE plpgsql
-			AS $$ BEGIN INSERT INTO public.handled VALUES (task.partition_key, task.payload::int); END $$',
+			AS $$ BEGIN INSERT INTO public.handled VALUES (task.tenant, task.payload::int); END $$',
 		"SELECT ruststream.subscribe('job', 'job', 'handle'), ruststream.pause('job')",
-		"SELECT ruststream.publish('job', to_jsonb(n), partition_key => n::text) FROM generate_series(1, 10) AS n");
+		"INSERT INTO job (tenant, payload) SELECT n, to_jsonb(n) FROM generate_series(1, 10) AS n");
 
 	use_this_build($_) for @servers;
 	$_->restart for @servers;
-	ask("SELECT ruststream.publish('job', to_jsonb(n), partition_key => n::text) FROM generate_series(11, 20) AS n");
+	ask("INSERT INTO job (tenant, payload) SELECT n, to_jsonb(n) FROM generate_series(11, 20) AS n");
 	$coordinator->safe_psql('postgres', 'ALTER EXTENSION ruststream UPDATE');
 	ask("SELECT ruststream.resume('job')");
 	wait_for(
