@@ -393,11 +393,18 @@ BEGIN
 	RETURN NULL;
 END $$;
 
-CREATE OR REPLACE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.node_definition
-	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
-CREATE OR REPLACE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.node_definition
-	FOR EACH ROW EXECUTE FUNCTION ruststream_internal.definition_changed();
-ALTER TABLE ruststream_internal.node_definition ENABLE ALWAYS TRIGGER changed;
+-- Citus refuses a new trigger on a reference table, so an update keeps these.
+DO $$
+BEGIN
+	IF EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = 'ruststream_internal.node_definition'::regclass) THEN
+		RETURN;
+	END IF;
+	CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.node_definition
+		FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
+	CREATE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.node_definition
+		FOR EACH ROW EXECUTE FUNCTION ruststream_internal.definition_changed();
+	ALTER TABLE ruststream_internal.node_definition ENABLE ALWAYS TRIGGER changed;
+END $$;
 
 /*
  * The supervisor's call of follow_coordinator.  Return the milliseconds until its next call, or NULL on the
