@@ -10,8 +10,8 @@ from typing import Any
 import psycopg
 from psycopg.sql import quote
 
-from .api.debouncing import SKIP_WINDOWS
 from .api import versions
+from .api.debouncing import SKIP_WINDOWS
 from .api.definitions import MAX_ATTEMPTS, TABLE, queues
 from .api.extension import HAS_VIEWS
 from .api.outcomes import Discard, Snooze

@@ -288,6 +288,16 @@ subtest mysql => sub {
 	$sql->('DROP VIEW ruststream_status');
 	is(join('', (run('install', $mysql->url('installs')))[ 0, 2 ]), '0', 'the documented privileges allow an upgrade');
 
+	fill({ mysql_engine($mysql), empty => $empty }, $program_of{'56321bac'});
+	$sql->('RENAME TABLE lease TO renamed; CREATE VIEW lease AS SELECT * FROM renamed');
+	is(join('', (run('install', $mysql->url))[ 0, 2 ]), '0', 'a view in the place of a queue does not stop an upgrade');
+
+	if ($mysql->is_mariadb)
+	{
+		fill({ mysql_engine($mysql), empty => $empty }, $program_of{'56321bac'});
+		read_and_write_during_upgrade($mysql);
+	}
+
 	test_engine(
 		mysql => {
 			mysql_engine($mysql),
@@ -323,6 +333,28 @@ sub mysql_engine
 		columns => q{SELECT column_name FROM information_schema.columns WHERE table_schema = 'app'}
 		  . q{ AND table_name = '%s'},
 		schema => sub { mysql_schema($mysql) });
+}
+
+# If ALTER TABLE waited for this transaction, the INSERT would be the victim of a deadlock.
+sub read_and_write_during_upgrade
+{
+	my ($mysql) = @_;
+	my $application = $mysql->session;
+
+	$application->do('BEGIN');
+	$application->do('SELECT COUNT(*) FROM row_lock');
+	my $install = start({}, 'install', $mysql->url);
+	$mysql->wait_for(
+		q{SELECT COUNT(*) FROM information_schema.processlist}
+		  . q{ WHERE info LIKE 'ALTER TABLE `row_lock`%' OR info LIKE 'DO SLEEP%'},
+		1);
+	$application->do(q{INSERT INTO row_lock (group_name) VALUES ('other')});
+	$application->do('COMMIT');
+	$application->close;
+	is($mysql->sql(q{SELECT COUNT(*) FROM row_lock WHERE group_name = 'other'}),
+		1, 'a transaction reads and then writes a queue during an upgrade');
+	is((finish($install))[0], 0, '.. and the upgrade succeeds');
+	return;
 }
 
 # Kill an upgrade while it waits for a transaction of the application.

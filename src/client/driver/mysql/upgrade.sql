@@ -29,7 +29,8 @@ SELECT CONCAT('ALTER TABLE `', REPLACE(q.name, '`', '``'), '` ALTER COLUMN `',
 	' (MOD(TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) + 726e7, 18e8) - 6e7) MICROSECOND)')
 FROM ruststream_queue AS q
 	JOIN information_schema.COLUMNS AS c ON CAST(c.TABLE_NAME AS BINARY) = CAST(q.name AS BINARY)
-WHERE c.TABLE_SCHEMA = DATABASE()
+	JOIN information_schema.TABLES AS t ON CAST(t.TABLE_NAME AS BINARY) = CAST(q.name AS BINARY)
+WHERE c.TABLE_SCHEMA = DATABASE() AND t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TYPE <> 'VIEW'
 	AND CAST(c.COLUMN_NAME AS BINARY) IN (CAST(q.retry_after_column AS BINARY), CAST(q.published_at_column AS BINARY))
 	AND LOWER(CONVERT(c.COLUMN_DEFAULT USING utf8mb4))
 		LIKE '%utc_timestamp(6) + interval timestampdiff(microsecond,%(6),sysdate(6)) microsecond)';
