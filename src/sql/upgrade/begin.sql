@@ -38,7 +38,10 @@ END $$;
 CREATE VIEW ruststream_internal.upgraded_member AS
 SELECT o.kind, (pg_identify_object(d.classid, d.objid, 0)).identity, o.name, o.column_name, o.version, o.owner,
 	coalesce(o.acl, acldefault(o.acl_type, o.owner)) AS acl,
-	coalesce(i.initprivs, acldefault(o.acl_type, o.owner)) AS initial_acl
+	-- pg_init_privs can still name a former owner that was dropped, and such an item cannot be read back from text.
+	ARRAY(SELECT makeaclitem(g.grantee, o.owner, g.privilege_type, g.is_grantable)
+		FROM aclexplode(coalesce(i.initprivs, acldefault(o.acl_type, o.owner))) AS g
+		WHERE g.grantee = 0 OR g.grantee IN (SELECT r.oid FROM pg_roles AS r)) AS initial_acl
 FROM pg_extension AS e
 	JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid) AND d.deptype = 'e'
 	JOIN (
@@ -63,7 +66,8 @@ FROM pg_extension AS e
 	) AS o (class, id, number, kind, name, column_name, version, owner, acl, acl_type)
 		ON (o.class, o.id) = (d.classid, d.objid)
 	LEFT JOIN pg_init_privs AS i ON (i.classoid, i.objoid, i.objsubid) = (o.class, o.id, o.number)
-WHERE e.extname = '@EXTENSION@' AND o.name <> 'ruststream_internal.upgraded_member';
+-- The names follow quote_all_identifiers, and so does format.
+WHERE e.extname = '@EXTENSION@' AND o.name <> format('%I.%I', 'ruststream_internal', 'upgraded_member');
 
 -- Remember the old members in a setting, because a temporary table would prevent the two-phase commit of Citus.
 SELECT set_config('ruststream_upgrade.old_members', array_agg(m)::text, true)
