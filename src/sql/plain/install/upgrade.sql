@@ -4,12 +4,14 @@
  */
 ELSE
 	-- The later files create a lost view again, but the rows of a lost table are gone.
-	IF to_regprocedure('ruststream_internal.relations()') IS NOT NULL THEN
+	IF to_regprocedure('ruststream.version()') IS NULL
+		OR to_regprocedure('ruststream_internal.public_objects()') IS NULL
+	THEN
+		lost := 'functions';
+	ELSIF to_regprocedure('ruststream_internal.relations()') IS NOT NULL THEN
 		SELECT 'tables: ' || string_agg(r.key, ', ' ORDER BY r.key) INTO lost
 		FROM jsonb_each_text(ruststream_internal.relations()) AS r
 		WHERE r.value = 'r' AND to_regclass(r.key) IS NULL;
-	ELSIF to_regprocedure('ruststream.version()') IS NULL THEN
-		lost := 'functions';
 	ELSIF ruststream.version() <> '0.3' THEN -- the first builds of 0.3 had no relations()
 		lost := 'functions';
 	END IF;
