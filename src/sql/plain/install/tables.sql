@@ -217,7 +217,8 @@ CREATE TABLE ruststream_internal.claim_record (
 	pid integer, -- of the claiming session; NULL: the task waits for its next claim
 	written_at timestamptz NOT NULL,
 	free_starts integer NOT NULL, -- the task's consecutive earlier starts that were no attempt
-	had_conflict boolean NOT NULL DEFAULT false -- the last of these starts could not commit: see release_records()
+	had_conflict boolean NOT NULL DEFAULT false, -- the last of these starts could not commit: see release_records()
+	crashes integer NOT NULL DEFAULT 0 -- the task's consecutive earlier deliveries during which the server has crashed
 );
 CREATE INDEX claim_record_key ON ruststream_internal.claim_record (subscription_id, key);
 -- A publication FOR ALL TABLES would otherwise refuse deletes.

@@ -71,4 +71,5 @@ ELSE
 	THEN
 		DROP FUNCTION ruststream_internal.try_to_delete;
 	END IF;
+	ALTER TABLE ruststream_internal.claim_record ADD COLUMN IF NOT EXISTS crashes integer NOT NULL DEFAULT 0;
 END IF;

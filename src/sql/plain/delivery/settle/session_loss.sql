@@ -15,6 +15,9 @@
  *
  * So in that form, the first lost session of a task goes unrecorded, and the task gets one more start.
  *
+ * A handler can also crash the server, and each retry would do so again.  So the records count a task's consecutive
+ * crashes.  SQL cannot see which handler has caused one, so they count for each task that was running.
+ *
  * Twin: src/backend/delivery/settle/give_up.c
  * Twin: src/backend/shmem/crashes.c
  */
@@ -99,16 +102,17 @@ END $$;
 
 -- Write a record for a delivery.  With a pid of NULL, the record only marks the task as suspect.
 CREATE OR REPLACE FUNCTION ruststream_internal.write_record(
-	s ruststream_internal.subscription, d ruststream_internal.delivery, pid integer, free_starts integer)
+	s ruststream_internal.subscription, d ruststream_internal.delivery, pid integer, free_starts integer,
+	crashes integer DEFAULT 0)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	INSERT INTO ruststream_internal.claim_record (
-		subscription_id, key, row_id, attempt, lease, pid, written_at, free_starts)
+		subscription_id, key, row_id, attempt, lease, pid, written_at, free_starts, crashes)
 	VALUES (s.id, ruststream_internal.record_key(s.coalescing, d), d.id, d.attempt, d.lease, pid, clock_timestamp(),
-		free_starts);
+		free_starts, crashes);
 END $$;
 
 -- Lock this session's records of some deliveries, to show that their handler starts.
@@ -142,7 +146,8 @@ DECLARE
 BEGIN
 	IF d.outcome IN ('retry', 'retry_after', 'snooze') AND (d.version IS NOT NULL OR d.status = 'release') THEN
 		UPDATE ruststream_internal.claim_record AS r
-		SET pid = NULL, free_starts = CASE WHEN d.status = 'release' THEN r.free_starts + 1 ELSE 0 END
+		SET pid = NULL, free_starts = CASE WHEN d.status = 'release' THEN r.free_starts + 1 ELSE 0 END,
+			crashes = CASE WHEN d.status = 'release' THEN r.crashes ELSE 0 END
 		WHERE r.subscription_id = s.id AND r.key = task_key AND r.pid = pg_backend_pid();
 	ELSE
 		DELETE FROM ruststream_internal.claim_record AS r
@@ -307,6 +312,72 @@ BEGIN
 END $$;
 
 /*
+ * Settle an attempt whose session was lost, or that has had its tenth conflict.  "crashes" includes this attempt.
+ *
+ * Without max_attempts, the third crash quarantines the task.  It does not become dead, because it may be innocent.
+ * A run of a schedule fails instead, because later runs have the same id.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_lost_attempt(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	d ruststream_internal.delivery, is_conflict boolean, crashes integer)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	gives_up boolean := crashes >= 3 AND s.max_attempts IS NULL;
+	error ruststream_internal.error := d.error;
+	is_quarantined boolean := false;
+BEGIN
+	-- The handler of a lost session may be innocent, so on_error must not finish the task.
+	IF NOT is_conflict THEN
+		s.on_error := CASE WHEN s.on_error = 'retry' THEN s.on_error END;
+	END IF;
+	IF gives_up THEN
+		error.message := format('the server has crashed in %s consecutive deliveries of the task', crashes);
+		d.error := error;
+	END IF;
+	IF gives_up AND s.kind = 'schedule' THEN
+		s.max_attempts := 1;
+	ELSIF gives_up THEN
+		d := ruststream_internal.quarantine(s, d);
+		is_quarantined := d.outcome IS NOT DISTINCT FROM 'quarantined';
+	END IF;
+	d := ruststream_internal.settle_apart(state, s, queue, d, is_external => false);
+	IF (d.version IS NOT NULL OR crashes > 0) AND d.outcome <> 'dead_letter' THEN
+		-- After resume, the task gets as many starts again.
+		PERFORM ruststream_internal.write_record(s, d, pid => NULL, free_starts => 0,
+			crashes => CASE WHEN is_quarantined THEN 0 ELSE crashes END);
+	END IF;
+	state := ruststream_internal.report(state, s, d);
+	-- The next task may lose the session too, and with it the counts of this time slice.
+	state.slice_end := '-infinity';
+	RETURN state;
+END $$;
+
+/*
+ * Return the claimed deliveries that may start together.  A task that has been part of a crash starts alone, so that
+ * its next crash does not count for a whole batch.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.isolate_crashed(
+	s ruststream_internal.subscription, deliveries ruststream_internal.delivery[])
+RETURNS ruststream_internal.delivery[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM ruststream_internal.claim_record AS r
+		WHERE r.subscription_id = s.id AND r.crashes > 0 AND r.pid IS NULL
+			AND r.key = ANY (ARRAY(
+				SELECT ruststream_internal.record_key(s.coalescing, d) FROM unnest(deliveries) AS d)))
+	THEN
+		RETURN deliveries[:1];
+	END IF;
+	RETURN deliveries;
+END $$;
+
+/*
  * Write the records of the state's deliveries, whose rows the caller has locked but not yet stamped.  If the last
  * attempt of a task was lost, or has had its tenth conflict, settle that attempt instead, and remove the task from the
  * deliveries.
@@ -323,19 +394,25 @@ DECLARE
 	recorded ruststream_internal.delivery[];
 	previous pg_catalog.record;
 	earlier ruststream_internal.delivery;
-	on_error CONSTANT pg_catalog.text := s.on_error;
 	fate pg_catalog.text;
 	free_starts integer;
+	crashes integer;
 BEGIN
+	IF cardinality(state.deliveries) > 1 THEN
+		state.deliveries := ruststream_internal.isolate_crashed(s, state.deliveries);
+	END IF;
 	FOREACH d IN ARRAY state.deliveries LOOP
 		previous := ruststream_internal.find_record(s, d);
 		fate := NULL;
+		crashes := 0;
 		-- In the row lock form, an aborted start has usually made the task suspect.
 		free_starts := (d.version IS NOT NULL)::integer;
 		IF previous.has_started IS NOT NULL THEN
 			fate := ruststream_internal.fate_of(previous.claim, previous.has_started);
 			earlier := ruststream_internal.recorded_delivery(d, previous.claim);
 			free_starts := (previous.claim).free_starts + previous.has_started::integer;
+			crashes := (previous.claim).crashes
+				+ (fate = 'lost' AND (previous.claim).written_at < ruststream_internal.recovered_at())::integer;
 			IF fate = 'released' AND free_starts >= 10 AND (previous.has_started OR (previous.claim).had_conflict) THEN
 				fate := 'conflict';
 				earlier.error := ruststream_internal.conflict_error();
@@ -356,15 +433,7 @@ BEGIN
 			ELSIF ruststream_internal.operate(state, s, 'reclaim', earlier) = 0 OR d.attempt > earlier.attempt + 1 THEN
 				NULL; -- the task has had another attempt since, or was changed by hand
 			ELSIF fate IN ('lost', 'conflict') THEN
-				-- The handler of a lost session may be innocent, so on_error must not finish the task.
-				s.on_error := CASE WHEN fate = 'conflict' OR on_error = 'retry' THEN on_error END;
-				earlier := ruststream_internal.settle_apart(state, s, queue, earlier, is_external => false);
-				IF d.version IS NOT NULL AND earlier.outcome <> 'dead_letter' THEN
-					PERFORM ruststream_internal.write_record(s, d, pid => NULL, free_starts => 0);
-				END IF;
-				state := ruststream_internal.report(state, s, earlier);
-				-- The next task may lose the session too, and with it the counts of this time slice.
-				state.slice_end := '-infinity';
+				state := ruststream_internal.settle_lost_attempt(state, s, queue, earlier, fate = 'conflict', crashes);
 				CONTINUE;
 			ELSIF d.version IS NULL THEN
 				PERFORM ruststream_internal.hand_back(state, s, earlier);
@@ -395,7 +464,7 @@ BEGIN
 		IF free_starts > coalesce((state.transients ->> d.id)::integer, 0) THEN
 			state.transients := coalesce(state.transients, '{}') || jsonb_build_object(d.id, free_starts);
 		END IF;
-		PERFORM ruststream_internal.write_record(s, d, pg_backend_pid(), free_starts);
+		PERFORM ruststream_internal.write_record(s, d, pg_backend_pid(), free_starts, crashes);
 		recorded := recorded || d;
 	END LOOP;
 	state.deliveries := recorded;
