@@ -69,7 +69,7 @@ sub new_task
 		"$publish, run_at => clock_timestamp() + interval '@{[ one_of(0.1, 1, 3, 3600) ]} s')");
 }
 
-# Return an UPDATE that moves a task behind the floor.  The model knows no locks, so an open transaction must not
+# Return a statement that moves a task behind the floor.  The model knows no locks, so an open transaction must not
 # change a task that is due.
 sub direct_write
 {
@@ -79,6 +79,10 @@ sub direct_write
 		[ 'retry_after = ' . past_time(), q{processed_at IS NULL AND retry_after > now() + interval '30 min'} ],
 		[ 'processed_at = NULL, outcome = NULL, attempt = 1', 'processed_at IS NOT NULL AND id % 50 = 0' ]);
 
+	# retry_now takes its time before it has a transaction id, and can commit much later.
+	return "SELECT ruststream.retry_now('$queue', id)
+		FROM (SELECT id FROM $queue WHERE $changes[0][1] $any) AS task"
+	  if rand() < 0.2;
 	push @changes, [ 'priority = ' . one_of(-1, 0, 1), 'processed_at IS NULL AND attempt = 1' ] if $may_be_due;
 	my ($assignments, $condition) = @{ one_of(@changes) };
 	return "UPDATE $queue SET $assignments WHERE id = (SELECT id FROM $queue WHERE $condition $any)";
