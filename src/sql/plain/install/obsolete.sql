@@ -15,9 +15,14 @@ public_objects := ARRAY(
 	ORDER BY 1);
 
 -- Keep the list for upgrades and for examples/move-to-extension.sql.  A function also survives a dump without data.
+-- Omit the routines that are dropped below, because a user may create one with such a signature later.
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() RETURNS text[] '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
-	format('SELECT %L::pg_catalog.text[]', public_objects));
+	format('SELECT %L::pg_catalog.text[]', ARRAY(
+		SELECT unnest(public_objects)
+		EXCEPT SELECT (pg_identify_object(p.tableoid, p.oid, 0)).identity FROM pg_proc AS p
+			WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects)
+		ORDER BY 1)));
 
 /*
  * Keep the names and kinds of our tables and views too, so that the next run notices a lost one.  The command line and
