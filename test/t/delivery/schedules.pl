@@ -83,16 +83,31 @@ for my $case (
 	my ($kind, $delete, $call) = @$case;
 	my $define = "SELECT ruststream.$call";
 	my $messages = sub { ($node->psql('owners', $_[0]))[2] };
+	my $owner = sub { sql(q{SELECT owner FROM ruststream.subscriptions WHERE name = 'owned'}, database => 'owners') };
 
 	is($messages->("SET ROLE first_owner; $define; $define"), '', "the owner repeats a $kind without a warning");
 	like(
 		$messages->("SET ROLE deployer; $define"),
-		qr/WARNING:  $kind "owned" now belongs to role "deployer" instead of "first_owner".*HINT: .*ruststream\.$delete,/s,
-		'.. but a member of the owner gets one');
-	is( $messages->(
-			"SELECT ruststream.$delete('owned'); SET ROLE first_owner; $define; SELECT ruststream.$delete('owned')"),
-		'',
-		'.. whose hint works');
+		qr/NOTICE:  $kind "owned" still belongs to role "first_owner".*HINT: .*ruststream\.$delete,/s,
+		'a member of the owner gets a notice');
+	like(
+		$messages->($define),
+		qr/WARNING:  $kind "owned" still belongs to role "first_owner"/,
+		'a superuser gets a warning, because any role could have taken the name');
+	is($owner->(), 'first_owner', "the $kind keeps its owner");
+	is($messages->("SET ROLE deployer; BEGIN; SELECT ruststream.$delete('owned'); $define; COMMIT"),
+		'', 'the hint works');
+	is($owner->(), 'deployer', '.. and changes the owner');
+	like($messages->("SET ROLE first_owner; $define"), qr/must be a member of the owner/, 'other roles are refused');
+
+	sql('CREATE ROLE heir LOGIN; GRANT ALL ON jobs TO heir; REASSIGN OWNED BY deployer TO heir', database => 'owners');
+	$messages->($define);
+	is($owner->(), 'heir', 'a repeated call keeps the owner from REASSIGN OWNED');
+	sql('REVOKE ALL ON jobs FROM heir; DROP ROLE heir', database => 'owners');
+	my $successor = $kind eq 'schedule' ? sql('SELECT current_user') : 'first_owner';
+	is($messages->(qq{SET ROLE "$successor"; $define}), '', 'the caller replaces an owner that does not exist');
+	is($owner->(), $successor, '.. and becomes the owner');
+	$messages->("SELECT ruststream.$delete('owned')");
 }
 
 # --------------------------------------------------- changes during a run

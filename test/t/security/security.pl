@@ -112,7 +112,8 @@ wait_until($node, worker_of('jobs'), '1');
 my ($supervisor) = backends_of($node, 'ruststream supervisor');
 ok(stop_while_idle($node, $supervisor), 'the supervisor is stopped');
 sql('REVOKE bob FROM dora; GRANT dora TO bob');
-sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle')}, role => 'bob');
+# REASSIGN OWNED would move the table too.
+sql(q{UPDATE ruststream_internal.subscription SET owner = 'bob' WHERE name = 'jobs'});
 put('work.jobs', q{(payload) VALUES ('{}')}, 'bob');
 wait_for($node, worker_of('jobs'), 'after the owner has changed, the worker exits', '0');
 is(sql('SELECT count(*) FROM work.done'), '0', 'the worker of the old owner has not delivered any more');
@@ -146,7 +147,7 @@ my $drain = IPC::Run::start(
 	[ 'psql', '-XAtq', '-d', $node->connstr('postgres'), '-U', 'bob', '-c', q{CALL ruststream.drain('jobs')} ],
 	'>', \$drain_out, '2>', \$drain_err);
 wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
-sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle', workers => 0)}, role => 'dora');
+sql(q{UPDATE ruststream_internal.subscription SET owner = 'dora' WHERE name = 'jobs'});
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";
 IPC::Run::finish($holder);
 IPC::Run::finish($drain);
