@@ -77,7 +77,7 @@ SELECT tasks FROM delivered();
 TRUNCATE jobs;
 ALTER TABLE fifo ALTER retry_after SET DEFAULT clock_timestamp();
 SELECT ruststream.alter_subscription('jobs', max_attempts => 2),
-	ruststream.subscribe('fifo', 'fifo', 'handle', workers => 0, max_attempts => 2, dead_letter => 'failed');
+	ruststream.subscribe('fifo', 'fifo', 'handle', workers => 0, on_error => 'retry_after', max_attempts => 2, dead_letter => 'failed');
 INSERT INTO jobs (id, payload, processed_at, outcome) SELECT generate_series(9, 1, -1), '1', now(), 'dead';
 INSERT INTO fifo (id, payload, group_name) SELECT generate_series(9, 1, -1), '1', 'failed';
 SELECT ruststream.redrive('jobs'), ruststream.redrive('fifo');

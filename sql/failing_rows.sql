@@ -41,7 +41,7 @@ CALL make('row_lock', 'row_lock');
 CALL make('lease', 'lease');
 CALL make('advisory', 'advisory');
 CALL make('keys', 'row_lock', $$, partition_key_column => 'key'$$);
-CALL make('groups', 'row_lock', $$, group_column => 'key', fifo => true$$, $$, group_name => '*'$$);
+CALL make('groups', 'row_lock', $$, group_column => 'key', fifo => true$$, $$, group_name => '*', on_error => 'retry'$$);
 SELECT format('INSERT INTO %I (id, payload, key) SELECT i, to_jsonb(i <= 12), 100 + i FROM generate_series(1, 13) AS i', q),
 	format('CALL ruststream.drain(%L, 13)', q)
 FROM unnest('{row_lock,lease,advisory,keys,groups}'::text[]) AS q \gexec

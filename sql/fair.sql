@@ -154,7 +154,7 @@ SELECT overtaking('falling_ids', 'INSERT INTO %s (id, partition_key, payload) VA
 SELECT overtaking('reminders', 'UPDATE %s SET retry_after = clock_timestamp() WHERE partition_key = $1::text');
 -- The same holds for the turns of FIFO groups.
 SELECT ruststream.subscribe('streams', ruststream.create_queue('streams', 'lease', groups => true, fifo => true, retention => '0'), NULL,
-	group_name => '*', lease => '1 h');
+	group_name => '*', lease => '1 h', on_error => 'retry_after');
 INSERT INTO streams (group_name, payload) VALUES ('z', '0');
 SELECT overtaking('streams', 'INSERT INTO %s (id, group_name, payload) VALUES (-$1, $1, to_jsonb($1))', 35) <= 3 * 35 AS ends;
 

@@ -48,8 +48,8 @@ LANGUAGE sql AS $$ SELECT string_agg(group_name || (payload->>'job'), ' ' ORDER 
 CREATE FUNCTION add(grp text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT 0, delay interval DEFAULT NULL) RETURNS void
 LANGUAGE sql AS $$ SELECT ruststream.publish('rs_fifo.jobs', payload || jsonb_build_object('job', job), grp, priority, delay) $$;
 
-SELECT ruststream.subscribe('a', 'jobs', 'work', workers => 0, retry_delay => '0');
-SELECT ruststream.subscribe('b', 'jobs', 'work', workers => 0);
+SELECT ruststream.subscribe('a', 'jobs', 'work', workers => 0, retry_delay => '0', on_error => 'retry_after');
+SELECT ruststream.subscribe('b', 'jobs', 'work', workers => 0, on_error => 'retry_after');
 
 -- the order within a group is that of the queue; other groups belong to other subscriptions
 SELECT add(g, i::text, priority => 3 - i / 3) FROM generate_series(1, 5) AS i, unnest('{a,b}'::text[]) AS g;
@@ -89,7 +89,7 @@ SET client_min_messages = error;
 CALL ruststream.drain('a');
 RESET client_min_messages;
 SELECT handled(), waiting();
-SELECT ruststream.alter_subscription('a', reset => '{on_error,retry_delay}');
+SELECT ruststream.alter_subscription('a', on_error => 'retry_after', reset => '{retry_delay}');
 
 -- retry_after moves the row behind rows that are due earlier, but rows with a less urgent priority
 -- still wait for it
@@ -109,7 +109,7 @@ CREATE FUNCTION number(p jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO rs_f
 CREATE TABLE numbers (id int PRIMARY KEY, grp text, payload text);
 CREATE INDEX ON numbers (grp, id);
 SELECT ruststream.attach_queue('numbers', 'id', group_column => 'grp', fifo => true, payload_column => 'payload', delete_finished => true);
-SELECT ruststream.subscribe('n', 'numbers', 'number', workers => 0, on_decode_error => 'discard');
+SELECT ruststream.subscribe('n', 'numbers', 'number', workers => 0, on_decode_error => 'discard', on_error => 'retry');
 INSERT INTO numbers VALUES (1, 'n', '1'), (2, 'n', 'two'), (3, 'n', '3');
 SET client_min_messages = error;
 CALL ruststream.drain('n');
@@ -121,7 +121,7 @@ SELECT handled(), waiting();
 
 -- at max_attempts, the head becomes a dead letter, and the next row is the head; the dead-letter
 -- group belongs to another subscription
-SELECT ruststream.subscribe('dead', 'jobs', 'work', workers => 0);
+SELECT ruststream.subscribe('dead', 'jobs', 'work', workers => 0, on_error => 'retry_after');
 SELECT ruststream.alter_subscription('a', dead_letter => 'dead', max_attempts => 2, retry_delay => '0', on_error => 'retry');
 SELECT add('a', '1', '{"do": "fail", "until": 2}'), add('a', '2', '{"do": "dead_letter", "until": 1}'), add('a', '3');
 SET client_min_messages = error;
@@ -163,7 +163,7 @@ SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND
 -- processed rows that are kept do not hold back others
 SELECT ruststream.create_queue('kept', groups => true, fifo => true);
 CREATE FUNCTION work_kept(p jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO rs_fifo.noted (grp, job, attempt) VALUES ('k', p->>'job', 1) $$;
-SELECT ruststream.subscribe('kept', 'kept', 'work_kept', workers => 0);
+SELECT ruststream.subscribe('kept', 'kept', 'work_kept', workers => 0, on_error => 'retry_after');
 SELECT count(ruststream.publish('kept', jsonb_build_object('job', i), 'kept')) FROM generate_series(1, 3) AS i;
 CALL ruststream.drain('kept', 2);
 CALL ruststream.drain('kept');
@@ -171,7 +171,7 @@ SELECT handled(), (SELECT count(*) FROM kept WHERE processed_at IS NOT NULL) AS 
 
 -- repeatable read and serializable: each delivery sees the previous delivery's commit
 SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'serializable', retention => '0');
-SELECT ruststream.subscribe('strict', 'strict', 'work_kept', workers => 0, group_name => '*');
+SELECT ruststream.subscribe('strict', 'strict', 'work_kept', workers => 0, group_name => '*', on_error => 'retry_after');
 SELECT count(ruststream.publish('strict', jsonb_build_object('job', g || i), g)) FROM generate_series(1, 2) AS i, unnest('{x,y}'::text[]) AS g;
 SET ruststream.trace = on;
 CALL ruststream.drain('strict', 1);
@@ -222,7 +222,7 @@ CREATE TABLE labels (id int PRIMARY KEY, grp label);
 CREATE INDEX ON labels (grp, id);
 SELECT ruststream.attach_queue('labels', 'id', group_column => 'grp', fifo => true, delete_finished => true);
 CREATE FUNCTION work_labels(l labels) RETURNS void LANGUAGE sql AS $$ INSERT INTO rs_fifo.noted (grp, job, attempt) VALUES (l.grp, l.id, 1) $$;
-SELECT ruststream.subscribe('labels', 'labels', 'work_labels', workers => 0, group_name => '*');
+SELECT ruststream.subscribe('labels', 'labels', 'work_labels', workers => 0, group_name => '*', on_error => 'retry');
 INSERT INTO labels SELECT i, (ARRAY['x', 'y', 'it''s "odd": é', NULL])[i % 4 + 1] FROM generate_series(0, 7) AS i;
 CALL ruststream.drain('labels');
 SELECT handled(), (SELECT string_agg(id::text, ' ') FROM labels) AS left;
@@ -255,10 +255,10 @@ SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp DESC, id);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp, id);
-SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
+SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0, on_error => 'retry')$$);
 -- a row whose group is NULL is not delivered and not counted
 INSERT INTO bare VALUES (1, 'a'), (2, NULL);
-SELECT ruststream.subscribe('bare', 'bare', 'work_bare', group_name => '*', workers => 0);
+SELECT ruststream.subscribe('bare', 'bare', 'work_bare', group_name => '*', workers => 0, on_error => 'retry');
 SELECT ready FROM ruststream.status WHERE subscription = 'bare';
 CALL ruststream.drain('bare');
 SELECT ready, (SELECT count(*) FROM bare) FROM ruststream.status WHERE subscription = 'bare';
@@ -270,7 +270,7 @@ SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp, until);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp, until) WHERE until IS NOT NULL;
-SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
+SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0, on_error => 'retry')$$);
 -- a group lock is named after its FIFO group or partition key, so equal values must have the same
 -- bytes, and nondeterministic collations are refused.  Mark one as such, because a server may lack
 -- ICU.

@@ -94,12 +94,12 @@ DECLARE
 BEGIN
 	INSERT INTO rs_together.taken (call, ordering_group, job) SELECT call, j.group_name, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
-SELECT ruststream.subscribe('groups', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false, group_name => '*');
+SELECT ruststream.subscribe('groups', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false, group_name => '*', on_error => 'retry_after');
 SELECT fill('groups');
 CALL ruststream.drain('groups');
 SELECT * FROM taken();
 -- one FIFO group: one row at a time
-SELECT ruststream.subscribe('a', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false);
+SELECT ruststream.subscribe('a', 'groups', 'batch_groups', workers => 0, on_error => 'retry_after', batch_size => 10, transactional => false);
 SELECT fill('groups');
 CALL ruststream.drain('a');
 SELECT * FROM taken();
@@ -132,7 +132,7 @@ RESET client_min_messages;
 SELECT string_agg(ordering_group || job, ' ' ORDER BY n) FROM taken;
 DELETE FROM taken;
 SELECT count(*) FROM keys;
-SELECT ruststream.subscribe('groups', 'groups', 'single', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
+SELECT ruststream.subscribe('groups', 'groups', 'single', workers => 0, group_name => '*', shares_rows => true, deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
 SELECT fill('groups');
 SET client_min_messages = error;
 CALL ruststream.drain('groups');
@@ -165,7 +165,7 @@ LANGUAGE sql AS $$
 	SELECT count(rs_together.add('rs_together.groups', 'y' || i % 20, i::text)) FROM generate_series(1, 400) AS i;
 $$;
 SET client_min_messages = error;
-SELECT ruststream.subscribe('groups', 'groups', 'hopeless', workers => 0, group_name => '*', on_error => 'discard');
+SELECT ruststream.subscribe('groups', 'groups', 'hopeless', workers => 0, group_name => '*', shares_rows => true, on_error => 'discard');
 SELECT fill_hopeless();
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
@@ -175,7 +175,7 @@ SELECT fill_hopeless();
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
 CALL ruststream.drain('groups');
-SELECT ruststream.subscribe('groups', 'groups', 'hopeless_batch', workers => 0, group_name => '*', on_error => 'discard', batch_size => 5, transactional => false);
+SELECT ruststream.subscribe('groups', 'groups', 'hopeless_batch', workers => 0, group_name => '*', shares_rows => true, on_error => 'discard', batch_size => 5, transactional => false);
 SELECT fill_hopeless();
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
@@ -185,7 +185,7 @@ CALL ruststream.drain('groups');
 CREATE FUNCTION stuck() RETURNS trigger
 LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'stuck'; END $$;
 CREATE TRIGGER stuck BEFORE DELETE ON groups FOR EACH ROW WHEN (OLD.payload->>'job' = 'stuck') EXECUTE FUNCTION stuck();
-SELECT ruststream.subscribe('groups', 'groups', 'hopeless', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', retry_delay => '1 hour');
+SELECT ruststream.subscribe('groups', 'groups', 'hopeless', workers => 0, group_name => '*', on_error => 'retry_after', shares_rows => true, deliveries_per_commit => 10, max_commit_wait => '60 s', retry_delay => '1 hour');
 SELECT count(add('groups', 'y' || i % 40, CASE WHEN i = 5 THEN 'stuck' ELSE i::text END)) FROM generate_series(0, 1199) AS i;
 CALL ruststream.drain('groups', 600);
 SELECT group_name, count(*) FROM groups GROUP BY 1 HAVING count(*) > 20;

@@ -8,7 +8,7 @@ SET search_path = rs_ordering_group_claims;
 
 SELECT ruststream.create_queue('keys', partition_key => true, retention => '0'), ruststream.create_queue('runs', partition_key => true, retention => '0'),
 	ruststream.create_queue('leased', partition_key => true, form => 'lease', retention => '0'), ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0');
-SELECT ruststream.subscribe(q, q::regclass, NULL, coalescing => q = 'runs', group_name => CASE q WHEN 'fifo' THEN '*' END)
+SELECT ruststream.subscribe(q, q::regclass, NULL, coalescing => q = 'runs', group_name => CASE q WHEN 'fifo' THEN '*' END, on_error => 'retry_after')
 FROM unnest('{keys,runs,leased,fifo}'::text[]) AS q;
 
 -- Replace the rows of all queues.  The payload is the name of the ordering group.
@@ -77,7 +77,7 @@ CREATE TABLE effect (xact xid8 DEFAULT pg_current_xact_id());
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS 'INSERT INTO rs_ordering_group_claims.effect DEFAULT VALUES';
 SELECT fill(100, 'i');
 SELECT ruststream.unsubscribe(q), ruststream.subscribe(q, q::regclass, 'handle', workers => 0, coalescing => q = 'runs',
-	group_name => CASE q WHEN 'fifo' THEN '*' END, deliveries_per_commit => 50, max_commit_wait => '60 s')
+	group_name => CASE q WHEN 'fifo' THEN '*' END, on_error => 'retry_after', deliveries_per_commit => 50, max_commit_wait => '60 s')
 FROM unnest('{keys,runs,fifo}'::text[]) AS q;
 CALL ruststream.drain('keys');
 CALL ruststream.drain('runs');

@@ -75,7 +75,7 @@ SELECT claims('attached');
 
 -- In a FIFO group, the row that waits blocks the less urgent one.
 SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true, retention => '0');
-SELECT ruststream.subscribe('fifo', 'fifo', NULL, group_name => '*', lease => '1 h');
+SELECT ruststream.subscribe('fifo', 'fifo', NULL, group_name => '*', on_error => 'retry_after', lease => '1 h');
 INSERT INTO fifo (group_name, priority, retry_after) TABLE task UNION ALL VALUES ('3000', 0, '2000-01-01'::timestamptz);
 SELECT claims('fifo'), claims('fifo', 10);
 -- Each group comes due earlier than the one before it.

@@ -39,7 +39,7 @@ FROM (VALUES
 	('form => ''row_lock''', NULL, NULL),
 	('form => ''lease''', NULL, NULL),
 	('form => ''advisory_lock'', lock_key => ''{id}'', partition_key => true', NULL, 'partition_key'),
-	('groups => true, fifo => true, form => ''lease''', 'group_name => ''*''', 'group_name'),
+	('groups => true, fifo => true, form => ''lease''', 'group_name => ''*'', on_error => ''retry_after''', 'group_name'),
 	('partition_key => true', 'coalescing => true', 'partition_key'),
 	('partition_key => true, form => ''lease''', 'fair => true', 'partition_key'),
 	('partition_key => true, form => ''lease''', 'workers_per_key => 2', 'partition_key')) AS v (shape, settings, key) \gexec

@@ -18,7 +18,7 @@ LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM ruststream.create_queue('rs_plans_ordering_group.' || name, groups => fifo, fifo => fifo, partition_key => NOT fifo, retention => '0');
 	EXECUTE format('ALTER TABLE %I SET (autovacuum_enabled = false)', name);
-	PERFORM ruststream.subscribe(name, name::regclass, 'rs_plans_ordering_group.handle', workers => 0, group_name => CASE WHEN fifo THEN '*' END);
+	PERFORM ruststream.subscribe(name, name::regclass, 'rs_plans_ordering_group.handle', workers => 0, group_name => CASE WHEN fifo THEN '*' END, on_error => 'retry_after');
 END $$;
 CREATE FUNCTION fill(name text, ordering_group text, rows int, priority int DEFAULT 0, due timestamptz DEFAULT clock_timestamp()) RETURNS void
 LANGUAGE plpgsql AS $$
@@ -93,7 +93,7 @@ SELECT (SELECT count(*) FROM fifo_ten), (SELECT count(*) FROM fifo_many), (SELEC
 
 -- if a subscription serves one of many groups and that group's head is not due, a claim reads only
 -- a few blocks
-SELECT ruststream.subscribe('busy', 'fifo_busy', 'handle', workers => 0);
+SELECT ruststream.subscribe('busy', 'fifo_busy', 'handle', workers => 0, on_error => 'retry_after');
 :flush
 SELECT start('fifo_busy');
 CALL ruststream.drain('busy');
@@ -162,7 +162,7 @@ CREATE TABLE fifo_parts_1 PARTITION OF fifo_parts FOR VALUES WITH (MODULUS 2, RE
 CREATE INDEX ON fifo_parts (grp, retry_after, id);
 SELECT ruststream.attach_queue('fifo_parts', 'id', group_column => 'grp', retry_after_column => 'retry_after', fifo => true, delete_finished => true);
 CREATE FUNCTION handle_fifo_part(fifo_parts) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('fifo_parts', 'fifo_parts', 'handle_fifo_part', workers => 0, group_name => '*');
+SELECT ruststream.subscribe('fifo_parts', 'fifo_parts', 'handle_fifo_part', workers => 0, group_name => '*', on_error => 'retry_after');
 CREATE TABLE keys_parts (id bigint PRIMARY KEY, key int, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp()) PARTITION BY HASH (id);
 CREATE TABLE keys_parts_0 PARTITION OF keys_parts FOR VALUES WITH (MODULUS 2, REMAINDER 0) WITH (autovacuum_enabled = false);
 CREATE TABLE keys_parts_1 PARTITION OF keys_parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);

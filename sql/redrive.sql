@@ -93,7 +93,7 @@ SELECT ruststream.unsubscribe('dead');
 
 ------------------------------------------------- tasks that end in their rows
 SELECT ruststream.create_queue('orders', 'lease', groups => true, fifo => true, unique_key => true);
-SELECT ruststream.subscribe('orders', 'orders', 'serve', workers => 0, group_name => '*', max_attempts => 2, retry_delay => '0');
+SELECT ruststream.subscribe('orders', 'orders', 'serve', workers => 0, group_name => '*', on_error => 'retry_after', max_attempts => 2, retry_delay => '0');
 INSERT INTO orders (id, group_name, unique_key, headers, payload)
 SELECT n, CASE WHEN n < 4 THEN 'a' ELSE 'b' END, 'key ' || n, '{"mine": "1"}', '{}' FROM generate_series(5, 1, -1) AS n;
 SET client_min_messages = error;

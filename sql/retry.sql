@@ -60,7 +60,7 @@ SELECT ruststream.unsubscribe('retry');
 -- A FIFO group waits for its first row, but the other groups do not.
 SELECT ruststream.attach_queue('jobs', 'id', group_column => 'grp', fifo => true, attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
-SELECT ruststream.subscribe('retry', 'jobs', 'handle', workers => 0, retry_delay => '1 ms', group_name => '*');
+SELECT ruststream.subscribe('retry', 'jobs', 'handle', workers => 0, retry_delay => '1 ms', group_name => '*', on_error => 'retry');
 INSERT INTO jobs (id, grp, payload) VALUES (1, 'a', '{"do": "retry"}'), (2, 'a', NULL), (3, 'b', NULL), (4, 'b', NULL);
 CALL ruststream.drain('retry', 100);
 SELECT handled();

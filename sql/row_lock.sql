@@ -258,13 +258,13 @@ CALL try('kept_bare', '{"do": "discard"}', NULL);
 CALL try('kept_bare', '{"do": "retry"}', NULL);
 
 -- a handler that returns void has acked
-SELECT ruststream.subscribe('void', 'plain', 'handle_void', workers => 0, retry_delay => '10 min',
+SELECT ruststream.subscribe('void', 'plain', 'handle_void', workers => 0, shares_rows => true, retry_delay => '10 min',
 	backoff => 'constant');
 CALL try('void', '{}');
 CALL try('void', '{"do": "error"}', 2);
 
 -- an SQL function that returns NULL
-SELECT ruststream.subscribe('null', 'plain', 'handle_null', workers => 0, retry_delay => '10 min',
+SELECT ruststream.subscribe('null', 'plain', 'handle_null', workers => 0, shares_rows => true, retry_delay => '10 min',
 	backoff => 'constant');
 CALL try('null', '{}');
 

@@ -46,11 +46,11 @@ SELECT ruststream.create_queue('path_first.keyed', form => 'advisory_lock', lock
 
 SET search_path = path_second;
 SELECT ruststream.subscribe('set by the session', 'path_first.jobs', 'path_first.write', workers => 0);
-SELECT ruststream.subscribe('set by the function', 'path_first.jobs', 'path_first.write_own', workers => 0);
+SELECT ruststream.subscribe('set by the function', 'path_first.jobs', 'path_first.write_own', workers => 0, shares_rows => true);
 SELECT ruststream.subscribe('procedure', 'path_first.keyed', 'path_first.write_twice', workers => 0, transactional => false);
-SELECT ruststream.subscribe('altered', 'path_first.jobs', 'path_first.write', workers => 0);
+SELECT ruststream.subscribe('altered', 'path_first.jobs', 'path_first.write', workers => 0, shares_rows => true);
 RESET search_path;
-SELECT ruststream.subscribe('not set', 'path_first.jobs', 'path_first.write', workers => 0);
+SELECT ruststream.subscribe('not set', 'path_first.jobs', 'path_first.write', workers => 0, shares_rows => true);
 SET search_path = path_own;
 -- alter_subscription stores the search path only if it changes the handler.
 SELECT ruststream.alter_subscription('set by the session', retry_delay => '2 s');
@@ -71,7 +71,7 @@ SELECT * FROM path_first.notes ORDER BY 1, 2;
 
 -- The search path in the SET clause of a function that subscribes does not apply to the handler.
 CREATE FUNCTION path_first.deploy() RETURNS void LANGUAGE sql SET search_path = pg_catalog AS
-    $$ SELECT ruststream.subscribe('deployed', 'path_first.jobs', 'path_first.write', workers => 0) $$;
+    $$ SELECT ruststream.subscribe('deployed', 'path_first.jobs', 'path_first.write', workers => 0, shares_rows => true) $$;
 SET search_path = path_second;
 SELECT path_first.deploy();
 RESET search_path;

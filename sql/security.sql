@@ -64,7 +64,7 @@ SELECT subscriptions, ready FROM ruststream.stat_queue WHERE queue = 'sec_test.s
 SELECT ruststream.alter_subscription('spied', retry_delay => '5 s');
 SELECT ruststream.pause('spied');
 SELECT ruststream.resume('spied');
-SELECT sec_test.refused($$SELECT ruststream.subscribe('spied', 'sec_test.spied', 'sec_test.handle', workers => 0)$$);
+SELECT sec_test.refused($$SELECT ruststream.subscribe('spied too', 'sec_test.spied', 'sec_test.handle', workers => 0)$$);
 CALL ruststream.drain('spied');
 SELECT ruststream.detach_queue('sec_test.spied');
 
@@ -252,7 +252,7 @@ SELECT ruststream.create_queue('grouped', groups => true, fifo => true, retentio
         lock_key => 'row-{{{id}}}-{customer}');
 CREATE INDEX ON held (customer, id);
 CREATE FUNCTION take_payload(payload jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('grouped', 'grouped', 'take_payload', workers => 0),
+SELECT ruststream.subscribe('grouped', 'grouped', 'take_payload', workers => 0, on_error => 'retry_after'),
     ruststream.subscribe('held', 'held', 'take_payload', workers => 0);
 INSERT INTO grouped (group_name, payload) VALUES ('grouped', '{}');
 INSERT INTO held VALUES (1, true), (2, NULL);

@@ -68,7 +68,7 @@ SELECT ruststream.subscribe('full', 'mail', 'sub_test.handle(jsonb)', group_name
     backoff => 'linear', max_retry_delay => '1 month', lease => '0.5 s', poll_interval => '10 ms',
     max_commit_wait => '0', rate_period => '1 min');
 SELECT settings('full');
-SELECT ruststream.subscribe('ungrouped', 'jobs', 'note', workers => 0);
+SELECT ruststream.subscribe('ungrouped', 'jobs', 'note', workers => 0, shares_rows => true);
 SELECT settings('ungrouped');
 
 -- Two subscriptions can read the same group.

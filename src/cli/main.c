@@ -180,6 +180,8 @@ run_subscribe(const request *asked, ruststream *db)
 		.catch_up = option_flag(asked, "catch-up"),
 	};
 
+	if (option_flag(asked, "shares-rows"))
+		complain(asked, "on SQLite and MySQL, subscribe does not take --shares-rows");
 	return finish(asked, db, ruststream_subscribe(db, &subscription));
 }
 
@@ -199,11 +201,12 @@ static const option_text subscribe_options[] = {
 	{"concurrency", "N", "with --url: parallel requests per worker; default 10"},
 	{"coalescing", NULL, "call the handler once per partition key, with its newest due row"},
 	{"create-index", NULL, "create the index that --coalescing needs"},
+	{"shares-rows", NULL, "PostgreSQL: allow that another handler takes some of the rows"},
 	{"schedule", "TIMES", "instead of TABLE: a cron expression in UTC, or an interval"},
 	{"catch-up", NULL, "run every missed time of the schedule, not only the latest"},
 	{"max-attempts", "N", "after N failed attempts, a row becomes a dead letter"},
 	{"dead-letter", "GROUP", "move dead letters to this group, instead of ending them in place"},
-	{"on-error", "POLICY", "retry, retry_after, discard or dead_letter"},
+	{"on-error", "POLICY", "retry, retry_after, discard or dead_letter; required for FIFO queues"},
 	{"on-decode-error", "POLICY", "the same for payloads that do not decode"},
 	{"decode", "any|text|json", "the required format of payloads"},
 	{"retry-delay", "TIME", "base delay of the backoff; default 1s"},

@@ -105,9 +105,13 @@ rs_default_on_error(const rs_table *table)
 }
 
 rs_outcome
-rs_default_on_decode_error(const rs_table *table, bool has_dead_letter)
+rs_default_on_decode_error(const rs_table *table, rs_outcome on_error, bool has_dead_letter)
 {
-	return has_dead_letter ? RS_OUTCOME_DEAD_LETTER : rs_default_on_error(table);
+	if (has_dead_letter)
+		return RS_OUTCOME_DEAD_LETTER;
+	if (on_error == RS_OUTCOME_RETRY && rs_table_ordering(table) != RS_ORDERING_NONE)
+		return RS_OUTCOME_RETRY;
+	return rs_default_on_error(table);
 }
 
 rs_outcome

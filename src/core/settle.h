@@ -37,10 +37,12 @@ typedef struct rs_policy
 /*
  * Return the default of on_error or on_decode_error.  The default of on_error is retry_after if
  * the table has a retry_after column, and retry otherwise.  The default of on_decode_error is
- * dead_letter if there is a dead-letter destination, and otherwise the same as for on_error.
+ * dead_letter if there is a dead-letter destination, and otherwise the same as for on_error.  But
+ * with on_error = retry, a row that cannot be decoded also keeps its place in its ordering group.
  */
 extern rs_outcome rs_default_on_error(const rs_table *table);
-extern rs_outcome rs_default_on_decode_error(const rs_table *table, bool has_dead_letter);
+extern rs_outcome rs_default_on_decode_error(const rs_table *table, rs_outcome on_error,
+											 bool has_dead_letter);
 
 /*
  * Return the outcome for a row whose settlement has failed.  The row is always tried again, because

@@ -30,7 +30,7 @@ SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
 
 FIFO = """
 SELECT ruststream.create_queue('job', form => 'lease', groups => true, fifo => true);
-SELECT ruststream.subscribe('job', 'job', NULL, group_name => '*')"""
+SELECT ruststream.subscribe('job', 'job', NULL, group_name => '*', on_error => 'retry')"""
 
 TRIGGER = """
 SELECT ruststream.create_queue('job', form => 'lease', groups => true);

@@ -150,7 +150,7 @@ is(on_nodes('SELECT id FROM ruststream_internal.subscription'),
 $coordinator->safe_psql('postgres', $_)
   for 'CREATE ROLE leaver LOGIN IN ROLE app',
   q{CREATE FUNCTION ignore(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'},
-  q{SET ROLE leaver; SELECT ruststream.subscribe('orphan', 'jobs', 'ignore')}, 'DROP ROLE leaver',
+  q{SET ROLE leaver; SELECT ruststream.subscribe('orphan', 'jobs', 'ignore', shares_rows => true)}, 'DROP ROLE leaver',
   'CREATE ROLE leaver LOGIN IN ROLE app';
 sql($coordinator, q{SELECT ruststream.resume('work')});    # makes the nodes read all definitions
 is(on_nodes(q{SELECT owner = 'leaver'::regrole FROM ruststream_internal.subscription WHERE name = 'orphan'}),

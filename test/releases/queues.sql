@@ -32,6 +32,10 @@ CALL ruststream.drain('grouped');
 SELECT ruststream.subscribe('paused', 'grouped', 'handle'), ruststream.pause('paused');
 SELECT ruststream.publish('grouped', '3', 'paused');
 
+-- Two subscriptions that share rows.
+SELECT ruststream.create_queue('shared');
+SELECT ruststream.subscribe('inside', 'shared', 'handle'), ruststream.subscribe('outside', 'shared', NULL);
+
 -- A task that a worker outside the server has claimed.
 SELECT ruststream.create_queue('claimed', form => 'lease');
 SELECT ruststream.subscribe('claimed', 'claimed', NULL, lease => '1 h');

@@ -80,8 +80,8 @@ row_type(void)
 	return lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects()->subscription), -1);
 }
 
-static NullableDatum
-as_record(RsRow *row)
+NullableDatum
+rs_subscription_record(RsRow *row)
 {
 	return (NullableDatum){HeapTupleGetDatum(heap_form_tuple(row_type(), row->values, row->nulls))};
 }
@@ -89,7 +89,7 @@ as_record(RsRow *row)
 void
 rs_set_options(RsRow *row, NullableDatum given, NullableDatum reset)
 {
-	NullableDatum arguments[] = {as_record(row), given, reset};
+	NullableDatum arguments[] = {rs_subscription_record(row), given, reset};
 	Datum record = rs_call_as_extension("with_options", lengthof(arguments), arguments).value;
 	HeapTupleData tuple = {.t_data = DatumGetHeapTupleHeader(record)};
 
@@ -100,7 +100,7 @@ rs_set_options(RsRow *row, NullableDatum given, NullableDatum reset)
 void
 rs_check_options(RsRow *row)
 {
-	NullableDatum record = as_record(row);
+	NullableDatum record = rs_subscription_record(row);
 
 	(void) rs_call_as_extension("check_options", 1, &record);
 }

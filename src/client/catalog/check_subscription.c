@@ -182,7 +182,8 @@ bind_policy(rs_session *session, rs_plan *plan)
 		policy->on_error = rs_default_on_error(&plan->table);
 	if (from->on_decode_error == NULL ||
 		!rs_outcome_find(from->on_decode_error, &policy->on_decode_error))
-		policy->on_decode_error = rs_default_on_decode_error(&plan->table, policy->has_dead_letter);
+		policy->on_decode_error =
+			rs_default_on_decode_error(&plan->table, policy->on_error, policy->has_dead_letter);
 	if (policy->has_dead_letter || (policy->on_error != RS_OUTCOME_DEAD_LETTER &&
 									policy->on_decode_error != RS_OUTCOME_DEAD_LETTER))
 		return true;

@@ -67,6 +67,9 @@ BEGIN
 			CASE relation WHEN 'schedule' THEN 'ruststream' ELSE 'ruststream_internal' END, relation)
 		USING CASE relation WHEN 'subscription' THEN jsonb_build_array(subscription) ELSE rows -> relation END;
 	END LOOP;
+	IF NOT subscription ? 'shares_rows' THEN
+		PERFORM ruststream_internal.mark_shared_rows();
+	END IF;
 	IF subscription ->> 'owner' = '0' THEN
 		RAISE WARNING 'the owner of subscription "%" does not exist', subscription ->> 'name'
 			USING ERRCODE = 'undefined_object', HINT = 'Define it again as the role that should own it.';

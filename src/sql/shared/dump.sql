@@ -12,6 +12,10 @@
  * SELECT first sets the original path, or the default if that is NULL, and finally restores the session's path.  If
  * the session had set none, it restores NULL, or a later subscribe in that transaction would store the default path.
  * ruststream_session.keeps_path tells the extension that this path does not come from a function's SET clause.
+ *
+ * subscribe refuses some stored subscriptions as new ones, so their statements name what it demands.  That is the
+ * default of on_error for a FIFO queue, and shares_rows if the other subscription of a pair may be defined earlier.
+ * Within one role's statements, those with shares_rows come last.
  */
 CREATE OR REPLACE VIEW ruststream_internal.definition WITH (security_barrier) AS
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler),
@@ -26,7 +30,7 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream_internal.call('attach_queue
 	'delete_finished', q.processed_at_column IS NULL, 'outcome_column', q.outcome_column,
 	'unique_key_column', q.unique_key_column, 'retention', q.retention,
 	'cascade', nullif(q.cascade, false))) || ';' AS statement, NULL AS missing,
-	'{}'::integer[] AS upstream
+	'{}'::integer[] AS upstream, false AS shares_rows
 FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE')
 	AND c.relnamespace NOT IN (to_regnamespace('ruststream'), to_regnamespace('ruststream_internal'))
@@ -59,9 +63,20 @@ SELECT s.id, concat(
 	x.restore_settings, ';'),
 	CASE WHEN h.is_missing THEN format('the handler of subscription "%s"', s.name)
 		WHEN x.lacks_view THEN format('the view of subscription "%s"', s.name) END,
-	coalesce(x.upstream, '{}')
+	coalesce(x.upstream, '{}'), demanded.shares_rows
 FROM ruststream_internal.subscription AS s
 	JOIN handler AS h ON h.subscription_id = s.id
+	LEFT JOIN ruststream_internal.queue AS q ON q.relation = s.queue
+	CROSS JOIN LATERAL (
+		SELECT coalesce(s.on_error, CASE WHEN q.fifo AND q.retry_after_column IS NULL THEN 'retry'
+				WHEN q.fifo THEN 'retry_after' END),
+			s.shares_rows IS TRUE OR EXISTS (
+				SELECT FROM unnest(ruststream_internal.overlapping_tables(s.queue)) AS t (relation)
+					JOIN ruststream_internal.queue AS p ON p.relation = t.relation
+					JOIN ruststream_internal.subscription AS o ON o.queue = p.relation
+				WHERE (o.owner <> s.owner OR o.id < s.id AND o.shares_rows IS NOT TRUE)
+					AND ruststream_internal.share_rows(s, q.group_column, o, p.group_column))
+		OFFSET 0) AS demanded (on_error, shares_rows)
 	-- The options of each call.  after_schedule has those that only alter_subscription can have changed.
 	CROSS JOIN LATERAL (
 		SELECT json_object_agg(o.name, v.value ORDER BY o.number) FILTER (WHERE 'subscribe' = ANY (o.functions)),
@@ -69,7 +84,7 @@ FROM ruststream_internal.subscription AS s
 			json_object_agg(o.name, v.value ORDER BY o.number) FILTER (WHERE 'schedule' <> ALL (o.functions)
 				AND v.value #>> '{}' IS DISTINCT FROM
 					CASE o.type WHEN 'interval' THEN initial::interval::text ELSE initial END)
-		FROM jsonb_each(to_jsonb(s)
+		FROM jsonb_each(to_jsonb(s) || to_jsonb(demanded)
 				|| jsonb_build_object('dead_letter', s.dead_letter_group)) AS v
 			JOIN ruststream_internal.options() AS o ON o.name = v.key,
 			coalesce(o.for_schedules, o.default_value) AS initial) AS a (of_subscribe, of_schedule, after_schedule)
@@ -94,8 +109,8 @@ BEGIN
 	-- Put a subscription after the targets that it reads, because derive cannot read an unpopulated materialized view.
 	FOR d IN SELECT i.statement, i.missing
 		FROM ruststream_internal.definition AS i
-		ORDER BY (SELECT max(n) FROM unnest(i.upstream || i.subscription_id) AS n), cardinality(i.upstream),
-			i.subscription_id, i.statement COLLATE "C"
+		ORDER BY i.shares_rows, (SELECT max(n) FROM unnest(i.upstream || i.subscription_id) AS n),
+			cardinality(i.upstream), i.subscription_id, i.statement COLLATE "C"
 	LOOP
 		IF d.missing IS NOT NULL THEN
 			RAISE WARNING '% does not exist', d.missing USING ERRCODE = 'undefined_function',

@@ -44,7 +44,8 @@ FROM (VALUES
 	('fair', 'boolean', 'false', NULL, '{subscribe}'),
 	('workers_per_key', 'integer', '1', '{1, 1000}', '{subscribe}'),
 	('max_wait', 'interval', '5 min', '{1 ms, 36500 d}', '{subscribe, schedule}'),
-	('min_interval', 'interval', NULL, '{0 us, 36500 d}', '{on_change}')
+	('min_interval', 'interval', NULL, '{0 us, 36500 d}', '{on_change}'),
+	('shares_rows', 'boolean', 'false', NULL, '{subscribe}')
 ) AS o (name, type, default_value, allowed, functions);
 $$;
 
@@ -121,7 +122,10 @@ BEGIN
 		END IF;
 	END LOOP;
 
-	IF s.kind <> 'queue' OR s.handler <> '' THEN
+	IF s.kind <> 'queue' AND s.shares_rows THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'only a subscription to a queue has shares_rows', HINT = 'Leave out shares_rows.';
+	ELSIF s.kind <> 'queue' OR s.handler <> '' THEN
 		RETURN;
 	ELSIF s.timeout IS NOT NULL THEN
 		RAISE feature_not_supported USING

@@ -147,46 +147,6 @@ BEGIN
 END $$;
 
 /*
- * Warn if a subscription begins to share its rows with another handler.  Call this before it is stored.
- * Two subscriptions without handlers count too, because the workers of one program need only one subscription.
- * A partition shares its rows with the tables above it.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_shared_rows(
-	name text, queue regclass, handler text, group_name text, dead_letter_group text)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	own_group pg_catalog.text := coalesce(group_name, name);
-	own_column pg_catalog.name := (SELECT q.group_column FROM ruststream_internal.queue AS q WHERE q.relation = $2);
-	relatives pg_catalog.oid[] := ruststream_internal.tree(queue) || ARRAY(SELECT pg_partition_ancestors(queue)::oid);
-	other pg_catalog.text;
-BEGIN
-	-- In our own table, each row belongs to one subscription.
-	IF queue = 'ruststream.schedule'::regclass
-		OR EXISTS (SELECT FROM ruststream_internal.subscription AS s
-			WHERE s.name = $1 AND s.handler = $3 AND coalesce(s.group_name, s.name) = own_group)
-	THEN
-		RETURN;
-	END IF;
-	SELECT s.name INTO other
-	FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue,
-		coalesce(s.group_name, s.name) AS other_group
-	WHERE s.queue = ANY (relatives) AND s.name <> $1 AND (coalesce(s.renamed_handler, s.handler) <> $3 OR $3 = '')
-		-- Groups separate the rows only if both queues have them in the same column.
-		AND ((q.group_column = own_column) IS NOT TRUE OR other_group = own_group
-			OR own_group = '*' AND other_group IS DISTINCT FROM $5
-			OR other_group = '*' AND own_group IS DISTINCT FROM s.dead_letter_group)
-	ORDER BY s.id LIMIT 1;
-	IF FOUND THEN
-		RAISE WARNING 'subscriptions "%" and "%" share the rows of queue %', other, name, queue USING
-			DETAIL = 'Each row goes to only one of their handlers.',
-			HINT = 'Give each job its own queue or group, as the recipe examples/two-jobs.sql shows.';
-	END IF;
-END $$;
-
-/*
  * Warn if this subscription sends or receives dead letters that would die without a start.  Call this before it is
  * stored.  A moved task keeps its attempt, and has used at least one.  With leases and ordering groups, workers take an
  * attempt above max_attempts for a lost one.

@@ -9,3 +9,6 @@
  */
 
 ALTER TABLE ruststream_internal.schedule_run ADD COLUMN IF NOT EXISTS row_count bigint;
+
+-- confirm_pairs.sql fills it.
+ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS shares_rows boolean;

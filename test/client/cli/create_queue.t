@@ -30,7 +30,7 @@ on_each_engine
 		is($create->(@queue), 0, "create-queue @queue gives no warning");
 		is($sql->($definition), $migrated, '.. and does the same as the SQL of --print');
 
-		must('subscribe', $url, $name, $name, '--handler', "SELECT :payload ->> 'a'");
+		must('subscribe', $url, $name, $name, qw(--on-error retry_after --handler), "SELECT :payload ->> 'a'");
 		must('publish', $url, $name, '{}', $name eq 'ordered' ? qw(--group ordered) : ());
 		is($create->(@queue), 0, '.. can be repeated');
 		must('work', $url, $name, '--drain');

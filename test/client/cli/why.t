@@ -168,7 +168,7 @@ sub check_tasks
 	is_cured('mail', $id, qr/^paused: /);
 	like(join(' ', run('why', $url, 'none', 1)), qr/^3 .*"none"/, "$engine: a table that is not a queue");
 
-	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead');
+	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead --on-error retry_after');
 	is_cured(
 		$_,
 		add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"),

@@ -35,7 +35,7 @@ on_each_engine
 		return $attach->(@options);
 	};
 	my $usual = sub { $create->('INT NOT NULL DEFAULT 0', $clock, @_) };
-	my $subscribe = sub { must('subscribe', $url, qw(s jobs --create-index --handler), @_) };
+	my $subscribe = sub { must('subscribe', $url, qw(s jobs --create-index --on-error retry_after --handler), @_) };
 	# Return SQL that sets an outcome if a condition holds.  retry_after has no delay.
 	my $says = sub {
 		my ($outcome, $if) = @_;

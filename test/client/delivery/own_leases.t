@@ -16,7 +16,7 @@ my @CASES = (
 	[ 'batch', [], [qw(--batch-size 5)] ],
 	[ 'keyed', ['--partition-key'], [], 'partition_key' ],
 	[ 'bundled', ['--partition-key'], [qw(--coalescing --create-index)], 'partition_key' ],
-	[ 'fifo', [qw(--groups --fifo)], [qw(--group a)], 'group_name' ]);
+	[ 'fifo', [qw(--groups --fifo)], [qw(--group a --on-error retry_after)], 'group_name' ]);
 
 # Wait until two further searches have found a row, so that one has finished, or until task 1 or 2 was claimed.
 sub await_claim
@@ -87,8 +87,11 @@ on_each_engine
 	# The groups have the names of their subscriptions.  The task of "east" runs until that of "west" has completed.
 	my $place = tempdir(CLEANUP => 1);
 	must('create-queue', $url, qw(lanes --form lease --groups --fifo));
-	must('subscribe', $url, qw(east lanes --exec), "mkdir $place/east; while [ -e $place/east ]; do sleep 0.05; done");
-	must('subscribe', $url, qw(west lanes --poll-interval 100ms --exec true));
+	must(
+		'subscribe', $url,
+		qw(east lanes --on-error retry --exec),
+		"mkdir $place/east; while [ -e $place/east ]; do sleep 0.05; done");
+	must('subscribe', $url, qw(west lanes --on-error retry --poll-interval 100ms --exec true));
 	must('publish', $url, qw(lanes {} --group east));
 	my $both = start({}, 'work', $url, qw(east west));
 	appears("$place/east");

@@ -102,7 +102,7 @@ sub check_kinds_of_queues
 	# Each kind has a name, the options of queue and subscription, a column for the name, the calls and the final rows.
 	for (
 		[ 'keyed', '--partition-key', '', 'partition_key', '123', $all ],
-		[ 'fifo', '--groups --fifo', '', 'group_name', '123', $all ],
+		[ 'fifo', '--groups --fifo', '--on-error retry_after', 'group_name', '123', $all ],
 		[
 			'bundled', '--partition-key', '--coalescing --create-index',
 			'partition_key', '3', '1 discarded,2 discarded,3 completed'

@@ -1107,6 +1107,8 @@ test_order(bool fifo)
 									.fifo = fifo,
 									.create_index = true,
 									.delete_finished = true};
+	const ruststream_subscription subscription = {
+		.name = "s", .queue = "ordered", .on_error = "retry", .retry_delay = 60000};
 	char done[512];
 
 	(void) sql("CREATE TABLE ordered (id INTEGER PRIMARY KEY, k TEXT DEFAULT 's', payload TEXT,"
@@ -1114,7 +1116,7 @@ test_order(bool fifo)
 			   "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 30)"
 			   " INSERT INTO ordered (payload) SELECT i FROM n");
 	must(db, ruststream_attach(db, &queue));
-	subscribe(db, "ordered", 0, 0);
+	must(db, ruststream_subscribe(db, &subscription));
 	atomic_store(&most_running, 0);
 	do
 		drain_together(in_turn);

@@ -150,7 +150,9 @@ subtest 'polls miss no task and no change' => sub {
 		fifo => "$LEASED --group group_name --fifo",
 		keyed => "$TIMED --partition-key account",
 		advisory => "$TIMED --lock-key key-{id}");
-	my @all = map { add_queue($_, $roles{$_}, '--poll-interval 50ms') } sort keys %roles;
+	my @all =
+	  map { add_queue($_, $roles{$_}, '--poll-interval 50ms' . ($_ eq 'fifo' ? ' --on-error retry' : '')) }
+	  sort keys %roles;
 	my @timed = grep { $_ ne 'bare' } @all;
 	my $worker = start({ RUSTSTREAM_ONLY_POLLS => 1 }, 'work', $proxy->url, @all);
 	# Wait until no worker claims.

@@ -34,7 +34,7 @@ for my $form (qw(row_lock lease))
 {
 	new_queue($form, qw(--group group_name --retry-after retry_after --fifo));
 	sql('INSERT INTO jobs (payload) SELECT seq FROM seq_1_to_40');
-	subscribe($TIMED, '--workers', 2);
+	subscribe($TIMED, qw(--workers 2 --on-error retry));
 	ok(work_together(2), "$form, fifo: four workers in two processes");
 	is(sql("$OVERLAP"), 0, '.. one row at a time');
 	is(sql('SELECT GROUP_CONCAT(id ORDER BY at) = GROUP_CONCAT(id ORDER BY id), COUNT(*) FROM effect'),
@@ -63,7 +63,7 @@ for my $form (qw(row_lock lease))
 }
 new_queue('lease', qw(--group group_name --fifo));
 sql("INSERT INTO jobs (payload, locked_until) VALUES ('a', NULL), ('b', UTC_TIMESTAMP() + INTERVAL 1 HOUR)");
-subscribe($EFFECT);
+subscribe($EFFECT, qw(--on-error retry));
 work();
 is(left(), '20', 'a claim skips the group if one of its rows has a live lease');
 

@@ -188,6 +188,8 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(0, qr/\A\z/, qw(subscribe t --schedule @yearly --catch-up --handler tick));
 	is((server()->sql($database, 'SELECT schedule, catch_up FROM ruststream.schedule'))[0],
 		'@yearly|t', '.. or makes a schedule');
+	gives(4, qr/"s" and "x" would share the rows.*--shares-rows/s, qw(subscribe x jobs));
+	gives(0, qr/\A\z/, @$_) for [qw(subscribe x jobs --shares-rows)], [qw(unsubscribe x)];
 	gives(4, qr/deliveries_per_commit needs a handler/, qw(subscribe x jobs --deliveries-per-commit 2));
 	gives(2, qr/does not take --exec: .* work/, qw(subscribe x jobs --exec true));
 	gives(2, qr/does not take --catch-up/, qw(subscribe x jobs --catch-up));

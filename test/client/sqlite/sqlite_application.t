@@ -74,7 +74,7 @@ for my $options ([], [qw(--form advisory_lock --lock-key key-{id})], ['--partiti
 		my $insert = grep({ /groups/ } @$options) ? sub { must('publish', url(), qw(jobs 1 --group s)) } : \&publish;
 
 		new_queue(@$options);
-		subscribe('--handler', $EFFECT);
+		subscribe(qw(--on-error retry_after --handler), $EFFECT);
 		start_worker();
 		both_show('ok');
 		sql(join ';', map { qq{DROP INDEX "$_"} } split /\n/, sql($INDEXES));
@@ -402,8 +402,10 @@ scenario 'an idle worker' => sub {
 		coalescing => ['--partition-key'],
 		fifo => [qw(--groups --fifo)],
 		batches => []);
-	my %options =
-	  (coalescing => [qw(--coalescing --create-index)], batches => [qw(--batch-size 5 --transactional off)]);
+	my %options = (
+		coalescing => [qw(--coalescing --create-index)],
+		fifo => [qw(--on-error retry)],
+		batches => [qw(--batch-size 5 --transactional off)]);
 	my $later = q{strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '+1 hour')};
 
 	new_database();

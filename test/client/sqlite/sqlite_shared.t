@@ -62,7 +62,7 @@ for my $options ([], [qw(--groups --fifo)], ['--partition-key'])
 {
 	prepare($options, ('good') x 101);
 	sql(q{UPDATE jobs SET partition_key = 'key'}) if "@$options" eq '--partition-key';
-	subscribe($HANDLER, @SHARE);
+	subscribe($HANDLER, @SHARE, qw(--on-error retry_after));
 	my @transactions = drain();
 	is(max(map { calls($_) } @transactions), 4, "up to deliveries_per_commit tasks share a commit (@$options)");
 	is(join('', map { is_shared($_) } @transactions[ 0 .. 3 ]), '0000', '.. but a new worker begins singly');

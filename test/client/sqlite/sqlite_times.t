@@ -169,7 +169,10 @@ for my $form (sort keys %FORM)
 		for my $order ([ '--partition-key', 'partition_key' ], [ '--groups --fifo', 'group_name' ])
 		{
 			new_queue(split ' ', $order->[0]);
-			must('subscribe', url(), qw(s jobs --lease 1h --exec), "[ \$RUSTSTREAM_ID = 1 ] || exit 0; $HOLD");
+			must(
+				'subscribe', url(),
+				qw(s jobs --lease 1h --on-error retry_after --exec),
+				"[ \$RUSTSTREAM_ID = 1 ] || exit 0; $HOLD");
 			sql("INSERT INTO jobs ($order->[1], payload) VALUES ('s', 1), ('s', 2)");
 			my $worker = start({}, 'work', url(), '--drain');
 			eventually { runs() eq '1' };

@@ -31,7 +31,7 @@ setup
 			processed_at_column => 'ended', outcome_column => 'outcome', retention => retention,
 			locked_until_column => lease, lock_key => CASE WHEN lease IS NULL THEN E'\173account\175' END);
 		SELECT ruststream.subscribe('one', 'q', 'work', workers => 0);
-		SELECT ruststream.subscribe('batch', 'q', 'work_all', workers => 0, batch_size => 2, transactional => false);
+		SELECT ruststream.subscribe('batch', 'q', 'work_all', workers => 0, shares_rows => true, batch_size => 2, transactional => false);
 	$$;
 }
 

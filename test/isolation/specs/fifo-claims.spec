@@ -20,8 +20,8 @@ setup
 	END $$;
 
 	SELECT ruststream.attach_queue('q', 'id', group_column => 'grp', priority_column => 'priority', payload_column => 'payload', fifo => true, delete_finished => true);
-	SELECT ruststream.subscribe('work', 'q', 'work', workers => 0);
-	SELECT ruststream.subscribe('all', 'q', 'work', group_name => '*', workers => 0);
+	SELECT ruststream.subscribe('work', 'q', 'work', workers => 0, on_error => 'retry');
+	SELECT ruststream.subscribe('all', 'q', 'work', group_name => '*', workers => 0, on_error => 'retry');
 	INSERT INTO q VALUES (1, 'work', 1), (2, 'work', 1), (3, 'work', 1), (11, 'other', 1), (12, 'other', 1);
 }
 

@@ -146,7 +146,13 @@ my @cases = (
 		settings => "transactional => false, lease => '1 s'",
 		ends => 3
 	},
-	{ name => 'fifo', queue => 'groups => true, fifo => true', end => 'kill', ends => 3 },
+	{
+		name => 'fifo',
+		queue => 'groups => true, fifo => true',
+		settings => "on_error => 'retry_after'",
+		end => 'kill',
+		ends => 3
+	},
 	{ name => 'partitioned', queue => 'partition_key => true', end => 'fatal', ends => 3 },
 	{ name => 'shared', end => 'kill', settings => 'deliveries_per_commit => 10', ends => 3 },
 	{ name => 'parallel', where => 'parallel', end => 'kill', dead => 1, settings => 'max_attempts => 2', ends => 2 },

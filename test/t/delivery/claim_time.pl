@@ -57,7 +57,7 @@ my %kinds = (
 	'a simple queue' => [ '', '' ],
 	'leases' => [ ", 'lease'", '' ],
 	'advisory locks' => [ ", 'advisory_lock', lock_key => '{id}'", '' ],
-	'FIFO groups' => [ ', groups => true, fifo => true', '', 'group_name' ],
+	'FIFO groups' => [ ', groups => true, fifo => true', "on_error => 'retry_after',", 'group_name' ],
 	'partition keys' => [ $keys, '', 'partition_key' ],
 	'fair' => [ $keys, 'fair => true,', 'partition_key' ],
 	'coalescing' => [ $keys, 'coalescing => true,', 'partition_key' ],

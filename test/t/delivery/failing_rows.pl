@@ -46,7 +46,7 @@ my %kinds = (
 	lease => [ ", locked_until_column => 'lease'", '' ],
 	advisory => [ ", lock_key => 'k{id}'", '' ],
 	keys => [ ", partition_key_column => 'key'", '' ],
-	groups => [ ", group_column => 'key', fifo => true", ", group_name => '*'" ]);
+	groups => [ ", group_column => 'key', fifo => true", ", group_name => '*', on_error => 'retry'" ]);
 foreach my $kind (sort keys %kinds)
 {
 	# A worker lists at most 1,000 failed rows.

@@ -291,7 +291,7 @@ my $log_start = -s $node->logfile;
 sql(<<'SQL');
 SELECT ruststream.subscribe('long_key', 'long_key', 'toasted'),
 	ruststream.subscribe('long_lock_key', 'long_lock_key', 'toasted'),
-	ruststream.subscribe('long_group', 'long_group', 'toasted', group_name => '*'),
+	ruststream.subscribe('long_group', 'long_group', 'toasted', group_name => '*', on_error => 'retry_after'),
 	ruststream.subscribe('long_headers', 'long_headers', 'toasted_batch', batch_size => 2, transactional => false);
 SQL
 wait_for($node, 'SELECT count(*) FROM toasted', 'tasks with long keys, groups and headers are delivered', '160');

@@ -155,7 +155,7 @@ sub check_overtaken
 	my $create = sub {
 		my ($table, $handler) = @_;
 		return "SELECT FROM ruststream.subscribe('$table', ruststream.create_queue('$table', 'lease', $queue), $handler,
-				max_attempts => 2);
+				max_attempts => 2, on_error => 'retry_after');
 			ALTER TABLE $table ALTER $key SET DEFAULT '$table';
 			INSERT INTO $table (id, payload, priority, attempt, locked_until)
 				VALUES (1, '1', 5, 3, now() - interval '1 s'), (2, '2', 1, 1, NULL);";
@@ -194,7 +194,7 @@ sub check_moved
 		$node->psql(
 			$database,
 			"SELECT ruststream.subscribe('${name}_$group', '$name', 'decline',
-				group_name => '$group', workers => 0, $settings)",
+				group_name => '$group', workers => 0, on_error => 'retry_after', $settings)",
 			stderr => \my $messages);
 		return $messages;
 	};

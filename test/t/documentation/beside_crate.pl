@@ -91,7 +91,7 @@ is(sql("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name 
 # FIFO groups: only one task at a time, whether the crate or the extension processes it.
 sql('DROP TABLE jobs');
 sql($recipe =~ s/groups => true/groups => true, fifo => true/r);
-sql("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0)");
+sql("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0, on_error => 'retry')");
 sql("SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(1, 3) AS i");
 sql('TRUNCATE done');
 $crate->query_safe("DEALLOCATE ALL; $claim_head BEGIN");

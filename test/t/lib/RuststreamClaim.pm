@@ -24,7 +24,7 @@ SELECT ruststream.create_queue('outside', retention => '0'), ruststream.create_q
 SELECT ruststream.subscribe(q, q::regclass, NULL, retry_delay => '1 h') FROM unnest('{outside,leased}'::text[]) AS q;
 CREATE FUNCTION ignore_keyed(task jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('keyed', 'keyed', 'ignore_keyed', workers => 0);
-SELECT ruststream.subscribe('ordering_group', 'ordering_group', NULL, group_name => '*');
+SELECT ruststream.subscribe('ordering_group', 'ordering_group', NULL, group_name => '*', on_error => 'retry_after');
 SELECT ruststream.publish(q::regclass, to_jsonb(i)) FROM generate_series(1, 4) AS i, unnest('{outside,leased,keyed}'::text[]) AS q;
 SELECT ruststream.publish('ordering_group', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
 SQL
@@ -325,7 +325,7 @@ sub test_revoked_leases
 SELECT ruststream.create_queue('by_key', 'lease', groups => true, partition_key => true, isolation => 'read_committed', retention => '0'),
 	ruststream.create_queue('by_group', 'lease', groups => true, fifo => true, retention => '0');
 SELECT ruststream.subscribe('by_key', 'by_key', NULL, lease => '1 s', group_name => 'a'),
-	ruststream.subscribe('by_group', 'by_group', NULL, lease => '1 s', group_name => '*');
+	ruststream.subscribe('by_group', 'by_group', NULL, lease => '1 s', group_name => '*', on_error => 'retry_after');
 INSERT INTO by_key (id, group_name, partition_key, priority) VALUES (1, 'a', 'a', 5), (2, 'a', 'b', 5);
 INSERT INTO by_group (id, group_name, priority) VALUES (1, 'a', 5), (2, 'b', 5);
 SQL
@@ -368,7 +368,7 @@ SELECT ruststream.create_queue('back', 'lease'),
 	ruststream.create_queue('back_group', 'lease', groups => true, fifo => true);
 CREATE TABLE back_bare (id bigint PRIMARY KEY, payload jsonb, locked_until timestamptz);
 SELECT ruststream.attach_queue('back_bare', 'id', delete_finished => true, locked_until_column => 'locked_until');
-SELECT ruststream.subscribe(q, q::regclass, NULL, lease => '1 h', poll_interval => '1 h',
+SELECT ruststream.subscribe(q, q::regclass, NULL, lease => '1 h', poll_interval => '1 h', on_error => CASE q WHEN 'back_group' THEN 'retry_after' END,
 		group_name => CASE q WHEN 'back_group' THEN '*' END, max_attempts => CASE q WHEN 'back' THEN 1 END)
 	FROM unnest('{back,back_key,back_group,back_bare}'::text[]) AS q;
 INSERT INTO back (id) VALUES (1), (2);

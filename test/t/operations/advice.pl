@@ -93,7 +93,7 @@ SELECT ruststream.attach_queue('headless', 'id', group_column => 'kind', delete_
 SELECT ruststream.subscribe(name, 'headless', NULL, dead_letter => 'grave') FROM unnest('{a,b}'::text[]) AS name;
 INSERT INTO headless VALUES (1, 'grave');
 SELECT ruststream.create_queue('ordered', groups => true, fifo => true);
-SELECT ruststream.subscribe('ordered', 'ordered', NULL, group_name => '*');
+SELECT ruststream.subscribe('ordered', 'ordered', NULL, group_name => '*', on_error => 'retry_after');
 INSERT INTO ordered (group_name, processed_at, outcome) VALUES ('a', now(), 'dead'), ('b', now(), 'dead');
 SQL
 	is(state_of(advised_redrive('a')), '55000', "$edition: the advice adopts nothing in a table without headers");
@@ -101,8 +101,8 @@ SQL
 
 	# Task 3 is a dead letter of "ordered".  Tasks 4 and 5 have died in the subscription that reads such letters.
 	sql(<<'SQL');
-SELECT ruststream.subscribe('ordered', 'ordered', NULL, group_name => '*', dead_letter => 'morgue');
-SELECT ruststream.subscribe('morgue', 'ordered', NULL, dead_letter => 'tomb');
+SELECT ruststream.subscribe('ordered', 'ordered', NULL, group_name => '*', dead_letter => 'morgue', on_error => 'retry_after');
+SELECT ruststream.subscribe('morgue', 'ordered', NULL, dead_letter => 'tomb', on_error => 'retry_after');
 INSERT INTO ordered (group_name, headers, processed_at, outcome)
 VALUES ('morgue', '{"ruststream-origin-group": "a"}', NULL, NULL), ('morgue', '{}', now(), 'dead'),
 	('tomb', '{"ruststream-origin-group": "morgue"}', NULL, NULL);

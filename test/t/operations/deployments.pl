@@ -174,27 +174,22 @@ sub test_second_job
 	is(messages(attach("processed_at_column => 'charged_at'")), '', '.. and can follow a rename');
 	like(
 		subscribe("'mailing', 'orders', 'mail'"),
-		qr/^WARNING.*"invoicing" and "mailing" share the rows/,
-		'a second handler gets a warning');
-	is(subscribe("'mailing', 'orders', 'mail'"), '', '.. only once');
-	like(
-		messages("SELECT ruststream.alter_subscription('more', handler => 'mail')"),
-		qr/share the rows/,
-		'.. also from alter_subscription');
+		qr/^55000 .*"invoicing" and "mailing" would share the rows/,
+		'a second handler is refused');
 
 	rows("$detach; CREATE INDEX ON orders (kind, id)");
 	like(
 		messages(attach("delete_finished => true, group_column => 'kind', fifo => true")),
 		qr/become tasks, and are deleted/,
 		'attaching announces deletions');
-	is( subscribe("'all', 'orders', 'invoice', group_name => '*', dead_letter => 'dead'")
-		  . subscribe("'dead', 'orders', 'mail'"),
+	is( subscribe("'all', 'orders', 'invoice', group_name => '*', dead_letter => 'dead', on_error => 'retry'")
+		  . subscribe("'dead', 'orders', 'mail', on_error => 'retry'"),
 		'',
 		'groups share no rows');
-	like(subscribe("'one', 'orders', 'mail'"), qr/"all" and "one" share/, '.. except with the group *');
+	like(subscribe("'one', 'orders', 'mail'"), qr/"all" and "one" would share/, '.. except with the group *');
 	like(
 		subscribe("'outside', 'orders', NULL, group_name => 'dead'"),
-		qr/"dead" and "outside" share/,
+		qr/"dead" and "outside" would share/,
 		'.. or within one group');
 	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")),
 		qr/^55006/, 'another group column is refused');
@@ -216,10 +211,14 @@ CREATE TABLE part2 PARTITION OF whole FOR VALUES IN (2);
 SELECT ruststream.attach_queue(t, 'id', delete_finished => true) FROM unnest('{whole, part1, part2}'::regclass[]) AS t;
 SQL
 	is(subscribe("'part1', 'part1', NULL"), '', 'a partition can have a subscription');
-	like(subscribe("'whole', 'whole', NULL"), qr/"part1" and "whole" share/, 'a table shares rows with its partition');
+	like(
+		subscribe("'whole', 'whole', NULL"),
+		qr/"part1" and "whole" would share/,
+		'a table shares rows with its partition');
+	is(subscribe("'whole', 'whole', NULL, shares_rows => true"), '', '.. which it can confirm');
 	like(
 		subscribe("'part2', 'part2', NULL"),
-		qr/"whole" and "part2" share/,
+		qr/"whole" and "part2" would share/,
 		'.. and a partition with its parent, but not its sibling');
 	messages("SELECT ruststream.detach_queue('$_')") for qw(whole part1 part2);
 	return;

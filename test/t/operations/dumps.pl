@@ -101,7 +101,7 @@ ask_as('app', 'shop', $create_queues . <<'SQL');
 SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent');
 SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
 CREATE FUNCTION "My shop".handle_all("My shop".leased[]) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('batch', '"My shop".leased', '"My shop".handle_all', '*', workers => 0, batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');
+SELECT ruststream.subscribe('batch', '"My shop".leased', '"My shop".handle_all', '*', workers => 0, batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min', on_error => 'retry_after');
 SET TimeZone = 'Asia/Tokyo';
 SELECT ruststream.on_change('"My shop".item', '"My shop".old_name', name => 'index', columns => '{it''s}', backfill => false, timeout => '1 day');
 SELECT ruststream.on_change('"My shop".tag', '"My shop".old_name', name => 'index', key_query => 'SELECT item FROM changed', min_interval => '1 ms');

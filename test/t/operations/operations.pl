@@ -81,7 +81,7 @@ SET SESSION AUTHORIZATION app;
 SELECT ruststream.create_queue('app.fifo', groups => true, fifo => true);
 INSERT INTO app.fifo (payload, group_name, priority, retry_after)
 VALUES ('{}', 'fifo', 0, now()), ('{}', 'fifo', 1, now() + '1 day'), ('{}', 'fifo', 2, now());
-SELECT ruststream.subscribe('fifo', 'app.fifo', 'app.serve', poll_interval => '1 h');
+SELECT ruststream.subscribe('fifo', 'app.fifo', 'app.serve', poll_interval => '1 h', on_error => 'retry_after');
 SQL
 wait_until($node,
 	q{SELECT bool_and(state = 'idle') AND (SELECT count(*) = 1 FROM app.done) FROM ruststream.stat_worker});

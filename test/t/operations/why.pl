@@ -488,7 +488,10 @@ foreach my $form (qw(row_lock lease))
 	my ($fifo, $parted) = ("fifo_$form", "parted_$form");
 
 	# One task waits behind a failing task, and another waits behind a running task.
-	make($fifo, "form => '$form', groups => true, fifo => true", "group_name => '*', retry_delay => '1 h'");
+	make(
+		$fifo,
+		"form => '$form', groups => true, fifo => true",
+		"group_name => '*', retry_delay => '1 h', on_error => 'retry_after'");
 	sql("INSERT INTO broken VALUES ('$fifo')");
 	publish($fifo, "group_name => 'a', priority => 1");
 	wait_until($node, "SELECT retry_after > published_at FROM $fifo");

@@ -35,7 +35,7 @@ CREATE TABLE pin AS SELECT 0::bigint AS id;
 ALTER TABLE pin ADD FOREIGN KEY (id) REFERENCES fifo;
 
 SELECT ruststream.subscribe(q, q::regclass, 'work', group_name => CASE q WHEN 'fifo' THEN '*' END, workers => 3,
-	deliveries_per_commit => 50, max_commit_wait => '1 s', retry_delay => '1 h', max_retry_delay => '1 h')
+	deliveries_per_commit => 50, max_commit_wait => '1 s', retry_delay => '1 h', max_retry_delay => '1 h', on_error => 'retry_after')
 FROM unnest('{keys,fifo}'::text[]) AS q;
 SQL
 

@@ -103,7 +103,7 @@ my @cases = (
 	[ 'row locks', '', '', 0 ],
 	[ 'leases', q{, 'lease'}, '', 0 ],
 	[ 'advisory locks', q{, 'advisory_lock', lock_key => 'task {id}'}, '', 0 ],
-	[ 'a FIFO group', ', groups => true, fifo => true', '', 0 ],
+	[ 'a FIFO group', ', groups => true, fifo => true', ", on_error => 'retry_after'", 0 ],
 	[ 'partition keys', ', partition_key => true', '', 0 ],
 	[ 'fair keys', ', partition_key => true', ', fair => true', $backlog ],
 	[ 'shared commits', '', ', deliveries_per_commit => 5', 5 ]);

@@ -561,7 +561,8 @@ is( run_as(
 	'so does the delay in a table that counts no attempts');
 
 # Fifty of these ids fill the list.  The good row is last in claim order.
-for my $kind ([ rows => '', '' ], [ groups => q{, group_column => 'key', fifo => true}, q{, group_name => '*'} ])
+for my $kind ([ rows => '', '' ],
+	[ groups => q{, group_column => 'key', fifo => true}, q{, group_name => '*', on_error => 'retry'} ])
 {
 	my ($name, $roles, $settings) = ("full_$kind->[0]", @$kind[ 1, 2 ]);
 	is( run_as(
@@ -799,7 +800,7 @@ BEGIN
 		EXECUTE format('CREATE FUNCTION count_once(task %1$I) RETURNS void LANGUAGE plpgsql AS
 			$f$BEGIN INSERT INTO effect VALUES (%1$L, task.id); IF random() < 0.1 THEN RAISE ''again''; END IF; END$f$', queue);
 		PERFORM ruststream.subscribe(queue, queue::regclass, 'count_once', retry_delay => '0', lease => '1 s',
-			group_name => CASE queue WHEN 'grouped_rows' THEN '*' END);
+			group_name => CASE queue WHEN 'grouped_rows' THEN '*' END, on_error => 'retry_after');
 		PERFORM ruststream.publish(queue::regclass, to_jsonb(i), CASE queue WHEN 'grouped_rows' THEN (i % 3)::text END,
 			partition_key => CASE queue WHEN 'parted' THEN i % 3 END) FROM generate_series(1, 60) AS i;
 	END LOOP;

@@ -358,7 +358,7 @@ if (long_run())
 	test_copy('app', '--clean');
 	run_as(
 		'app',
-		q{SELECT ruststream.subscribe('newer', 'jobs', NULL)},
+		q{SELECT ruststream.subscribe('newer', 'jobs', NULL, shares_rows => true)},
 		'DROP SCHEMA ruststream, ruststream_internal CASCADE');
 	shell('app', "pg_restore -1 --clean --if-exists -d restored $directory/dump");
 	test_copy('app', '--clean after changes');

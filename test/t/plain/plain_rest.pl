@@ -25,7 +25,8 @@ sub fresh
 
 	return sql(
 		'SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions; DROP TABLE IF EXISTS jobs;',
-		"SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', $queue), $handler, poll_interval => '1 d');",
+		"SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', $queue), $handler, poll_interval => '1 d',
+			on_error => 'retry_after');",
 		$handler eq 'NULL' ? q{SELECT ruststream.claim('jobs');} : q{CALL ruststream.drain('jobs');});
 }
 

@@ -126,7 +126,11 @@ make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");
 session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
 is_cured('keyed', 1, qr/^lock_key: Process \d+ /);
 
-make('fifo', 'groups => true, fifo => true', undef, "group_name => 'fifo', priority => 1, delay => '1 h'");
+make(
+	'fifo',
+	'groups => true, fifo => true',
+	"on_error => 'retry'",
+	"group_name => 'fifo', priority => 1, delay => '1 h'");
 sql("ALTER TABLE fifo ALTER group_name DROP NOT NULL; INSERT INTO fifo (group_name, priority, payload) VALUES ('fifo', 2, '{}'), ('new', 2, '{}'), (NULL, 2, '{}')"
 );
 is_cured('fifo', 2, qr/^group: Task 2 waits for task 1,.* not due/);
@@ -178,7 +182,8 @@ is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT coun
 make(
 	'quarantined',
 	'groups => true, fifo => true',
-	"group_name => '*', max_attempts => 1, dead_letter => 'lost', retry_delay => '0'", "'a'");
+	"group_name => '*', max_attempts => 1, dead_letter => 'lost', retry_delay => '0', on_error => 'retry_after'", "'a'"
+);
 sql(<<'SQL');
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

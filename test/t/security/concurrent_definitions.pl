@@ -34,14 +34,15 @@ SQL
 $boss->do('BEGIN; LOCK jobs IN EXCLUSIVE MODE');
 start(q{SELECT ruststream.settle('first', id, ruststream.retry()) FROM ruststream.claim('first')});
 await_lock_request();
-$boss->do(q{SELECT ruststream.subscribe('first', 'jobs', NULL); COMMIT});
+$node->safe_psql('postgres', q{UPDATE ruststream_internal.subscription SET owner = 'boss'});
+$boss->do('COMMIT');
 like(result(), qr/member of its new owner/, 'a waiting claim does not become the next owner of its subscription');
 
 # The policy stops why at the first subscription.  For the second one, the key has another type.
 $boss->do(q{SELECT ruststream.unsubscribe('first')});
 $other->do(<<'SQL');
-SET client_min_messages = error;
-SELECT ruststream.subscribe('first', 'jobs', NULL), ruststream.subscribe('second', 'jobs', NULL), pg_advisory_lock(1);
+SELECT ruststream.subscribe('first', 'jobs', NULL), ruststream.subscribe('second', 'jobs', NULL, shares_rows => true),
+	pg_advisory_lock(1);
 CREATE POLICY gate ON jobs USING (pg_advisory_xact_lock_shared(1) IS NOT NULL);
 ALTER TABLE jobs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 SQL

@@ -291,8 +291,9 @@ subscribe(const RsWhy *why)
 		name = psprintf("%s_%d", stem, i);
 	if (group != NULL)
 		group_argument = psprintf(", group_name => %s", quote_literal_cstr(group));
-	return psprintf("SELECT ruststream.subscribe(%s, %s, 'handler'%s)", quote_literal_cstr(name),
-					quote_literal_cstr(why->label), group_argument);
+	return psprintf("SELECT ruststream.subscribe(%s, %s, 'handler'%s%s)", quote_literal_cstr(name),
+					quote_literal_cstr(why->label), group_argument,
+					why->queue->table.fifo ? ", on_error => 'retry'" : "");
 }
 
 static bool

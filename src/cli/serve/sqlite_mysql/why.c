@@ -305,6 +305,8 @@ subscribe(inquiry *why, const char *group)
 		name = PRINT("%s_%d", stem, i);
 	if (group != NULL && name != stem)
 		verb = PRINT("%s --group %s", verb, rs_shell_quote(&why->me->arena, group));
+	if (verb != NULL && why->plan->table.fifo)
+		verb = PRINT("%s --on-error retry", verb);
 	if (name == NULL || verb == NULL)
 		return NULL;
 	return sqlite_mysql_command(why->me, verb, name, why->queue);

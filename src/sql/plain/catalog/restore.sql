@@ -143,4 +143,7 @@ BEGIN
 			PERFORM ruststream_internal.remember((lost.fields ->> 'id')::integer, 'deleted', '0');
 		END IF;
 	END LOOP;
+	IF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.shares_rows IS NULL) THEN
+		PERFORM ruststream_internal.mark_shared_rows();
+	END IF;
 END $$;
