@@ -250,10 +250,10 @@ SET client_min_messages = error;
 SELECT ruststream.attach_queue('bare', 'id', group_column => 'grp', fifo => true, delete_finished => true);
 RESET client_min_messages;
 CREATE FUNCTION work_bare(bare) RETURNS void LANGUAGE sql AS '';
-SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
+SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', on_error => 'retry')$$);
 -- the search reads the groups in order, so the order of the index matters
 CREATE INDEX ON bare (grp DESC, id);
-SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
+SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', on_error => 'retry')$$);
 CREATE INDEX ON bare (grp, id);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0, on_error => 'retry')$$);
 -- a row whose group is NULL is not delivered and not counted
@@ -266,9 +266,9 @@ SELECT ruststream.detach_queue('bare');
 SET client_min_messages = error;
 SELECT ruststream.attach_queue('bare', 'id', group_column => 'grp', locked_until_column => 'until', fifo => true, delete_finished => true);
 RESET client_min_messages;
-SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
+SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', on_error => 'retry')$$);
 CREATE INDEX ON bare (grp, until);
-SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
+SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', on_error => 'retry')$$);
 CREATE INDEX ON bare (grp, until) WHERE until IS NOT NULL;
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0, on_error => 'retry')$$);
 -- a group lock is named after its FIFO group or partition key, so equal values must have the same

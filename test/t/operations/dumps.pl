@@ -114,7 +114,7 @@ SET search_path = "My shop";
 SELECT ruststream.subscribe('it''s paused', 'jobs', 'handle', workers => 3, max_attempts => 4, on_error => 'retry',
 	on_decode_error => 'discard', retry_delay => '1.5 s', backoff => 'constant', max_retry_delay => '1 mon', timeout => '9 s',
 	poll_interval => '20 ms', deliveries_per_commit => 5, max_commit_wait => '3 ms', coalescing => true,
-	rate_period => '2 s');
+	rate_period => '2 s', shares_rows => true);
 SELECT ruststream.pause('it''s paused');
 RESET search_path;
 SELECT ruststream.schedule('resting', '@yearly', '"My shop".tick'), ruststream.pause('resting');
