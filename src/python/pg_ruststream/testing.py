@@ -138,7 +138,7 @@ class _Drain:
                     self.adapter,
                     connection,
                     *task,
-                    Failure.of(error),
+                    Failure.of(error).after(attempt.has_written),
                     attempt.seconds(),
                 )
             except Exception as second:

@@ -1,4 +1,4 @@
-# The child processes of Django's worker, also with Sentry and OpenTelemetry.
+# The child processes of Django's worker, also with Sentry and OpenTelemetry, and the retries after a write.
 use strict;
 use warnings;
 
@@ -8,6 +8,6 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-run_pytest(source_dir() . '/test/python/test_children_django.py');
+run_pytest(map { source_dir() . "/test/python/$_" } qw(test_children_django.py test_django_writes.py));
 
 done_testing();

@@ -30,6 +30,9 @@ APPLY = (
 #: The queues of tasks, with the settings of their subscriptions.
 queues: dict[str, dict[str, Any]] = {}
 
+#: The queues for which the application has passed max_attempts to `queue`.
+with_max_attempts: set[str] = set()
+
 #: The arguments of create_queue that the code has chosen.
 table: dict[str, Any] = {}
 
@@ -46,7 +49,8 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
         workers: The most running tasks of this queue in each worker.  By default, the
             queue can use all slots except a few that stay free for the other queues.
         max_attempts: The limit that the server enforces.  By default, the largest
-            limit of the queue's tasks.  Each task keeps its own limit.
+            limit of the queue's tasks.  Each task keeps its own limit.  In Django,
+            any value also lets the worker retry a task that has committed a write.
         on_error: The outcome after an exception.  By default, "retry_after".
         retry_delay: The duration before the first retry.  By default, 1 second.
         backoff: How that delay grows.  By default, "exponential".
@@ -69,6 +73,13 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
     as timeout.  Raise ValueError if workers is not positive, or if the queue "debounced"
     would lack coalescing.  The server checks the other names and values during apply.
     """
+    add_settings(name, **settings)
+    if "max_attempts" in settings:
+        with_max_attempts.add(name)
+
+
+def add_settings(name: str, **settings: Unpack[QueueSettings]) -> None:
+    """Do the same as queue, for settings that follow from a task or from a backend."""
     workers = settings.get("workers")
     if workers is not None and not (isinstance(workers, int) and workers > 0):
         raise ValueError("workers takes a positive number: omit it for no limit")

@@ -566,7 +566,7 @@ def register(new: Task) -> Task:
     old = tasks.get(new.name)
     if old and not _is_same(old.function, new.function):
         raise ValueError(f"two tasks have the name {new.name}, so pass another")
-    definitions.queue(new.queue, max_attempts=new.attempt_limit())
+    definitions.add_settings(new.queue, max_attempts=new.attempt_limit())
     tasks[new.name] = new
     return new
 
@@ -639,7 +639,8 @@ def task(function: Function | None = None, /, **options: Unpack[TaskOptions]) ->
             in Django the option of the default backend.  A function whose first
             parameter is connection or session is always atomic.
         max_attempts: The failed attempts after which the task is dead.  By default, 20,
-            or 10 if a schedule has enqueued the task.
+            or 10 if a schedule has enqueued the task.  In Django, the default does not
+            retry a task that has committed a write.
         retry_delay: Seconds before the first retry.  By default, the queue's setting.
         timeout: Seconds after which the worker stops and fails an attempt.  By
             default, there is no limit.
@@ -674,7 +675,7 @@ def set_cron_defaults(time_zone: str, **options: Any) -> None:
         if isinstance(old, Cron):
             inherited = options.keys() - old.explicit_options
             new = tasks[name] = replace(old, **{key: options[key] for key in inherited})
-            definitions.queue(new.queue, max_attempts=new.attempt_limit())
+            definitions.add_settings(new.queue, max_attempts=new.attempt_limit())
 
 
 def _as_task(target: Any) -> Task:
@@ -808,7 +809,7 @@ def cron(
             own = _as_task(target)
             _check_for_cron(own, options)
             # In Django, the task may have another backend, which defines no queues.
-            definitions.queue(own.queue, max_attempts=own.attempt_limit())
+            definitions.add_settings(own.queue, max_attempts=own.attempt_limit())
         else:
             own = target = _new_cron(target, options)
         name = options.get("name", own.name)

@@ -15,6 +15,7 @@ from django.utils.module_loading import autodiscover_modules
 from ..api import applying, definitions, schedules
 from . import backend, databases, immediate, notices, rederive, stray_writes
 from .adapter import Django, resume_copies
+from .writes import drivers
 
 
 class Config(AppConfig):
@@ -31,6 +32,7 @@ class Config(AppConfig):
         backend.register()
         immediate.register()
         stray_writes.register()
+        drivers.register()
         autodiscover_modules("tasks")
         checks.register(check_applied, checks.Tags.database)
         pre_migrate.connect(before_migrate, self)

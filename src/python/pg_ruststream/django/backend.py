@@ -140,6 +140,7 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
             the value in the backend's OPTIONS, or False.
         max_attempts: The failed attempts after which the task is dead.  By default,
             the value in OPTIONS, or else 20, or 10 if a schedule has enqueued the task.
+            Without a value, the worker does not retry a task that has committed a write.
         timeout: Seconds after which the worker stops and fails an attempt.  By
             default, the value in OPTIONS, or no limit.
         retry_delay: Seconds before the first retry.  By default, the queue's setting.
@@ -171,11 +172,11 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
         _found.clear()
         if isinstance(backend, Backend):
             for queue in sorted(backend.queues):  # using can choose any of them.
-                definitions.queue(queue, max_attempts=own.attempt_limit())
+                definitions.add_settings(queue, max_attempts=own.attempt_limit())
             if own.queue == definitions.DEBOUNCED:  # QUEUES need not list it.
                 known = definitions.queues.get(own.queue, {})
-                definitions.queue(own.queue, **backend.queue_settings() | known)
-                definitions.queue(own.queue, max_attempts=own.attempt_limit())
+                definitions.add_settings(own.queue, **backend.queue_settings() | known)
+                definitions.add_settings(own.queue, max_attempts=own.attempt_limit())
         return task
 
     return decorate
@@ -283,7 +284,7 @@ class Backend(BaseTaskBackend):
         if "retention" in self.options:
             definitions.retention(self.options["retention"])
         for name in sorted(self.queues):
-            definitions.queue(name, **self.queue_settings())
+            definitions.add_settings(name, **self.queue_settings())
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Return the TaskResult of a new task, or None if its unique key is taken."""
