@@ -199,6 +199,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.log = &worker->handle->notices,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,
+		.is_scheduled = worker->plan.subscription.schedule != NULL,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
 		.is_cancelled = is_cancelled,
 		.has_timed_out = has_timed_out,

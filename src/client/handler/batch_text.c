@@ -9,7 +9,8 @@
  *		{"id":"17","attempt":1,"headers":{"trace":"a"},"payload":"..."}
  *
  * The payload is a string, unless the subscription decodes it as JSON.  If it is not UTF-8, the
- * object has "payload_base64" instead.
+ * object has "payload_base64" instead.  For a program, a row with a published_at also has
+ * "idempotency_key".
  *
  *-------------------------------------------------------------------------
  */
@@ -57,9 +58,24 @@ write_base64(FILE *out, const unsigned char *bytes, size_t length)
 	}
 }
 
+/* Write the field with a row's key.  Return false if memory is exhausted. */
+static bool
+write_key(FILE *out, const ruststream_delivery *row)
+{
+	rs_arena arena = {0};
+	const char *key = rs_request_key(&arena, row, false);
+	bool done = key != NULL;
+
+	/* A key has no character that JSON would escape. */
+	if (done)
+		fprintf(out, ",\"idempotency_key\":\"%s\"", key);
+	rs_arena_free(&arena);
+	return done;
+}
+
 /* Write a row's object.  Return false if memory is exhausted. */
 static bool
-write_row(FILE *out, const ruststream_delivery *row, bool is_json)
+write_row(FILE *out, const rs_call *call, const ruststream_delivery *row)
 {
 	size_t length = row->payload_length;
 	bool is_text = row->payload == NULL ||
@@ -68,6 +84,8 @@ write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 
 	fputs("{\"id\":", out);
 	if (!write_string(out, row->id, strlen(row->id)))
+		return false;
+	if (call->program != NULL && row->published_at > 0 && !write_key(out, row))
 		return false;
 	fprintf(out, ",\"attempt\":%lld,\"headers\":", (long long) row->attempt);
 	if (row->headers != NULL && rs_is_json(row->headers, strlen(row->headers), &ignored))
@@ -84,7 +102,7 @@ write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 	fputs(",\"payload\":", out);
 	if (row->payload == NULL)
 		fputs("null", out);
-	else if (is_json)
+	else if (call->has_json)
 		write_json(out, row->payload, length);
 	else if (!write_string(out, row->payload, length))
 		return false;
@@ -107,7 +125,7 @@ rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 		fputc('[', out);
 	for (int i = 0; i < call->count; i++)
 	{
-		failed |= !write_row(out, call->tasks[i], call->has_json);
+		failed |= !write_row(out, call, call->tasks[i]);
 		if (!as_array)
 			fputc('\n', out);
 		else if (i + 1 < call->count)

@@ -30,7 +30,8 @@ typedef struct rs_call
 	const rs_listener *log; /* receives each line of the program's output */
 	int count;
 	bool is_batch;
-	bool has_json; /* all payloads are JSON */
+	bool is_scheduled; /* the task is a run of a schedule */
+	bool has_json;     /* all payloads are JSON */
 	bool (*is_cancelled)(void *arg);
 	/* Called after the program has ended.  Returns true if its timeout has cancelled it. */
 	bool (*has_timed_out)(void *arg);
@@ -40,6 +41,11 @@ typedef struct rs_call
 /* program.c */
 extern bool rs_program_check(const char *program, rs_error *error);
 extern bool rs_program_run(const rs_call *call, rs_error *error);
+
+/* request_key.c */
+extern const char *rs_percent_encode(rs_arena *arena, const char *text);
+extern const char *rs_request_key(rs_arena *arena, const ruststream_delivery *task,
+								  bool is_scheduled);
 
 /* batch_text.c */
 extern char *rs_rows_as_json(const rs_call *call, bool as_array, size_t *length);

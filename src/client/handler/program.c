@@ -7,8 +7,8 @@
  * After status 0, the file that RUSTSTREAM_OUTCOME names has the outcome (outcome_file.c).  The
  * program's output goes to the worker's log, and a failure keeps its beginning and its end.
  *
- * The environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT
- * and RUSTSTREAM_HEADERS.
+ * The environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT,
+ * RUSTSTREAM_HEADERS and RUSTSTREAM_IDEMPOTENCY_KEY.
  *
  * For a batch, the program gets one line of JSON per row (batch_text.c), and RUSTSTREAM_ROWS
  * instead of the variables of a single row.
@@ -36,7 +36,7 @@ extern char **environ;
 #define TERM_TIME (5 * RS_SECOND)
 
 /* The most environment variables that describe a delivery. */
-#define MAX_VARIABLES 6
+#define MAX_VARIABLES 7
 
 /* A status that waitpid never returns. */
 #define STATUS_UNKNOWN (-1)
@@ -143,6 +143,11 @@ make_environment(rs_arena *arena, const rs_call *call, const char *outcome_path)
 		result[n++] = rs_print(arena, "RUSTSTREAM_ROWS=%d", call->count);
 	else
 	{
+		const char *key = rs_request_key(arena, delivery, call->is_scheduled);
+
+		if (key == NULL)
+			return NULL;
+		result[n++] = rs_print(arena, "RUSTSTREAM_IDEMPOTENCY_KEY=%s", key);
 		result[n++] = rs_print(arena, "RUSTSTREAM_ID=%s", delivery->id);
 		result[n++] = rs_print(arena, "RUSTSTREAM_ATTEMPT=%lld", (long long) delivery->attempt);
 		result[n++] = rs_print(arena, "RUSTSTREAM_HEADERS=%s",

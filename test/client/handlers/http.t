@@ -431,6 +431,29 @@ sub keyed_requests
 	return @requests;
 }
 
+# Run the due tasks of a subscription with a program, and return what it has printed.
+sub printed_by
+{
+	my ($subscription, $command, @options) = @_;
+	my $file = tempdir(CLEANUP => 1) . '/printed';
+	my @handler = ('--exec', "$command >> $file");
+
+	if ($name eq 'postgres')
+	{
+		my $size = @options ? ", batch_size => $options[1]" : '';
+		ask("SELECT ruststream.subscribe('keyed', 'keyed', NULL$size)");
+	}
+	else
+	{
+		must('subscribe', $engine->{url}, @$subscription, @options, @handler);
+	}
+	must('work', $engine->{url}, $subscription->[0], '--drain', $name eq 'postgres' ? @handler : ());
+	open(my $in, '<', $file) or die "$file: $!";
+	my $text = do { local $/; readline $in };
+	close $in;
+	return $text;
+}
+
 # Give new sessions a zone in which the clocks go back on 2020-10-25 at 01:00 UTC, or the default zone again.
 sub use_local_time
 {
@@ -520,6 +543,19 @@ sub keys_with_times
 		like((run(@attach, $_))[2], qr/cannot be the queue's published_at/, ".. but not the column $_")
 		  for qw(changed priority);
 	}
+	must('unsubscribe', $engine->{url}, 'keyed');
+
+	for ([ $time, $key ], [ 'NULL', 1 ])
+	{
+		$replace_task->($_->[0]);
+		is(printed_by([qw(keyed keyed)], 'printenv RUSTSTREAM_IDEMPOTENCY_KEY'),
+			"$_->[1]\n", "a program gets the same key if published_at is $_->[0]");
+	}
+	$replace_task->($time);
+	like(
+		printed_by([qw(keyed keyed)], 'cat', '--batch-size', 2),
+		qr/\A\{"id":"1","idempotency_key":"\Q$key\E",/,
+		'.. also in a batch');
 	use_local_time(0);
 	must('unsubscribe', $engine->{url}, 'keyed');
 	return;
@@ -536,6 +572,11 @@ sub schedule
 	finish($worker);
 	is($keys[0], $keys[1], "$name: the attempts of a scheduled run have the same key");
 	isnt($keys[1], $keys[2], '.. but the next run has another one');
+
+	my @tick = qw(tick --schedule @yearly --catch-up);
+	my $command = 'printenv RUSTSTREAM_IDEMPOTENCY_KEY';
+	ask("UPDATE ruststream_schedule SET run_at = '$time', due = '$time'");
+	is(printed_by(\@tick, $command), "$keys[1]\n$keys[2]\n", '.. and a program gets the same keys');
 	return;
 }
 
