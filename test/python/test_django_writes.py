@@ -69,7 +69,8 @@ def check_outcomes(db):
     assert db.tasks("partition_key", "partition_key !~ (outcome || '$')") == []
     for reason in db.tasks("headers ->> 'ruststream-reason'", "outcome = 'dead'"):
         assert "atomic" in reason and "max_attempts" in reason
-    assert set(db.tasks("attempt", "outcome = 'dead'")) <= {1, 2}
+    counts = "SELECT count(*) FROM ruststream.failure GROUP BY id"
+    assert set(db.column(counts)) == {1}
 
 
 def test_only_a_committed_write_ends_the_retries(db, project):
