@@ -228,3 +228,28 @@ BEGIN
 				current_setting('ruststream_session.look_after_' || s.id, true)) <> ''
 			AND current_setting(n.name, true) <> '');
 END $$;
+
+/*
+ * Remove all state that a task of Python has left in a session, and restore a result of save_settings().  DISCARD ALL
+ * would not do: it needs a message of its own, which a pooler may pass to another session, and it also removes the
+ * statements that the driver has prepared.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.reset_session(saved text[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	name pg_catalog.text;
+BEGIN
+	FOR name IN SELECT p.name FROM pg_prepared_statement() AS p WHERE p.from_sql LOOP
+		EXECUTE format('DEALLOCATE %I', name);
+	END LOOP;
+	-- PL/pgSQL has a CLOSE of its own.
+	EXECUTE 'CLOSE ALL';
+	UNLISTEN *;
+	DISCARD SEQUENCES;
+	DISCARD TEMP;
+	PERFORM pg_advisory_unlock_all(),
+		ruststream_internal.restore_settings(saved || ruststream_internal.remembered_settings());
+END $$;
