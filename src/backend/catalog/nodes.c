@@ -118,9 +118,9 @@ rs_nodes_send_names(void)
 int
 rs_nodes_supervise(void)
 {
-	NullableDatum msec = {.isnull = true};
-
-	if (has_definitions())
-		msec = rs_call_own("supervise_node", 0, NULL);
-	return msec.isnull ? 0 : DatumGetInt32(msec.value);
+	if (!has_definitions())
+		return 0;
+	/* This can wait for other nodes, so it comes before supervise_node locks the definitions. */
+	(void) rs_call_as_extension("recover_prepared", 0, NULL);
+	return DatumGetInt32(rs_call_own("supervise_node", 0, NULL).value);
 }

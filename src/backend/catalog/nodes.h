@@ -33,7 +33,10 @@ extern const char *rs_nodes_own_subscriptions(void);
 /* Tell the nodes the current names of the roles in subscriptions. */
 extern void rs_nodes_send_names(void);
 
-/* Update this node's rows.  Return the milliseconds until the next call is due, or 0 for never. */
+/*
+ * Update this node's rows, and finish the prepared transactions that Citus cannot recover.  Return
+ * the milliseconds until the next call is due, or 0 for never.
+ */
 extern int rs_nodes_supervise(void);
 
 #endif /* RUSTSTREAM_NODES_H */

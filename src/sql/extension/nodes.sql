@@ -407,9 +407,9 @@ BEGIN
 END $$;
 
 /*
- * The supervisor's call of follow_coordinator.  Return the milliseconds until its next call, or NULL on the
- * coordinator.  It must call regularly, because nothing tells it that Citus has made this server a node, or has copied
- * the definitions to it.
+ * The supervisor's call of follow_coordinator.  Return the milliseconds until its next call.  It must call regularly,
+ * because nothing tells it that Citus has made this server a node, or has copied the definitions to it.  The
+ * coordinator needs the regular calls for recover_prepared.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.supervise_node()
 RETURNS integer
@@ -423,7 +423,7 @@ DECLARE
 	is_complete boolean;
 BEGIN
 	IF NOT ruststream_internal.is_node() THEN
-		RETURN CASE WHEN NOT EXISTS (SELECT FROM pg_dist_node) THEN 10000 END;
+		RETURN 10000;
 	END IF;
 	shard := to_regclass(shard_name(definitions, s.shardid))
 	FROM pg_dist_shard AS s JOIN pg_dist_placement USING (shardid) JOIN pg_dist_local_group USING (groupid)
