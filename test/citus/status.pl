@@ -228,9 +228,19 @@ kill 'CONT', $postmaster;
 is($state, 'unreachable', 'status does not wait for a node that does not answer');
 
 my $handler = ask(q{SELECT pg_get_functiondef('renamed'::regproc)});
+my $replace = 'CREATE OR REPLACE FUNCTION renamed(job jobs) RETURNS void BEGIN ATOMIC';
 ask('CREATE TABLE local_log (id bigint)',
-	'CREATE OR REPLACE FUNCTION renamed(job jobs) RETURNS void BEGIN ATOMIC INSERT INTO local_log VALUES (job.id); END'
-);
+	'CREATE VIEW local_view AS TABLE local_log',
+	'CREATE FUNCTION local_count() RETURNS bigint RETURN (SELECT count(*) FROM local_log)');
+like(
+	error_of($coordinator, "$replace $_; END"),
+	qr/^0A000 .*subscription "work" cannot depend on table public.local_log/,
+	"a handler that Citus would replace only locally is refused: $_")
+  for 'INSERT INTO local_log VALUES (job.id)', 'SELECT FROM local_view', 'SELECT local_count()',
+  'SELECT NULL::local_log[]';
+is(error_of($coordinator, "$replace DELETE FROM jobs WHERE false; END"),
+	'', 'a handler may depend on a distributed table');
+ask('SET citus.enable_ddl_propagation = off', "$replace END");
 like(
 	ask(status('state, explanation')),
 	qr/^broken\|node .*another version of the handler/,

@@ -54,3 +54,49 @@ BEGIN
 				|| ' first. ruststream.definitions() returns the calls that define the subscriptions again.';
 	END LOOP;
 END $$;
+
+/*
+ * Refuse a new version of a distributed queue's handler that depends on a local table or a temporary object.  Citus
+ * would replace the function only here, with a warning, and the nodes would keep running the old code.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_local_handler()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	refused pg_catalog.record;
+BEGIN
+	WITH RECURSIVE needed (subscription, classid, objid) AS (
+		-- A handler that was dropped and created again is known only by its name.
+		SELECT s.name, c.classid, c.objid
+		FROM pg_event_trigger_ddl_commands() AS c
+			JOIN ruststream_internal.subscription AS s
+				ON s.handler_oid = c.objid OR s.handler = c.object_identity
+					AND NOT EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid)
+			JOIN ruststream_internal.sent_definition AS d ON d.name = s.name
+		WHERE c.classid = 'pg_proc'::regclass AND NOT c.in_extension
+		UNION
+		SELECT n.subscription, o.classid, o.objid
+		FROM needed AS n, LATERAL (
+			SELECT d.refclassid, d.refobjid FROM pg_depend AS d
+			WHERE (d.classid, d.objid) = (n.classid, n.objid) AND d.deptype IN ('n', 'i')
+			UNION ALL
+			-- The dependencies of a view are those of its rule.
+			SELECT r.tableoid, r.oid FROM pg_rewrite AS r
+			WHERE n.classid = 'pg_class'::regclass AND r.ev_class = n.objid AND r.ev_type = '1') AS o (classid, objid)
+		-- The members of an extension come with it.
+		WHERE NOT EXISTS (SELECT FROM pg_depend AS e WHERE (e.classid, e.objid, e.deptype) = (o.classid, o.objid, 'e')))
+	SELECT n.subscription, pg_describe_object(n.classid, n.objid, 0) AS object INTO refused
+	FROM needed AS n LEFT JOIN pg_class AS c ON (c.tableoid, c.oid) = (n.classid, n.objid)
+	WHERE c.relkind IN ('r', 'p', 'f', 'm') AND NOT EXISTS (SELECT FROM pg_dist_partition WHERE logicalrelid = c.oid)
+		OR n.classid = 'pg_namespace'::regclass AND n.objid = pg_my_temp_schema()
+	ORDER BY 1, 2 LIMIT 1;
+	IF FOUND THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('the handler of subscription "%s" cannot depend on %s',
+				refused.subscription, refused.object),
+			DETAIL = 'The nodes lack that object, so Citus would not send the new handler to them.',
+			HINT = 'Use only distributed tables and reference tables in the handler.';
+	END IF;
+END $$;

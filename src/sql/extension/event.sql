@@ -153,7 +153,7 @@ END $$;
 /*
  * Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see
  * process/database.c.  A DROP can change the name too, because the successor of a renamed handler can have the name
- * from subscribe.
+ * from subscribe.  With Citus, also check a handler that is replaced.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.follow_ddl()
 RETURNS event_trigger
@@ -171,6 +171,11 @@ BEGIN
 	ELSIF TG_EVENT = 'ddl_command_start' THEN
 		PERFORM ruststream_internal.store_successors();
 		RETURN;
+	ELSIF TG_TAG = 'CREATE FUNCTION' THEN
+		IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
+			PERFORM ruststream_internal.refuse_local_handler();
+		END IF;
+		RETURN;
 	ELSIF TG_TAG = 'ALTER TABLE' THEN
 		PERFORM ruststream_internal.restore_remaining();
 	ELSIF TG_TAG NOT IN ('ALTER TYPE', 'ALTER DOMAIN', 'DROP OWNED') THEN
@@ -186,7 +191,7 @@ END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_ddl ON ddl_command_end
 	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN',
-		'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
+		'CREATE FUNCTION', 'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
 		'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA', 'DROP OWNED')
 	EXECUTE FUNCTION ruststream_internal.follow_ddl();
 ALTER EVENT TRIGGER ruststream_follow_ddl ENABLE ALWAYS;
