@@ -136,6 +136,60 @@ sub test_missing_privilege
 	return;
 }
 
+# Call a function with force_delegation while the role app owns no distributed table.
+sub test_foreign_delegation
+{
+	my ($label) = @_;
+	my $publish = "SELECT ruststream.publish('${label}_outside', '1')";
+	my @call = ('BEGIN', "SELECT delegated('$label')", $publish, 'COMMIT');
+
+	administer($_)
+	  for 'ALTER TABLE effect OWNER TO CURRENT_USER',
+	  q{CREATE FUNCTION delegated(key text) RETURNS void LANGUAGE plpgsql SECURITY DEFINER
+		AS 'BEGIN INSERT INTO public.foreign_effect VALUES (key); END'},
+	  q{SELECT create_distributed_function('delegated(text)', 'key',
+		colocate_with => 'foreign_effect', force_delegation => true)};
+	like(
+		error_of($coordinator, @call),
+		qr/^42501 .*delegated\(text\) cannot be committed atomically.*owner of a distributed table/s,
+		"$label: a delegated write that cannot be fenced is refused");
+	is(run("SELECT count(*) FROM foreign_effect WHERE name = '$label'"), 0, '.. and undone');
+	administer('GRANT INSERT ON effect, foreign_effect TO app');
+	is(prepared_by(sub { run(@call) }), 1, '.. and commits in two phases if the role may insert');
+	administer('REVOKE INSERT ON effect, foreign_effect FROM app');
+	administer('REVOKE EXECUTE ON FUNCTION delegated FROM PUBLIC');
+	is(error_of($coordinator, 'BEGIN', 'TABLE foreign_effect', $publish, 'COMMIT'),
+		'', '.. but a role that cannot call the function can read and publish');
+	administer($_) for 'DROP FUNCTION delegated', 'ALTER TABLE effect OWNER TO app';
+	return;
+}
+
+# A constraint of another node fails for the task 1.  The other tasks violate it only for a while.
+sub test_deferred_constraint
+{
+	my ($form, $settings) = @_;
+	my $name = "deferred_$form" . ($settings =~ /per_commit/ ? '_shared' : '');
+
+	run(<<SQL);
+CREATE FUNCTION $name(payload jsonb) RETURNS void LANGUAGE plpgsql AS \$\$
+DECLARE
+	task integer := payload;
+BEGIN
+	INSERT INTO public.effect VALUES ('$name', task, task), ('$name', 0, task);
+	IF task <> 1 THEN
+		DELETE FROM public.effect WHERE name = '$name' AND attempt = 0;
+	END IF;
+END \$\$
+SQL
+	queue($name, $form, "'$name'", "retry_delay => '1 h', $settings");
+	run("SELECT ruststream.publish('$name', to_jsonb(n)) FROM generate_series(1, 9) AS n");
+	is(error_of($coordinator, "CALL ruststream.drain('$name')"), '', "$name: drain survives a constraint of a node");
+	is(effects($name), '2,3,4,5,6,7,8,9', '.. and runs the other tasks');
+	is(run("SELECT sqlstate FROM ruststream.failure WHERE subscription = '$name'"), '23000',
+		'.. and records a failure');
+	return;
+}
+
 # Crash the coordinator while a node waits in its commit or prepare, because of a deferred constraint.
 sub test_crash
 {
@@ -277,6 +331,7 @@ is( prepared_by(
 	1,
 	'hidden: the fence also covers a remote write after publish');
 test_missing_privilege('hidden');
+test_foreign_delegation('hidden');
 test_crash('hidden');
 
 # ------------------------------------------------- the plain SQL edition
@@ -287,5 +342,8 @@ install_plain($coordinator);
 test_deliveries('plain', 'drain');
 test_sessions('plain');
 test_missing_privilege('plain');
+test_foreign_delegation('plain');
+test_deferred_constraint($_, 'transactional => true') for @forms;
+test_deferred_constraint('row_lock', 'deliveries_per_commit => 5');
 
 done_testing();

@@ -59,8 +59,11 @@ END $$;
  * writes to ordinary tables, so it would commit a single remote writer first, in one phase.
  *
  * An INSERT .. SELECT that Citus evaluates here switches to two phases, even without rows, and connects to no node.  It
- * names a table that this transaction has written, because planning it may run code of the table's owner.  A function
- * with force_delegation writes without a lock here, so the role's own tables beside such a function count as written.
+ * names a table that this transaction has written, because planning it may run code of the table's owner.
+ *
+ * A function with force_delegation writes without such a lock here.  So if the role may have called one, the statement
+ * names a table that the role owns or has used.  Planning that call locks some colocated table, which is trusted only
+ * if it belongs to the function's owner.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.citus_fence()
 RETURNS void
@@ -68,36 +71,50 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	written pg_catalog.record;
+	has_delegation boolean;
+	callable pg_catalog.regprocedure;
+	chosen pg_catalog.record;
 BEGIN
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NULL THEN
 		RETURN;
 	ELSIF pg_current_xact_id_if_assigned() IS NULL OR (get_current_transaction_id()).transaction_number = 0 THEN
 		RETURN;
 	END IF;
-	SELECT p.logicalrelid AS relation, a.attname,
+	SELECT count(*) > 0, min(f.objid) FILTER (WHERE has_function_privilege(f.objid, 'EXECUTE'))
+		INTO has_delegation, callable FROM pg_dist_object AS f WHERE f.force_delegation;
+	SELECT p.logicalrelid AS relation, a.attname, l.is_written,
 			has_column_privilege(a.attrelid, a.attnum, 'INSERT')
 				AND has_schema_privilege(c.relnamespace, 'USAGE') AS is_allowed
-		INTO written
-		FROM (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock'
+		INTO chosen
+		FROM (SELECT l.relation, l.mode = 'RowExclusiveLock' FROM pg_locks AS l
+				WHERE l.pid = pg_backend_pid() AND (l.mode = 'RowExclusiveLock' OR has_delegation)
 				UNION ALL
-				SELECT c.oid FROM pg_dist_object AS f
-					JOIN pg_dist_partition AS p USING (colocationid)
-					JOIN pg_class AS c ON c.oid = p.logicalrelid
-				WHERE f.force_delegation AND pg_get_userbyid(c.relowner) = current_user) AS l
+				SELECT c.oid, false FROM pg_dist_partition AS p JOIN pg_class AS c ON c.oid = p.logicalrelid
+				WHERE has_delegation AND pg_get_userbyid(c.relowner) = current_user
+			) AS l (relation, is_written)
 			JOIN pg_dist_partition AS p ON p.logicalrelid = l.relation JOIN pg_class AS c ON c.oid = l.relation
 			JOIN pg_attribute AS a
 				ON a.attrelid = l.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
-		WHERE p.partkey IS NULL OR a.attname = column_to_column_name(p.logicalrelid, p.partkey)
-		ORDER BY is_allowed DESC, p.partmethod, p.logicalrelid, a.attnum LIMIT 1;
-	IF written.is_allowed THEN
+		WHERE (p.partkey IS NULL OR a.attname = column_to_column_name(p.logicalrelid, p.partkey))
+			AND (l.is_written OR pg_get_userbyid(c.relowner) = current_user OR NOT EXISTS (
+				SELECT FROM pg_dist_object AS f JOIN pg_proc AS r ON r.oid = f.objid
+				WHERE f.force_delegation AND f.colocationid = p.colocationid AND r.proowner <> c.relowner))
+		ORDER BY is_allowed DESC, l.is_written DESC, p.partmethod, p.logicalrelid, a.attnum LIMIT 1;
+	IF chosen.is_allowed THEN
 		EXECUTE format('INSERT INTO %s (%I) OVERRIDING SYSTEM VALUE SELECT NULL WHERE false',
-			written.relation, written.attname);
-	ELSIF FOUND THEN
+			chosen.relation, chosen.attname);
+	ELSIF chosen.is_written THEN
 		RAISE insufficient_privilege USING
-			MESSAGE = format('the write to table %s cannot be committed atomically', written.relation),
+			MESSAGE = format('the write to table %s cannot be committed atomically', chosen.relation),
 			DETAIL = 'To make Citus use two phases, ruststream runs an INSERT without rows on that table.',
 			HINT = format('Run GRANT INSERT (%I) ON %s TO %I, and grant USAGE on its schema.',
-				written.attname, written.relation, current_user);
+				chosen.attname, chosen.relation, current_user);
+	ELSIF callable IS NOT NULL THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('a call of function %s cannot be committed atomically', callable),
+			DETAIL = 'The function has force_delegation, so it may have written to another node. To make Citus use two '
+				'phases, ruststream runs an INSERT without rows on a distributed table.',
+			HINT = format('Make role %I the owner of a distributed table, which can be empty. '
+				'If the role never calls the function, revoke its privilege to execute it.', current_user);
 	END IF;
 END $$;

@@ -30,7 +30,7 @@ BEGIN
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
-		settings := concat(settings, ruststream_internal.citus_kind(s.queue));
+		settings := concat(settings, 'citus', ruststream_internal.citus_kind(s.queue));
 	END IF;
 	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relispartition, c.relhasrules, c.relrowsecurity,

@@ -149,6 +149,7 @@ BEGIN
 				ELSE 'tasks' END, ', ' ORDER BY i) FROM generate_series(1, handler.pronargs) AS i),
 		'input', input,
 		'has_command', s.command IS NOT NULL,
+		'has_citus', to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL,
 		'strict', handler.proisstrict,
 		'takes_delivery', handler.pronargs > 1,
 		'batch', s.batch_size IS NOT NULL,

@@ -93,3 +93,42 @@ BEGIN
 			HINT = 'Connect to the primary server.';
 	END IF;
 END $$;
+
+/*
+ * Check the deferred constraints on the other nodes of Citus, while a handler's error can still be caught.  PL/pgSQL
+ * cannot catch an error of COMMIT, so a task with a row lock would stay first in its queue, and end each CALL.
+ *
+ * Citus does not pass SET CONSTRAINTS on.  But it can pass on SET LOCAL, and then sends the whole text of the command.
+ * It defers the constraints again, for the next handler in a shared commit.  The command also runs here, so the caller
+ * fires the local triggers first, with their own search path.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.check_constraints_on_nodes()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	propagation pg_catalog.text;
+BEGIN
+	IF (get_current_transaction_id()).transaction_number = 0 THEN
+		RETURN;
+	ELSIF NOT EXISTS (SELECT FROM pg_trigger AS t JOIN pg_dist_partition AS p ON p.logicalrelid = t.tgrelid
+		WHERE t.tginitdeferred)
+	THEN
+		RETURN;
+	END IF;
+	propagation := current_setting('citus.propagate_set_commands');
+	PERFORM set_config('citus.propagate_set_commands', 'local', true);
+	BEGIN
+		EXECUTE 'SET LOCAL ruststream_node.checks_constraints = on; '
+			'SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED';
+	EXCEPTION
+		-- Citus reports the node's error as a warning, and then raises an error that names only the node.
+		WHEN internal_error THEN
+			RAISE integrity_constraint_violation USING
+				MESSAGE = 'the check of deferred constraints failed on another node',
+				DETAIL = format('Citus reports: %s.', SQLERRM),
+				HINT = 'Look up the constraint in the preceding warning, or in the log of that node.';
+	END;
+	PERFORM set_config('citus.propagate_set_commands', propagation, true);
+END $$;
