@@ -295,7 +295,7 @@ is( run_as(
 		q{SELECT id FROM ruststream.claim('outside')}, 'COMMIT',
 		q{SELECT attempt FROM app.outside WHERE id = 3}),
 	"3\n1",
-	'a row that a worker does not settle is free again');
+	'after a refused COMMIT, a row that a worker has not settled is free again');
 (undef, $error) = run_as('app', q{SELECT ruststream.subscribe('statement', 'outside', 'SELECT app.work()')});
 like($error, qr/"SELECT app.work.*" is not the name of/, 'a handler is a name, not a statement');
 

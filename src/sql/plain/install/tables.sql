@@ -204,6 +204,12 @@ CREATE UNLOGGED TABLE ruststream_internal.reservation (
 );
 CREATE INDEX reservation_until ON ruststream_internal.reservation (until);
 
+-- This table is always empty.  Its trigger refuses a commit without a settlement: see unsettled.sql.
+CREATE UNLOGGED TABLE ruststream_internal.unsettled_claim (
+	subscription text,
+	row_id text
+);
+
 /*
  * The claims for SQL handlers that are not settled yet.  See session_loss.sql.  The index is not unique, so that a
  * claim never waits for a handler.

@@ -71,5 +71,7 @@ ELSE
 	THEN
 		DROP FUNCTION ruststream_internal.try_to_delete;
 	END IF;
+
+	CREATE UNLOGGED TABLE IF NOT EXISTS ruststream_internal.unsettled_claim (subscription text, row_id text);
 	ALTER TABLE ruststream_internal.claim_record ADD COLUMN IF NOT EXISTS crashes integer NOT NULL DEFAULT 0;
 END IF;
