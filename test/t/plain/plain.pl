@@ -170,7 +170,7 @@ SELECT count(*) FROM calls
 SQL
 
 is(run_as('app', insert('set'), q{CALL ruststream.drain('jobs')}, 'SHOW work_mem', 'SELECT pg_advisory_unlock(123)'),
-	"123kB\nt", "a handler's settings and session locks stay in its session");
+	"4MB\nf", "a handler's settings and session locks do not stay in its session");
 
 run_as(
 	'app', insert('odd'),

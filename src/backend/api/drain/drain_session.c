@@ -5,6 +5,7 @@
  *	  but keep the caller's own state: locks, cursors, prepared statements,
  *	  temporary tables and settings.
  *
+ * Twin: src/sql/plain/delivery/base/reset.sql
  * Twin: src/sql/plain/delivery/base/temporary.sql
  *
  *-------------------------------------------------------------------------

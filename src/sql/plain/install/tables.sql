@@ -62,6 +62,15 @@ CREATE TYPE ruststream_internal.cursor AS (
 	recent text[] -- the ordering groups that were served last
 );
 
+-- The state that a session had before a time slice.  See reset.sql.
+CREATE TYPE ruststream_internal.session AS (
+	settings text[], -- the result of save_settings()
+	objects text[], -- the result of removing_commands()
+	channels text[], -- of LISTEN
+	locks text[], -- each advisory lock as the end of its call, such as _shared('5', '2')
+	has_triggers boolean -- the result of may_have_triggers()
+);
+
 -- What a CALL of drain or work remembers about a subscription between its transactions.
 CREATE TYPE ruststream_internal.state AS (
 	subscription_id integer,
@@ -109,7 +118,8 @@ CREATE TYPE ruststream_internal.state AS (
 	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
 	is_caller_refused boolean, -- check_superuser() has raised that error
 	broken_at timestamptz, -- when work last met such an error
-	limited_until timestamptz -- rate_limit has kept the last claim from beginning, and may allow one at this time
+	limited_until timestamptz, -- rate_limit has kept the last claim from beginning, and may allow one at this time
+	session ruststream_internal.session
 );
 
 -- The state of a task.  "ordering_group" is its FIFO group or partition key, and first_id is the task that goes first

@@ -16,6 +16,7 @@ BEGIN
 END $$;
 
 -- Drop this session's temporary objects except for those in "kept", which belong to the caller of drain or work.
+-- Close the handler's cursors first, because a table cannot be dropped while a cursor reads it.
 CREATE OR REPLACE FUNCTION ruststream_internal.drop_temporary_objects(kept oid[])
 RETURNS void
 LANGUAGE plpgsql
@@ -29,13 +30,11 @@ BEGIN
 	IF ruststream_internal.temporary_objects() <@ kept THEN
 		RETURN;
 	END IF;
-	-- A table cannot be dropped while a cursor reads it.  The commit would close these cursors anyway.
-	commands := ARRAY(SELECT format('CLOSE %I', c.name) FROM pg_cursors AS c WHERE NOT c.is_holdable AND c.name <> '');
 	IF kept = '{}' THEN
 		-- Unlike DROP, this also removes the tables of a SECURITY DEFINER function.
-		commands := commands || 'DISCARD TEMP'::text;
+		commands := ARRAY['DISCARD TEMP'];
 	ELSE
-		commands := commands || ARRAY(
+		commands := ARRAY(
 			SELECT format('DROP %s %s CASCADE', o.type, o.identity)
 			FROM pg_depend AS d CROSS JOIN pg_identify_object(d.classid, d.objid, 0) AS o
 			WHERE d.refclassid = 'pg_namespace'::regclass AND d.refobjid = pg_my_temp_schema()
@@ -46,7 +45,7 @@ BEGIN
 			EXECUTE command;
 		EXCEPTION
 			WHEN OTHERS THEN
-				NULL; -- the cursor belongs to a loop of the caller, or the object was dropped with another one
+				NULL; -- the object was dropped with another one
 		END;
 	END LOOP;
 	-- The handler's plans may refer to a dropped table's row type, which PostgreSQL does not notice.
