@@ -122,6 +122,60 @@ SQL
 	$cron->do('DELETE FROM cron.job');
 }
 
+# These jobs are inserted directly, because each version of pg_cron accepts only some of them.
+sub insert_job
+{
+	my ($name, $schedule, $command) = @_;
+
+	$cron->do(
+		q{INSERT INTO cron.job (jobname, schedule, command, database, username, active, nodeport)
+		VALUES (?, ?, ?, 'odd', 'app', false, ?)}, undef, $name, $schedule, $command // 'SELECT 1', $node->port);
+	return;
+}
+
+my %converted = (
+	'0 3 * * * *' => '0 3 * * *',
+	'0 3 * * 1 # nightly' => '0 3 * * 1',
+	"# first\n0 4 * * *\r\n" => '0 4 * * *',
+	'0 3 * * MON#2' => '0 3 * * MON',
+	'1-5-7 *x * * *' => '1-5 * * * *',
+	'*/90 */36 */45 */18 *' => '*/60 */24 */31 */12 *',
+	'0 0 */100,1-7 * mon' => '0 0 */31,1-7 * mon',
+	'@daily at night' => '@daily',
+	'+05Seconds' => '5 seconds',
+	map { $_ => $_ } '0 0 $ 2 *', '0 0 31 2 mon', '0 0 29-31 feb *', '30 seconds', '*/15 9-17 * jan-jun/2 sun-fri');
+my @odd_times = ('0 22-2 * * *', '0 3 * * fri-sun', '0 0 30,31 2 *', '0 0 31 apr,jun */2', '5/10 * * * *', '0 3 * *');
+my @odd_commands = ('SELEC 1', 'SELECT $1', 'VACUUM a; VACUUM b', 'SELECT 1; RELEASE s', 'SELECT 1; REINDEX SCHEMA s');
+
+$cron->do('CREATE DATABASE odd OWNER app');
+$node->safe_psql('odd', 'CREATE EXTENSION ruststream');
+insert_job($converted{$_}, $_) for keys %converted;
+insert_job($_, $_) for @odd_times;
+insert_job($_, $times, $_) for @odd_commands;
+insert_job('*', '1 1 1 1 1');
+my $odd = section('odd', 'app');
+is(staying($odd), join(' ', sort @odd_times, @odd_commands), 'the recipe names the jobs that it cannot convert');
+is( join(', ', sort $odd =~ /^-- Job \d+ \('(.*)'\) gets the schedule/mg),
+	join(', ', sort map { $converted{$_} } grep { $converted{$_} ne $_ } keys %converted),
+	'.. and those that it converts');
+is(paste('odd', 'app', $odd), '', '.. and none of them keeps the others from moving');
+is( sql('SELECT schedule FROM ruststream.schedules ORDER BY schedule COLLATE "C"', database => 'odd'),
+	join("\n", sort '1 1 1 1 1', values %converted),
+	'.. with the times that they have in pg_cron');
+$cron->do('DELETE FROM cron.job');
+
+insert_job('night', '30 2 * * *');
+insert_job('noon', '0 12 1 * mon');
+is(staying(section('odd', 'app', '--set=time_zone=UTC+2')), 'night noon', 'jobs stay if their zone has no name');
+is_deeply([ section('odd', 'app', '--set=time_zone=Europe/Berlin') =~ /\('(\w+)'\) will run once/g ],
+	['night'], 'the recipe names a job whose time a shift of the clocks can skip');
+unlike(section('odd', 'app', '--set=time_zone=Asia/Tokyo'), qr/will run once/, '.. unless its zone has no shifts');
+{
+	local $ENV{PGOPTIONS} = '-c cron.match_dom_and_dow=on';
+	is(staying(section('odd', 'app')), 'noon', 'a job stays if pg_cron requires both of its days');
+}
+$cron->do('DELETE FROM cron.job');
+
 # Return the timeouts in a section, and the jobs about which it warns.
 sub limits
 {
