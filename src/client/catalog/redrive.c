@@ -67,12 +67,14 @@ move(redriving *work, rs_binding *with, rs_operation operation)
  * row without an origin could belong to any group.  So it moves only if the caller has named both
  * the row and its group.  If a subscription reads that group, a row whose headers name no origin
  * was published there, and moves only if the caller has named it.  status and the console rely on
- * both rules.
+ * both rules.  Without headers, such a row could also be a dead letter, so refuse to choose.
  */
 static bool
 move_along(redriving *work, rs_binding *with, const rs_value *route)
 {
 	bool has_headers = work->plan.queue.headers_column != NULL;
+	bool may_be_published = route[ROUTE_IS_READ].integer != 0 && work->id == NULL;
+	int64_t moved_before = work->moved;
 	bool is_ambiguous =
 		route[ROUTE_IS_SHARED].integer != 0 && (work->group == NULL || work->id == NULL);
 
@@ -83,12 +85,21 @@ move_along(redriving *work, rs_binding *with, const rs_value *route)
 			with->session, "Redrive each task with its id, and name the group to which it returns.",
 			"dead-letter group \"%s\" is shared, and no header names a task's original group",
 			route[ROUTE_DEAD_GROUP].text);
-	if (route[ROUTE_IS_READ].integer != 0 && work->id == NULL && has_headers)
+	if (may_be_published && has_headers)
 		is_ambiguous = true;
 	with->value[RS_PARAM_GROUP] = route[ROUTE_GROUP];
 	with->value[RS_PARAM_DEAD_GROUP] = route[ROUTE_DEAD_GROUP];
 	with->value[RS_PARAM_ORIGIN] = is_ambiguous ? RS_VALUE_NULL : route[ROUTE_GROUP];
-	return move(work, with, RS_OP_GIVE_BACK_GROUP);
+	if (!move(work, with, RS_OP_GIVE_BACK_GROUP))
+		return false;
+	/* An empty group must not prevent the other moves.  A refusal rolls the transaction back. */
+	if (may_be_published && !has_headers && work->moved > moved_before)
+		return rs_refuse(
+			with->session, "Redrive each dead letter with its id.",
+			"dead-letter group \"%s\" has a subscription, and no header says which of its "
+			"tasks are dead letters",
+			route[ROUTE_DEAD_GROUP].text);
+	return true;
 }
 
 static bool
