@@ -19,6 +19,7 @@
 #include "health.h"    /* whether a subscription is failing */
 #include "pool.h"      /* which worker starts or stops */
 #include "prune.h"     /* when expired rows are deleted */
+#include "redact.h"    /* errors without the rows that they quote */
 #include "scan.h"      /* the tokens of SQL */
 #include "schedule.h"  /* times and schedules */
 #include "settle.h"    /* the end of a delivery, and the backoff */

@@ -34,6 +34,11 @@ def succeed_at(context, attempt):
 
 
 @task
+def break_constraint():
+    query("INSERT INTO salary VALUES (upper('secret'))")
+
+
+@task
 def end(how):
     write.call(how)
     if how == "object":
@@ -146,6 +151,15 @@ class Results(TestCase):
         self.assertEqual(state(strange), ("FAILED", 1, [pg_ruststream.DeadLetter]))
         self.assertEqual((state(nul)[0], nul.return_value), ("SUCCESSFUL", "\0\ud800"))
         self.assertEqual(texts(), ["nul"])
+
+    def test_errors_quote_no_row(self):
+        query("CREATE TABLE salary (iban text CHECK (false))")
+        result = break_constraint.enqueue()
+        with self.assertLogs("ruststream"):
+            run_pending(raise_errors=False)
+        result.refresh()
+        self.assertIn("IntegrityError", result.errors[0].traceback)
+        self.assertNotIn("SECRET", result.errors[0].traceback)
 
     def test_unknown_ids(self):
         deleted = end.enqueue("retry")

@@ -146,3 +146,28 @@ def test_outcomes_refuse_arguments_of_the_wrong_type():
                 outcome(delay=delay)
     with pytest.raises(TypeError, match="seconds or a timedelta"):
         pg_ruststream.Snooze(None)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_the_headers_of_a_dead_task_quote_no_row(db, url, is_wrapped):
+    db.connection.execute(
+        "CREATE TABLE salary (iban text, amount int CHECK (amount > 0))"
+    )
+    db.connection.execute("INSERT INTO salary VALUES ('SECRET', 5)")
+
+    @pg_ruststream.task(max_attempts=1)
+    def cut():
+        try:
+            db.connection.execute("UPDATE salary SET amount = 0")
+        except Exception as error:
+            if is_wrapped:
+                raise RuntimeError(f"no cut: {error!r}") from error
+            raise
+
+    pg_ruststream.apply(url)
+    cut.enqueue(db.connection)
+    pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert db.tasks("headers ->> 'ruststream-detail' ~ 'CheckViolation'") == [True]
+    assert db.tasks("headers::text ~ 'SECRET'") == [False]
+    query = "SELECT detail ~ 'SECRET' FROM ruststream.failure"
+    assert db.connection.execute(query).fetchall() == [(True,)]

@@ -676,6 +676,45 @@ sub states
 	return;
 }
 
+# Without headers, nothing says whether a row in a group with a subscription is a dead letter.
+sub published_or_dead
+{
+	my $groups = 'SELECT kind FROM bare ORDER BY id';
+
+	queue('lease', @KEEPS);
+	ask('CREATE TABLE bare (id INTEGER PRIMARY KEY, kind VARCHAR(9), lease DATETIME)');
+	must('attach', $url, qw(bare --id id --group kind --locked-until lease --delete-finished --create-index));
+	must('subscribe', $url, @$_, '--create-index', '--handler', $EFFECT)
+	  for [qw(bill bare --dead-letter bounced)], [qw(charge bare --dead-letter refund)], [qw(refund bare)];
+	ask(q{INSERT INTO bare (id, kind) VALUES (1, 'bounced')});
+	is(must('redrive', $url, 'bare') + 0, 1, 'an empty dead-letter group with a reader does not prevent redrive');
+	ask(q{INSERT INTO bare (id, kind) VALUES (2, 'refund'), (3, 'refund'), (4, 'bounced')});
+	like((run('redrive', $url, 'bare', @$_))[2], qr/"refund" has a subscription.*its id/s, '.. but a row in it does')
+	  for [], [qw(--group charge)];
+	is(ask($groups), 'bill,refund,refund,bounced', '.. and no row moves');
+	must('redrive', $url, 'bare', @$_) for [qw(--group bill)], [2];
+	is(ask($groups), 'bill,charge,refund,bill', '.. unless the command names another group, or the task');
+	must('unsubscribe', $url, $_) for qw(bill charge refund);
+	return;
+}
+
+sub quoted_rows
+{
+	my $program = q{sh -c 'echo refused; echo "DETAIL:  Failing row contains (SECRET)."; exit 1'};
+
+	for my $handler ([ '--exec', $program ], [ '--handler', q{INSERT INTO jobs (once) VALUES ('SECRET')} ])
+	{
+		queue('lease', @KEEPS);
+		ask(q{INSERT INTO jobs (once) VALUES ('SECRET')});
+		subscribe(qw(--max-attempts 1), @$handler);
+		run('work', $url, '--drain');
+		like(ask('SELECT headers FROM jobs'), qr/\A(?!.*SECRET).*(refused|UNIQUE|for key)/, 'headers quote no row');
+		next unless $server || $handler->[0] eq '--exec';
+		like(ask('SELECT message, detail FROM ruststream_failure'), qr/SECRET/, '.. which the failure keeps');
+	}
+	return;
+}
+
 on_each_engine
 {
 	($url, $sql, $server) = @_;
@@ -689,6 +728,8 @@ on_each_engine
 	}
 	reused_ids();
 	redrives();
+	published_or_dead();
+	quoted_rows();
 	retention();
 	pruning_rests();
 	slow_pruning() if $server;

@@ -5,9 +5,12 @@ writes a return value or an error after the settlement, in the same transaction.
 the owner of the lease writes them.  A task that returns None needs no such write.
 
 In the same way, a worker records the start and the end of a schedule's task.
+
+Twin: src/core/redact.c
 """
 
 import json
+import re
 from typing import Any
 
 from psycopg.sql import quote
@@ -59,6 +62,15 @@ READ = f"""
         attempted_at[:attempt - 1], errors[:attempt - 1],
         outcome, concat_ws(': ', outcome, headers ->> 'ruststream-reason') AS reason
     FROM {TABLE} WHERE id = %s::bigint AND payload ? 'result'"""
+
+# The parts of a traceback that can quote a row of another table, which a reader of the
+# task may have no privilege for.  ruststream.failure keeps them.
+_QUOTATION = re.compile(
+    r"(DETAIL: |CONTEXT: |Failing row contains \(|\)=\(|\[SQL: )"
+    r".*?(?=\nTraceback \(most recent call last\):\n|\Z)"
+    r"|(Duplicate entry ').*?(?=' for key |\Z)",
+    re.DOTALL,
+)
 
 
 def _has_field(delivery: Delivery, field: str) -> bool:
@@ -114,6 +126,7 @@ def fail(delivery: Delivery, path: str, traceback: str, has_ended: bool) -> list
     # A schedule reads this outcome only if the row is gone, and a dead task's row stays.
     records = _end_run(delivery, "discarded") if has_ended else []
     if is_kept(delivery):
+        traceback = _QUOTATION.sub(r"\1\2...", traceback)
         error = {"class": path, "traceback": traceback, "is_last": has_ended}
         records.append(_FAIL % (quote(json.dumps(error)), quote(delivery.id)))
     return records
