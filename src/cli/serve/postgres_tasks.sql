@@ -119,10 +119,14 @@ SELECT CASE
 		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed',
 			'hint', 'Read its rows in SQL.')
 	-- The column "attempt" has the number of the next attempt, unless a delivery with a row lock has ended the task.
+	-- The move to a dead-letter group resets the column, so then only the last failure can tell.
 	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
-		SELECT to_jsonb(t) || jsonb_build_object(
-			'attempts', t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')
-				AND (t.state = 'discarded' AND t.reason LIKE 'replaced by task %%') IS NOT true))::integer,
+		SELECT to_jsonb(t) - 'is_open' || jsonb_build_object(
+			'attempts', CASE WHEN t.state = 'dead' AND t.is_open
+				THEN ((SELECT jsonb_object_agg(f.id, f.attempt ORDER BY f.at) FROM ruststream.failure AS f
+					WHERE f.subscription = %L AND f.id IS NOT NULL) ->> t.id)::numeric
+				ELSE t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')
+					AND (t.state = 'discarded' AND t.reason LIKE 'replaced by task %%') IS NOT true))::integer END,
 			'reason', left(CASE t.state WHEN 'completed' THEN NULL WHEN 'cancelled' THEN t.reason ELSE coalesce(
 				t.reason,
 				(SELECT jsonb_object_agg(f.id, f.message ORDER BY f.at) FROM ruststream.failure AS f
@@ -131,16 +135,16 @@ SELECT CASE
 			SELECT %s::text AS id, %s AS state, %s::numeric AS attempts, left(%s, %L) AS payload,
 				left(%s, %L) AS call, left(%s, 20000) AS detail,
 				%s AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,
-				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended
+				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended, %s IS NULL AS is_open
 			FROM (
 				SELECT * FROM (SELECT * FROM %s AS q WHERE %s ORDER BY %s LIMIT %s) AS q
 				WHERE %s OFFSET %L LIMIT %L) AS q) AS t$$,
-		q.uses_row_locks, q.name, q.id, q.state, q.attempt, q.payload, q.choice ->> 'length',
+		q.name, q.uses_row_locks, q.name, q.id, q.state, q.attempt, q.payload, q.choice ->> 'length',
 		q.call, q.choice ->> 'length',
 		CASE WHEN q.choice ->> 'id' IS NULL THEN 'NULL' ELSE format(q.header, 'ruststream-detail') END,
 		format(q.header, 'ruststream-reason'), format(q.header, 'ruststream-origin-group'),
 		q.published, coalesce(q.due, 'NULL'),
-		coalesce(q.ended, 'NULL'), format(q.header, 'ruststream-dead-lettered-at'),
+		coalesce(q.ended, 'NULL'), format(q.header, 'ruststream-dead-lettered-at'), coalesce(q.ended, 'NULL'),
 		q.candidates, q.is_chosen, q.ordering, q.needed, q.has_function, q.choice ->> 'skip', q.choice ->> 'limit'))
 	END
 FROM clause AS q

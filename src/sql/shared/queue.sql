@@ -147,41 +147,6 @@ BEGIN
 END $$;
 
 /*
- * Warn if this subscription sends or receives dead letters that would die without a start.  Call this before it is
- * stored.  A moved task keeps its attempt, and has used at least one.  With leases and ordering groups, workers take an
- * attempt above max_attempts for a lost one.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_spent_dead_letters(
-	name text, queue regclass, group_name text, dead_letter_group text, max_attempts integer)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	pair pg_catalog.record;
-BEGIN
-	WITH s (name, group_name, dead_letter_group, max_attempts) AS (
-		SELECT o.name, coalesce(o.group_name, o.name), o.dead_letter_group, o.max_attempts
-		FROM ruststream_internal.subscription AS o WHERE o.queue = $2 AND o.name <> $1
-		UNION ALL
-		SELECT $1, coalesce($3, $1), $4, $5)
-	SELECT sender.name AS sender, reader.name AS reader, coalesce(sender.max_attempts, 1) AS used INTO pair
-	FROM ruststream_internal.queue AS q, s AS sender, s AS reader
-	WHERE q.relation = $2 AND q.locked_until_column IS NOT NULL AND (q.fifo OR q.partition_key_column IS NOT NULL)
-		AND $1 IN (sender.name, reader.name) AND reader.max_attempts <= coalesce(sender.max_attempts, 1)
-		AND sender.dead_letter_group IS NOT NULL AND reader.group_name IN (sender.dead_letter_group, '*')
-		AND reader.dead_letter_group IS DISTINCT FROM sender.dead_letter_group
-	ORDER BY used DESC, 1, 2 LIMIT 1;
-	IF FOUND THEN
-		RAISE WARNING 'dead letters of subscription "%" can die in subscription "%" without a start',
-			pair.sender, pair.reader USING
-			DETAIL = 'A moved task keeps its attempt. With leases, and with partition keys or FIFO groups, '
-				'a task is dead if its attempt is above max_attempts.',
-			HINT = format('Give subscription "%s" a max_attempts above %s, or none.', pair.reader, pair.used);
-	END IF;
-END $$;
-
-/*
  * Return a row for each of the two columns whose name is not NULL, with the type and the default that we recommend,
  * and a value for existing rows.  A priority keeps its default, because another would change which tasks are urgent.
  */

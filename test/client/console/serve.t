@@ -313,6 +313,9 @@ is(act('redrive', "d'1"), 1, 'a task of a dead-letter group is redriven');
 is(ids(state => 'dead'), 'd2', '.. and no other one');
 app(q{UPDATE "a%s'b" SET until = 'infinity' WHERE "i%d" = 'd2'});
 is(act('redrive', 'd2'), 0, 'a leased dead letter does not count as redriven');
+app(q{INSERT INTO "a%s'b" ("i%d", "g'", attempt) VALUES ('third', 'odd', 3)},
+	q{SELECT ruststream.settle('odd', id, ruststream.dead_letter(), lease) FROM ruststream.claim('odd', 100)});
+is((tasks(id => 'third'))[0]{attempts}, 3, 'a task in a dead-letter group has the attempts of its last failure');
 app(q{SELECT ruststream.unsubscribe('odd')});
 
 $listed = 'jobs';

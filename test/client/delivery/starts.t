@@ -304,7 +304,7 @@ sub file_limit
 	return;
 }
 
-# A task that was moved or reopened keeps its attempt, which looks like a lost one.
+# A task that a user has moved or reopened keeps its attempt, which looks like a lost one.
 sub moved
 {
 	my ($form, $max_attempts) = @_;
@@ -316,16 +316,16 @@ sub moved
 	return;
 }
 
-sub dead_letter_warnings
+sub dead_letter_reader
 {
-	my $subscribe = sub { join ' ', run('subscribe', $url, shift, $name, '--max-attempts', @_, @PROGRAM) };
-	my $warning = qr/dead letters of subscription "pay" can die in subscription "refund".*above 2, or none/;
+	my @subscribe = ('subscribe', $url, '--max-attempts', 1);
 
 	must('create-queue', $url, ++$name, qw(--form lease --groups --partition-key));
-	$subscribe->(qw(pay 2 --dead-letter refund));
-	unlike($subscribe->(qw(refund 3)), qr/dead letters/, 'a higher limit for dead letters gets no warning');
-	like($subscribe->(qw(refund 2)), $warning, '.. but an equal one does');
-	like($subscribe->(qw(pay 2 --dead-letter refund)), $warning, '.. also if the sender subscribes last');
+	must(@subscribe, 'pay', $name, qw(--dead-letter refund --handler), "UPDATE $name SET group_name = NULL");
+	is((run(@subscribe, 'refund', $name, '--handler', 'SELECT 1'))[2], '', 'a reader of dead letters gets no warning');
+	must('publish', $url, $name, qw(1 --group pay --partition-key k));
+	run('work', $url, $_, '--drain') for qw(pay refund);
+	is(ask("SELECT group_name, outcome FROM $name") =~ tr/|\t/  /r, 'refund completed', '.. and starts the task');
 	must('unsubscribe', $url, $_) for qw(pay refund);
 	return;
 }
@@ -353,7 +353,7 @@ on_each_engine
 	shutdowns('advisory_lock', 'program');
 	crashes('advisory_lock', 'program', 1);
 	cleared_lease();
-	dead_letter_warnings();
+	dead_letter_reader();
 	is(overtaken_crashes($_), '2 dead 1,2 1,2 2', "$_: overtaken crashes are bounded, and recorded and logged once")
 	  for '--groups --fifo', '--partition-key';
 	is( overtaken_crashes(qw(--partition-key --coalescing --create-index)),

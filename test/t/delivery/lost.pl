@@ -185,40 +185,32 @@ sub check_overtaken
 	return;
 }
 
-# A dead letter keeps its attempt, which looks like a lost one to the subscription of its new group.
+# The attempts of a dead letter must not look like a lost one to the subscription of its new group.
 sub check_moved
 {
 	my ($name, $queue) = @_;
-	my $warnings = sub {
+	my $subscribe = sub {
 		my ($group, $settings) = @_;
 		$node->psql(
 			$database,
 			"SELECT ruststream.subscribe('${name}_$group', '$name', 'decline',
-				group_name => '$group', workers => 0, on_error => 'retry_after', $settings)",
+				group_name => '$group', workers => 0, max_attempts => 2, on_error => 'retry' $settings)",
 			stderr => \my $messages);
 		return $messages;
 	};
-	my @pay = ('pay', q{max_attempts => 2, on_error => 'retry', dead_letter => 'refund'});
-	my $warning =
-	  qr/WARNING: +dead letters of subscription "${name}_pay" can die in .*"${name}_refund".*above 2, or none/s;
 
 	sql("SELECT ruststream.create_queue('$name', $queue, groups => true)");
-	$warnings->(@pay);
-	is($warnings->('refund', 'max_attempts => 3'), '', "$database, $name: a higher limit gets no warning");
-	if ($queue !~ /'lease', /)
-	{
-		is($warnings->('refund', 'max_attempts => 2'), '', '.. and on this queue, neither does an equal one');
-		return;
-	}
-	like($warnings->('refund', 'max_attempts => 2'), $warning, '.. but an equal one does');
-	like($warnings->(@pay), $warning, '.. also if the sender subscribes last');
+	is($subscribe->('pay', q{, dead_letter => 'refund'}) . $subscribe->('refund', ''),
+		'', "$database, $name: a reader of dead letters with the same limit gets no warning");
 	is( sql("SELECT FROM ruststream.publish('$name', '1', 'pay'"
-			  . ($queue =~ /fifo/ ? '' : ", partition_key => 'k'") . ");
-			UPDATE $name SET attempt = 2; CALL ruststream.drain('${name}_pay'); CALL ruststream.drain('${name}_refund');
-			SELECT outcome, group_name, headers ->> 'ruststream-reason' FROM $name"),
-		'dead|refund|attempt is above max_attempts, because the last attempt was lost, '
-		  . 'or because the task was moved or reopened',
-		'.. and the reason of the dead task names both causes');
+			  . ($queue =~ /partition_key/ ? ", partition_key => 'k'" : '') . ");
+			UPDATE $name SET attempt = 2; CALL ruststream.drain('${name}_pay'); SELECT group_name, attempt FROM $name"),
+		'refund|1',
+		'.. because the move resets the attempt');
+	is( sql("CALL ruststream.drain('${name}_refund');
+			SELECT min(attempt) FROM ruststream.failure WHERE subscription = '${name}_refund'"),
+		1,
+		'.. so that the reader starts the task');
 	return;
 }
 

@@ -257,7 +257,7 @@ sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id)
 /* The column has the number of the next attempt, unless a delivery with a row lock has ended the
  * task. */
 static json_t *
-finished_attempts(const rs_plan *plan, const json_t *task)
+finished_attempts(const rs_plan *plan, const json_t *task, const json_t *failure)
 {
 	const char *state = text_of(task, "state");
 	bool was_settled =
@@ -269,6 +269,9 @@ finished_attempts(const rs_plan *plan, const json_t *task)
 
 	if (text_of(task, "attempt") == NULL)
 		return json_null();
+	/* The move to a dead-letter group has reset the column, so only the last failure can tell. */
+	if (is_equal(state, "dead") && text_of(task, "ended") == NULL)
+		return json_integer(json_integer_value(json_object_get(failure, "attempt")));
 	attempt = strtoll(text_of(task, "attempt"), NULL, 10);
 	if (was_settled && !was_replaced && rs_table_form(&plan->table) == RS_FORM_ROW_LOCK)
 		return json_integer(attempt);
@@ -291,7 +294,7 @@ sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 	json_object_set_new(task, "reason", json_string(reason));
 	json_object_set_new(task, "detail", json_string(text_of(headers, "ruststream-detail")));
 	json_object_set_new(task, "origin", json_string(text_of(headers, "ruststream-origin-group")));
-	json_object_set_new(task, "attempts", finished_attempts(plan, task));
+	json_object_set_new(task, "attempts", finished_attempts(plan, task, failure));
 	/* A row of a dead-letter group has no processed_at. */
 	if (text_of(task, "ended") == NULL && is_equal(state, "dead"))
 		json_object_set_new(task, "ended",

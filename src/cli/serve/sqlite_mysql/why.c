@@ -207,11 +207,11 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 			 const char *remedy)
 {
 	static const char newest[] =
-		"SELECT at, message FROM ruststream_failure"
+		"SELECT at, message, attempt FROM ruststream_failure"
 		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
 		" AND id = ? ORDER BY number DESC LIMIT 1";
 	const json_t *failure =
-		first_row(sqlite_mysql_query(why->me, "at,message", newest, why->queue, why->id));
+		first_row(sqlite_mysql_query(why->me, "at,message,attempt", newest, why->queue, why->id));
 	json_t *task = json_copy(why->task); /* the next subscription needs the original */
 	const char *attempts = "";
 	const char *reason = "";
@@ -219,7 +219,7 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 	long long count;
 
 	json_object_set_new(task, "state", json_string(state));
-	sqlite_mysql_describe(why->plan, task, NULL);
+	sqlite_mysql_describe(why->plan, task, failure);
 	count = json_integer_value(json_object_get(task, "attempts"));
 	if (count > 0)
 		attempts = PRINT(", after %lld attempt%s", count, count == 1 ? "" : "s");
