@@ -126,14 +126,14 @@ END $$;
 
 /*
  * Return the session's settings for restore_settings(), as pairs of a name and a value.  Call this before any SET
- * LOCAL, whose value would otherwise outlast its transaction.  Errors: those of find_settings().
+ * LOCAL, whose value would otherwise outlast its transaction.  The same would happen to a further SET clause of this
+ * function.  Errors: those of find_settings().
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.save_settings(
 	path text DEFAULT pg_catalog.current_setting('search_path'))
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
-SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	names pg_catalog.text := current_setting('ruststream_session.setting_names', true);
@@ -241,6 +241,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	name pg_catalog.text;
+	path pg_catalog.text;
 BEGIN
 	FOR name IN SELECT p.name FROM pg_prepared_statement() AS p WHERE p.from_sql LOOP
 		EXECUTE format('DEALLOCATE %I', name);
@@ -250,6 +251,11 @@ BEGIN
 	UNLISTEN *;
 	DISCARD SEQUENCES;
 	DISCARD TEMP;
-	PERFORM pg_advisory_unlock_all(),
-		ruststream_internal.restore_settings(saved || ruststream_internal.remembered_settings());
+	PERFORM pg_advisory_unlock_all();
+	path := ruststream_internal.restore_settings(saved || ruststream_internal.remembered_settings());
+	-- Unless the session had a path of its own, let it follow the configuration file again.
+	RESET search_path;
+	IF path OPERATOR(pg_catalog.<>) pg_catalog.current_setting('search_path') THEN
+		path := pg_catalog.set_config('search_path', path, false);
+	END IF;
 END $$;
