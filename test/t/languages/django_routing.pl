@@ -72,6 +72,8 @@ class Elsewhere(models.Model):
 PYTHON
 append_to_file("$project/shop/tasks.py", <<'PYTHON');
 import asyncio, threading
+from concurrent.futures import ThreadPoolExecutor
+import pg_ruststream
 from asgiref.sync import sync_to_async
 from django.core.cache import cache
 from django.db import connection, router
@@ -91,6 +93,23 @@ def write(tenant):
 @task
 def write_below_asyncio(tenant):
     asyncio.run(write.acall(tenant))
+
+executor = ThreadPoolExecutor(1)
+
+@task
+def write_in_executor(tenant):
+    executor.submit(write.call, tenant).result()
+
+@pg_ruststream.task
+async def write_on_loop(tenant):
+    await write.acall(tenant)
+
+@task
+def write_without_django(tenant):
+    if tenant:
+        return write.call(tenant)
+    connection.ensure_connection()
+    connection.connection.execute("INSERT INTO shop_note (text) VALUES ('staff')")
 
 released = threading.Event()
 
@@ -149,9 +168,11 @@ system_or_bail(@manage, 'migrate');
 $node->safe_psql('postgres', 'CREATE SCHEMA acme; CREATE TABLE acme.shop_note (LIKE shop_note INCLUDING ALL)');
 system_or_bail(@manage, qw(shell -c), <<'PYTHON');
 from shop.tasks import *
-for function in write, write_below_asyncio:
+for function in write, write_below_asyncio, write_in_executor, write_without_django:
     function.enqueue("acme")
     function.enqueue(None)
+for tenant in "acme", None:
+    write_on_loop.enqueue(connection, tenant)
 for queries in True, False:
     abandon.enqueue(queries)
     release_and_write.enqueue()
@@ -199,11 +220,12 @@ DATABASE_ROUTERS += [Router(), LastRouter()]
 PYTHON
 
 my $worker = IPC::Run::start([ @manage, qw(ruststream_worker --concurrency=1) ]);
-wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '12');
+wait_for($node, q{SELECT count(*) FROM ruststream_tasks.task WHERE outcome = 'completed'}, 'the tasks complete', '18');
 $worker->signal('TERM');
 ok($worker->finish, 'the worker exits');
 
-is($node->safe_psql('postgres', 'SELECT text FROM acme.shop_note'), "acme\nacme", 'no task inherits a tenant');
+is($node->safe_psql('postgres', 'SELECT text, count(*) FROM acme.shop_note GROUP BY 1'),
+	'acme|5', 'no task inherits a tenant');
 is( $node->safe_psql('postgres', q{SELECT text FROM shop_note WHERE text ~ 'sees' ORDER BY 1}),
 	"each sees tea\non_change of a read-only model sees 1\non_change sees 1\ntask sees 0",
 	'each and on_change read from the primary, and an ordinary task from the standby');

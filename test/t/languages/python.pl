@@ -12,9 +12,9 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $elsewhere =
-  qr/test_(?:causes|children|debounce|drain|poller|process|resting|roles|schedules|silence|situations|slow|updates)/;
-run_pytest(grep { !/$elsewhere/ } glob(source_dir() . '/test/python/test_*.py'));
+my $elsewhere = join '|',
+  qw(causes children debounce drain poller process resets resting roles schedules silence situations slow updates);
+run_pytest(grep { !/test_(?:$elsewhere)/ } glob(source_dir() . '/test/python/test_*.py'));
 
 if (long_run())
 {

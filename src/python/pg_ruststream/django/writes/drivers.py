@@ -12,7 +12,7 @@ import asyncio
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache, partial
+from functools import lru_cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
@@ -269,6 +269,6 @@ class _Cursor(psycopg.Cursor[Any]):
             effect.has_written = self.rowcount != 0
 
 
-@cache
+@lru_cache(maxsize=16)  # Each connection of a worker has a class of its own.
 def _extended(factory: type[Any]) -> type[Any]:
     return type(factory.__name__, (_Cursor, factory), {})

@@ -1,0 +1,173 @@
+"""No task of Django's worker sees the session state of an earlier one."""
+
+from typing import Any
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+from test_children_django import project
+from test_resets import LITTER, LOOK, assert_clean, seen, show
+
+__all__ = ["project", "seen"]  # fixtures
+
+pytestmark = pytest.mark.long
+
+RUNS = """
+from concurrent.futures import ThreadPoolExecutor
+from django.db import connections, transaction
+
+executor = ThreadPoolExecutor(1)
+
+def body(statements, alias="default"):
+    for statement in statements:
+        connections[alias].cursor().execute(statement)
+
+@task
+def in_executor(statements):
+    executor.submit(body, statements).result()
+
+@task
+def below_asyncio(statements):
+    asyncio.run(sync_to_async(body)(statements))
+
+@task
+def in_hook(statements):
+    pg_ruststream.begin()
+    transaction.on_commit(lambda: body(statements))
+
+@task
+def in_block(statements):
+    with transaction.atomic():
+        body(statements)
+
+@task
+def in_other(statements):
+    body(statements, "other")
+
+@pg_ruststream.task
+async def on_loop(statements):
+    await sync_to_async(body)(statements)
+
+@pg_ruststream.task
+async def in_thread(statements):
+    await asyncio.to_thread(body, statements)
+"""
+
+SETUP = """
+from django.db.backends.signals import connection_created
+
+def prepare(connection, **kwargs):
+    connection.cursor().execute("SET app.region = eu")
+
+connection_created.connect(prepare)
+"""
+
+
+def configure(project: Any, code: str) -> None:
+    with open(project.directory / "settings.py", "a") as file:
+        file.write(code + "\n")
+
+
+def enqueue(project: Any, calls: list[tuple[str, list[str]]]) -> None:
+    lines = []
+    for name, statements in calls:
+        first = "connection, " if name in ("on_loop", "in_thread") else ""
+        lines.append(f"{name}.enqueue({first}{statements!r})")
+    project.shell("\n".join(lines))
+
+
+@pytest.mark.parametrize("atomic, option", [(True, "--quiet"), (False, "--threads")])
+def test_a_task_leaves_nothing(
+    db: Any, project: Any, seen: Any, atomic: bool, option: str
+) -> None:
+    project.define(RUNS, atomic=atomic)
+    configure(
+        project,
+        'DATABASES["other"] = DATABASES["default"] | {"OPTIONS": {"pool": {"min_size": 1}}}',
+    )
+    names = ["blocking", "awaiting", "in_hook", "in_block", "in_other"]
+    if not atomic:  # Otherwise these could not write.
+        names += "in_executor", "below_asyncio", "on_loop", "in_thread"
+    calls = [("blocking", [*LITTER, "SELECT 1 / 0"])]
+    for name in names:
+        calls += [(name, [LOOK, *LITTER])] * 2
+    enqueue(project, calls)
+    project.work("--concurrency=1", option)
+    # Another session may still be ending, and hold its lock.
+    notes = [note.replace("lock", "") for note in seen()]
+    assert notes == [""] * 2 * len(names)
+    assert db.failures("sqlstate") == ["22012"]
+    db.until(
+        "NOT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = 7)"
+    )
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_the_setup_of_the_project_stays(
+    db: Any, project: Any, seen: Any, atomic: bool
+) -> None:
+    project.define(RUNS + SETUP, atomic=atomic)
+    configure(
+        project,
+        'DATABASES["default"] |= {"TIME_ZONE": "Asia/Tokyo", "OPTIONS": {"assume_role": "app"}}',
+    )
+    look = show("app.region", "TimeZone", "role")
+    change = ["SET app.region = us", "SET TimeZone = UTC", "RESET ROLE"]
+    note = "INSERT INTO done SELECT pg_backend_pid()"
+    enqueue(project, [(n, [look, note, *change]) for n in ["blocking", "in_hook"] * 2])
+    project.work("--concurrency=1")
+    db.until(lambda: len(db.done()) == 4)
+    assert seen() == ["eu Asia/Tokyo app"] * 4
+    assert len(set(db.done())) == 1
+
+
+def test_tasks_on_the_loop_share_the_pool(db: Any, project: Any, seen: Any) -> None:
+    project.define(RUNS)
+    note = "INSERT INTO done SELECT pg_backend_pid()"
+    enqueue(project, [("on_loop", [LOOK, note, "SET app.tenant = acme"])] * 12)
+    project.work("--concurrency=12", "--pool-size=2")
+    assert seen() == [""] * 12
+    assert len(set(db.done())) <= 2
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_other_clients_of_a_pooler_get_nothing(
+    db: Any, pooler: str, project: Any, seen: Any, atomic: bool
+) -> None:
+    project.define(RUNS, atomic=atomic)
+    host = conninfo_to_dict(pooler)["host"]
+    configure(project, f'DATABASES["default"] |= {{"HOST": "{host}", "PORT": 6432}}')
+    calls = [("blocking", [*LITTER, "SELECT 1 / 0"])]
+    for name in "blocking", "awaiting", "in_block":
+        calls += [(name, [LOOK, *LITTER])] * 2
+    enqueue(project, calls)
+    project.work("--concurrency=1")
+    assert seen() == [""] * 6
+    assert db.failures("sqlstate") == ["22012"]
+    assert_clean(pooler)
+
+
+UNFINISHED = """
+kept = []
+
+def body(n):
+    kept.clear()  # psycopg would now close the earlier task's cursor
+    cursor = connection.chunked_cursor()
+    cursor.execute("SELECT")
+    kept.append(rows := iterate(cursor))
+    next(rows)
+    query(f"INSERT INTO done VALUES ({n})")
+
+def iterate(cursor):
+    with cursor:
+        yield
+"""
+
+
+def test_an_unfinished_iterator_fails_no_later_task(
+    db: Any, project: Any, seen: Any
+) -> None:
+    project.define(UNFINISHED)
+    project.shell("blocking.enqueue(1); blocking.enqueue(2)")
+    project.work("--concurrency=1")
+    seen()
+    assert (db.done(), db.failures()) == ([1, 2], [])
