@@ -330,6 +330,8 @@ def test_refusals(db, report):
     ]:
         with pytest.raises(error, match=message):
             task.schedule(db.connection, name, "@daily")
+    with pytest.raises(psycopg.errors.InvalidParameterValue, match="'90 min'"):
+        report.schedule(db.connection, "x", "*/90 * * * *")
     assert not unschedule(db.connection, "sql")
     assert not unschedule(db.connection, digest.name)
     assert scheduled(db, "schedule") == ["0 3 1 6 *"] * 2

@@ -45,7 +45,8 @@ SELECT s.id, concat(
 		WHEN x.subscription_id IS NOT NULL THEN x.calls
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
 			ruststream_internal.call('schedule', json_build_object(
-				'name', s.name, 'schedule', r.schedule, 'handler', CASE WHEN s.command IS NULL THEN h.handler END,
+				'name', s.name, 'schedule', ruststream_internal.limit_steps(r.schedule, is_new => false),
+				'handler', CASE WHEN s.command IS NULL THEN h.handler END,
 				'command', s.command, 'time_zone', r.time_zone, 'catch_up', r.catch_up), a.of_schedule),
 			CASE WHEN a.after_schedule IS NOT NULL THEN
 				ruststream_internal.call('alter_subscription', json_build_object('name', s.name), a.after_schedule)

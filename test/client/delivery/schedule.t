@@ -194,6 +194,26 @@ sub coalescing
 	return;
 }
 
+sub long_steps
+{
+	my %hint = ('*/90 * * * *' => '90 min', '0 1,2-9/2,*/36 * * *' => '36 h', '0 0 */45 * 1' => '45 days');
+
+	fresh(0, 'ack');
+	schedule($_, 'ack') for '*/60 */24 */31 */12 */7', '0 0 */100,1-7 * mon', '1 h 90 min';
+	for my $times (sort keys %hint)
+	{
+		my @result = run('subscribe', $engine->url, 'jobs', '--schedule', $times, '--handler', $engine->tick('ack'));
+		like($result[2], qr/exceeds its field.*'$hint{$times}'/s, "the step of $times is refused");
+	}
+	fresh(0, 'ack');
+	$engine->sql(q{UPDATE ruststream_subscription SET schedule = '*/90 0 1 1 *'});
+	command('work', '--drain');
+	is(one('SELECT run_at FROM ruststream_schedule WHERE run_at > ' . year(0)) =~ tr/\n//r =~ /-01-01.00:00:00/,
+		1, 'a stored schedule with such a step keeps its times');
+	isnt(effects(), '', '.. and runs');
+	return;
+}
+
 for my $name (qw(sqlite mariadb mysql))
 {
 	require "engines/$name.pm";
@@ -205,6 +225,7 @@ for my $name (qw(sqlite mariadb mysql))
 	}
 	subtest $name => sub {
 		changes();
+		long_steps();
 		failures();
 		coalescing($_) for 'lease', $name eq 'sqlite' ? () : 'row_lock';
 	};

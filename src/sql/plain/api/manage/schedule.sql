@@ -86,6 +86,7 @@ BEGIN
 			HINT = 'Use a name from the view pg_timezone_names, such as "Europe/Berlin".';
 	END IF;
 	PERFORM ruststream_internal.next_time(schedule, coalesce(time_zone, 'UTC'), now());
+	PERFORM ruststream_internal.limit_steps(schedule, is_new => true);
 	INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
 		processed_at_column, payload_column, lock_key, isolation)
 	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt',
