@@ -436,16 +436,15 @@ sub printed_by
 {
 	my ($subscription, $command, @options) = @_;
 	my $file = tempdir(CLEANUP => 1) . '/printed';
-	my @handler = ('--exec', "$command >> $file");
+	my @handler = (@options, '--exec', "$command >> $file");
 
 	if ($name eq 'postgres')
 	{
-		my $size = @options ? ", batch_size => $options[1]" : '';
-		ask("SELECT ruststream.subscribe('keyed', 'keyed', NULL$size)");
+		ask("SELECT ruststream.subscribe('keyed', 'keyed', NULL)");
 	}
 	else
 	{
-		must('subscribe', $engine->{url}, @$subscription, @options, @handler);
+		must('subscribe', $engine->{url}, @$subscription, @handler);
 	}
 	must('work', $engine->{url}, $subscription->[0], '--drain', $name eq 'postgres' ? @handler : ());
 	open(my $in, '<', $file) or die "$file: $!";
