@@ -120,7 +120,7 @@ find_subscription(Oid target)
 
 /*
  * Reserve a label for a new subscription: the target's name, with its schema if that is taken.  Any
- * role can take both, so a number is the last resort.  retire_orphans knows these forms.
+ * role can take both, so a number is the last resort.  orphans_of knows these forms.
  */
 static char *
 choose_label(Oid target)
@@ -301,6 +301,27 @@ settings_for_runs(const RsView *view, NullableDatum path)
 											{makeArrayResult(named, CurrentMemoryContext)}});
 }
 
+/* Return true if a table that has no definition had one before a dump. */
+static bool
+was_derived(Oid target, const RsView *view)
+{
+	NullableDatum arguments[] = {{ObjectIdGetDatum(target)}, {rs_list_array(view->tables, OIDOID)}};
+
+	return DatumGetBool(
+		rs_derive_call_as_extension("was_derived", lengthof(arguments), arguments).value);
+}
+
+/* Call a function that runs the view, with the settings of runs. */
+static void
+check_rows(const RsDefinition *wanted, void (*check)(const RsDefinition *definition))
+{
+	int nest_level = NewGUCNestLevel();
+
+	rs_use_settings(rs_derived_settings(wanted->subscription));
+	check(wanted);
+	AtEOXact_GUC(false, nest_level);
+}
+
 /* The part of derive that runs the view.  "key_origin" is NULL unless the key was just inferred. */
 static void
 define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char *key_origin)
@@ -308,6 +329,9 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	int32 id = wanted->subscription;
 	Oid owner = present_owner(id);
 	const RsDefinition *old = rs_definition_read(id);
+	/* An extra row of a former target is only stale, but any other table may have its only copy. */
+	bool has_own_rows =
+		old == NULL && !rs_is_in_place(wanted) && !was_derived(wanted->target, view);
 	List *remarks = NIL;
 
 	/* A concurrent call may have created the subscription for another role. */
@@ -322,13 +346,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	/* Runs would find a duplicate of a table's key too, but this reports it to the caller. */
 	if (!rs_is_in_place(wanted) &&
 		(old == NULL || old->view != wanted->view || !equal(old->key, wanted->key)))
-	{
-		int nest_level = NewGUCNestLevel();
-
-		rs_use_settings(rs_derived_settings(id));
-		rs_probe_duplicates(wanted);
-		AtEOXact_GUC(false, nest_level);
-	}
+		check_rows(wanted, rs_probe_duplicates);
 	if (rs_is_in_place(wanted))
 		remarks = list_concat(remarks, prepare_matview(wanted, view));
 	rs_derived_define(wanted, remarks);
@@ -338,6 +356,9 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	rs_reconcile_at_commit(id);
 	(void) rs_call_for(id, "check_sources");
 	(void) rs_call_for(id, "check_readers");
+	/* This comes last, because it is the slowest check, and needs a table that fits the view. */
+	if (has_own_rows)
+		check_rows(wanted, rs_refuse_extra_rows);
 	(void) rs_load_as_member(id);
 }
 

@@ -178,6 +178,9 @@ extern void rs_refuse_duplicate(const RsDefinition *definition, const TupleTable
 /* Raise that error if the first rows of the view have a duplicate. */
 extern void rs_probe_duplicates(const RsDefinition *definition);
 
+/* Raise 55000 if a table has a key that its view does not return. */
+extern void rs_refuse_extra_rows(const RsDefinition *definition);
+
 /* ----------------------------------------------------------------- group.c */
 
 /* Collect the rows that both sides have for one key. */

@@ -226,16 +226,12 @@ rs_comparison_end(RsComparison *comparison)
 	rs_sorter_end(comparison->target);
 }
 
-void
-rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row)
+/* Return the key of a row for a message, as in "(a, b)=(1,null)". */
+static char *
+describe_key(const RsDefinition *definition, const TupleTableSlot *row)
 {
 	StringInfo values = makeStringInfo();
 
-	if (definition->key == NIL)
-		ereport(ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
-				errmsg("view %s has more than one row", rs_relation_label(definition->view)),
-				errdetail("A key without columns is only for a view that has at most one row."),
-				errhint("Name the columns that identify a row in key."));
 	for (int i = 0; i < list_length(definition->key); i++)
 	{
 		Oid type = TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid;
@@ -247,10 +243,21 @@ rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row)
 		else
 			appendStringInfoString(values, rs_encode_value(row->tts_values[i], type));
 	}
+	return psprintf("(%s)=(%s)", rs_quoted_names(definition->key), values->data);
+}
+
+void
+rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row)
+{
+	if (definition->key == NIL)
+		ereport(ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
+				errmsg("view %s has more than one row", rs_relation_label(definition->view)),
+				errdetail("A key without columns is only for a view that has at most one row."),
+				errhint("Name the columns that identify a row in key."));
 	ereport(
 		ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
-		errmsg("key (%s)=(%s) is not unique in view %s", rs_quoted_names(definition->key),
-			   values->data, rs_relation_label(definition->view)),
+		errmsg("key %s is not unique in view %s", describe_key(definition, row),
+			   rs_relation_label(definition->view)),
 		errhint("Name all columns that identify a row in key, or make the view return one row per "
 				"key."));
 }
@@ -276,5 +283,65 @@ rs_probe_duplicates(const RsDefinition *definition)
 			rs_refuse_duplicate(definition, row);
 	}
 	rs_sorter_end(keys);
+	rs_scope_end(&scope);
+}
+
+static RsSorter *
+read_keys(const RsScope *scope, const RsDefinition *definition, RsSide side)
+{
+	RsSelect *select = rs_select_columns(side, definition->key);
+	RsSorter *keys = rs_sorter_begin(columns_of(select), list_length(definition->key));
+
+	rs_statement_read(scope, "look for extra rows",
+					  rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
+					  rs_sorter_add, keys);
+	return keys;
+}
+
+static void
+refuse_extra_row(const RsDefinition *definition, const TupleTableSlot *row)
+{
+	char *target = rs_relation_label(definition->target);
+
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("table %s has rows that view %s does not return", target,
+				   rs_relation_label(definition->view)),
+			definition->key == NIL ? errdetail("Workers would delete them.")
+								   : errdetail("Workers would delete them, for example key %s.",
+											   describe_key(definition, row)),
+			errhint("To keep those rows, move them to another table, and add that table to the "
+					"view with UNION ALL. To give them up, delete them first, or run TRUNCATE %s.",
+					target));
+}
+
+void
+rs_refuse_extra_rows(const RsDefinition *definition)
+{
+	const TupleTableSlot *target_row;
+	RsSorter *target;
+	RsScope scope;
+
+	rs_scope_begin(&scope);
+	target = read_keys(&scope, definition, rs_target_side(definition));
+	target_row = rs_sorter_next(target);
+	/* Most targets are new, and their view may take long to compute. */
+	if (target_row != NULL)
+	{
+		RsSorter *view = read_keys(&scope, definition, rs_view_side(definition));
+		const TupleTableSlot *view_row = rs_sorter_next(view);
+
+		while (target_row != NULL)
+		{
+			int order = rs_merge_order(view, view_row, target_row);
+
+			if (order > 0)
+				refuse_extra_row(definition, target_row);
+			else if (order == 0)
+				target_row = rs_sorter_next(target);
+			view_row = rs_sorter_next(view);
+		}
+		rs_sorter_end(view);
+	}
+	rs_sorter_end(target);
 	rs_scope_end(&scope);
 }

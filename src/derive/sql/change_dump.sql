@@ -49,9 +49,9 @@ FROM (SELECT pg_catalog.jsonb_object_agg(key, CASE WHEN coalesce(source OPERATOR
 FROM ruststream_internal.subscription AS s JOIN handler AS h ON h.subscription_id = s.id
 	LEFT JOIN ruststream_internal.derived AS t ON t.subscription_id = s.id
 	CROSS JOIN LATERAL (SELECT coalesce(t.target::text, t.dumped_name, s.name)) AS n (name)
-	-- The triggers of a renamed target have a name that retire_orphans cannot guess.
+	-- See orphans_of and was_derived.
 	CROSS JOIN LATERAL (
-		SELECT s.settings || CASE WHEN s.name = n.name OR quote_ident(s.name) = split_part(n.name, '.', 2) THEN '{}'
+		SELECT s.settings || CASE WHEN s.kind = 'change' THEN '{}'
 			ELSE jsonb_build_object('ruststream_session.former_name', s.name) END) AS x (settings)
 WHERE s.kind IN ('change', 'view')
 OFFSET 0; -- see shared/views.sql

@@ -30,24 +30,48 @@ BEGIN
 END $$;
 
 /*
- * Let the sources lose the triggers that a restore has left under another label that this target could have got.
+ * Return the triggers that a restore has left on these sources, under any label that this target could have got.
  * The label depends on the order of the calls, so a repeated call need not get the label that the original had.
  *
- * If the original was renamed, definitions() passes the name in a setting.  Any role can set that, but it could as well
- * give that name to its view.
+ * The original may have been renamed, so definitions() passes its label in a setting.  Any role can set that, but it
+ * could as well give that name to its view.
  */
+CREATE OR REPLACE FUNCTION ruststream_internal.orphans_of(target regclass, sources oid[])
+RETURNS TABLE (label text, relation regclass)
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT o.subscription, o.relation
+FROM pg_class AS c, ruststream_internal.orphan AS o
+WHERE c.oid = target AND o.relation = ANY (sources)
+	AND o.subscription IN (target::text, concat(substring(o.subscription, '^[0-9]+_'), c.relname)::name::text,
+		current_setting('ruststream_session.former_name', true));
+$$;
+
+-- Let the sources of a new derived table lose those triggers.
 CREATE OR REPLACE FUNCTION ruststream_internal.retire_orphans(subscription_id integer)
 RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 INSERT INTO ruststream_internal.pending (subscription_id, name, relation)
-SELECT 0, o.subscription, o.relation
-FROM ruststream_internal.derived AS d JOIN pg_class AS c ON c.oid = d.target, ruststream_internal.orphan AS o
-WHERE d.subscription_id = $1
-	AND o.relation = ANY (ARRAY(SELECT s.relation FROM ruststream_internal.source AS s WHERE s.subscription_id = $1))
-	AND o.subscription IN (d.target::text, concat(substring(o.subscription, '^[0-9]+_'), c.relname)::name::text,
-		current_setting('ruststream_session.former_name', true));
+SELECT 0, o.label, o.relation
+FROM ruststream_internal.derived AS d, ruststream_internal.orphans_of(d.target,
+	ARRAY(SELECT s.relation::oid FROM ruststream_internal.source AS s WHERE s.subscription_id = $1)) AS o
+WHERE d.subscription_id = $1;
+$$;
+
+/*
+ * Return true if a table was a target before a restore that has left out its subscription.  Either the call comes from
+ * definitions(), or the sources still have the target's triggers.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.was_derived(target regclass, sources oid[])
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT coalesce(current_setting('ruststream_session.former_name', true), '') <> ''
+	OR EXISTS (SELECT FROM ruststream_internal.orphans_of(target, sources));
 $$;
 
 /*
@@ -237,7 +261,7 @@ END $$;
  *
  * Errors: those of on_change; 0A000 the view cannot be followed, or only with refresh_interval or without consistent;
  * 42P19 the target would be derived from itself.  Only for a table: 23505 the key is not unique; 42P16 no key can be
- * inferred; 42P16 or 42804 an existing table does not fit.
+ * inferred; 42P16 or 42804 an existing table does not fit; 55000 it has rows that the view does not return.
  */
 CREATE OR REPLACE FUNCTION ruststream.derive(
 	target text,

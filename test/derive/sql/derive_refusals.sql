@@ -128,7 +128,7 @@ SELECT try('CREATE TEMP TABLE t (id int PRIMARY KEY, n int)', 'CALL derive()', '
 SELECT try('ALTER TABLE s SET UNLOGGED', 'CALL derive()', 'ALTER TABLE s SET LOGGED;');
 SELECT try('CREATE TABLE child () INHERITS (s)', 'CALL derive()', $$CALL redefine('TABLE p');$$);
 SELECT try($$CALL derive(); RESET ROLE; ALTER TABLE s DISABLE TRIGGER ALL; SET ROLE regress_rs_refused$$, $$CALL fill('t')$$, 'CALL derive()');
-SELECT try('CALL derive(); CREATE VIEW w AS TABLE t', $$CALL derive('s', 'w')$$, 'CREATE OR REPLACE VIEW w AS TABLE p;');
+SELECT try('CALL derive(); CREATE VIEW w AS TABLE t', $$CALL derive('s', 'w')$$, 'INSERT INTO p TABLE s; CREATE OR REPLACE VIEW w AS TABLE p;');
 SELECT try($$CALL redefine('SELECT id, n + extract(day FROM now())::int AS n FROM s')$$, 'CALL derive(consistent => true)', 'CALL derive()');
 SELECT try('CALL derive(); CREATE VIEW w AS TABLE t', $$CALL derive('u', 'w', consistent => true)$$,
 	'CREATE OR REPLACE VIEW w AS TABLE s;', 'CALL derive(consistent => true);', $$CALL derive('u', 'w')$$);
