@@ -54,6 +54,12 @@ extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engine
 /* Call rs_deliver in that loop, and note whether tasks have used a part of statement_timeout. */
 extern RsDelivered rs_drain_deliver(RsEngine *engine, int64 max_rows);
 
+/*
+ * In that loop, let autovacuum see the writes of the call, at most once per second.  This may
+ * commit, and switch to another memory context.
+ */
+extern void rs_drain_flush_statistics(void);
+
 /* Return the middle of the running statement_timeout by the wall clock, or DT_NOEND. */
 extern TimestampTz rs_drain_half_time(void);
 

@@ -243,6 +243,8 @@ serve_all(void *arg)
 			if (engine->claims.skipped.all_until <= rs_steady_now() && !try_slice(work, engine))
 				engine->claims.skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
 		}
+		/* The last subscription may have been paused or deleted after its deliveries. */
+		rs_drain_flush_statistics();
 		rs_stats_state(RS_WORKER_IDLE);
 		if (work->next_poll > rs_steady_now())
 			rs_wait_for_publisher(work->next_poll);
