@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/own_statement.h"
+#include "backend/catalog/stale_plans.h"
 #include "derive/change/steps.h"
 #include "backend/compat.h"
 
@@ -99,6 +100,7 @@ rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 	ListCell *cell;
 
 	rs_require_same(row != NULL, subscription->name);
+	rs_discard_stale_plans();
 	compiled->subscription = subscription;
 	compiled->generation = generation;
 	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
