@@ -449,9 +449,7 @@ SQL
 	rows("SELECT ruststream.subscribe('storing', ruststream.create_queue('storing'), 'store')");
 	$stored->();
 	$open->do('ALTER TABLE rate ALTER value TYPE numeric(11, 4)');
-	is($stored->(), '1.2300', 'a session keeps the old %TYPE of a widened column');
-	$open->do($store);
-	is($stored->(), '1.2345', '.. until the function is replaced');
+	is($stored->(), '1.2345', 'a session follows the %TYPE of a widened column');
 
 	if ($database eq 'plain')
 	{

@@ -28,7 +28,8 @@ BEGIN
 	s.paused := NULL;
 	s.quarantined := NULL;
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
-	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
+	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner,
+		ruststream_internal.recall(0, 'types')::jsonb -> 'version');
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
 		settings := concat(settings, 'citus', ruststream_internal.citus_kind(s.queue));
 	END IF;

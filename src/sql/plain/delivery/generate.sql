@@ -148,6 +148,7 @@ BEGIN
 				WHEN s.batch_size IS NULL THEN 'task'
 				ELSE 'tasks' END, ', ' ORDER BY i) FROM generate_series(1, handler.pronargs) AS i),
 		'input', input,
+		'or_declared', coalesce('OR ' || ruststream_internal.names_declared_relations(), ''),
 		'has_command', s.command IS NOT NULL,
 		'has_citus', to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL,
 		'strict', handler.proisstrict,

@@ -197,6 +197,8 @@ ALTER TABLE ruststream_internal.backdated REPLICA IDENTITY FULL;
  *	excused		exists if its last task was interrupted without a failure, so that the next CALL of work begins here
  *	key			a row whose lock is the key of a schedule
  *	deleted		the table of a deleted subscription whose functions still exist
+ *
+ * follow_types.sql has further kinds, for the whole database.
  */
 CREATE TABLE ruststream_internal.memo (
 	subscription_id integer,
