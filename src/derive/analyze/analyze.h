@@ -10,6 +10,7 @@
  *	definition.c	the stored definition
  *	unique.c		proves that columns identify the rows of the view
  *	key.c			infers the key
+ *	callees.c		finds the functions that the text of a function may call
  *	fingerprint.c	notices DDL that can make the target differ from the view
  *	sources.c		the sources, their mappings and their columns
  *	side.c			the view and the target as statements read them
@@ -77,6 +78,9 @@ extern void rs_view_check_clock(const RsView *view, const struct RsDefinition *d
 
 /* Return true if a view reads a column of a table.  The number 0 stands for the whole row. */
 extern bool rs_view_reads_column(const RsView *view, Oid table, AttrNumber number);
+
+/* Return the functions on which a function depends, such as the parts of an aggregate. */
+extern List *rs_functions_below(Oid function);
 
 /* Return the Form_pg_attribute of each column of a relation, without a lock. */
 extern List *rs_attributes_of(Oid relid);
@@ -185,6 +189,14 @@ extern List *rs_usable_key(Oid view, List *key, const char **origin);
 
 /* Return a key as a named argument in SQL, for a message. */
 extern char *rs_key_argument(List *key);
+
+/* --------------------------------------------------------------- callees.c */
+
+/*
+ * Return the sorted OIDs of the further functions that the runs of a target may reach through the
+ * text of the view's functions.
+ */
+extern List *rs_find_callees(const RsView *view, Oid target);
 
 /* ----------------------------------------------------------- fingerprint.c */
 

@@ -20,10 +20,13 @@
 #include "access/genam.h"
 #include "access/htup_details.h"
 #include "access/table.h"
+#include "catalog/pg_collation_d.h"
 #include "catalog/pg_enum.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_proc.h"
 #include "common/hashfn.h"
+#include "regex/regex.h"
+#include "utils/builtins.h"
 #include "utils/catcache.h"
 #include "utils/datum.h"
 #include "utils/fmgroids.h"
@@ -59,6 +62,17 @@ mix_columns(uint64 *hash, Oid relid)
 		mix_column(hash, lfirst(cell));
 }
 
+static bool
+uses_column_type(HeapTuple function)
+{
+	bool isnull;
+	char *source =
+		TextDatumGetCString(SysCacheGetAttr(PROCOID, function, Anum_pg_proc_prosrc, &isnull));
+
+	return RE_compile_and_execute(cstring_to_text("%\\s*type\\M"), source, strlen(source),
+								  REG_ADVANCED | REG_ICASE, C_COLLATION_OID, 0, NULL);
+}
+
 /* CREATE OR REPLACE keeps the OID, so the tree of the view does not show a new body. */
 static void
 mix_function(uint64 *hash, Oid function)
@@ -78,6 +92,9 @@ mix_function(uint64 *hash, Oid function)
 
 		mix(hash, isnull ? 0 : datum_image_hash(value, false, -1));
 	}
+	/* If a column behind %TYPE changes, only the version does: see follow_types.sql. */
+	if (uses_column_type(tuple))
+		mix(hash, HeapTupleHeaderGetRawXmin(tuple->t_data));
 	/* The definition of an aggregate is its row in pg_aggregate. */
 	tuple = SearchSysCacheCopy1(AGGFNOID, ObjectIdGetDatum(function));
 	if (tuple != NULL)
@@ -208,6 +225,12 @@ rs_derived_fingerprint(const RsView *view, Oid target, const List *key)
 	{
 		if (lfirst_oid(cell) >= FirstNormalObjectId)
 			mix_function(&hash, lfirst_oid(cell));
+	}
+	foreach (cell, rs_find_callees(view, target))
+	{
+		/* A text can also reach a new function of the same name, and no tree shows its OID. */
+		mix(&hash, lfirst_oid(cell));
+		mix_function(&hash, lfirst_oid(cell));
 	}
 	foreach (cell, view->tables)
 		column_types = list_concat(column_types, mix_source(&hash, view, lfirst_oid(cell)));

@@ -227,9 +227,8 @@ has_table(Node *node, void *arg)
 	return expression_tree_walker(node, has_table, arg);
 }
 
-/* Return the functions on which a function depends, such as the parts of an aggregate. */
-static List *
-functions_below(Oid function)
+List *
+rs_functions_below(Oid function)
 {
 	Relation catalog = table_open(DependRelationId, AccessShareLock);
 	List *functions = NIL;
@@ -301,7 +300,7 @@ add_function(Oid function, void *arg)
 			 "Move the function's query into the view.");
 	/* An immutable function vouches for those that it calls, but an aggregate does not. */
 	below.is_called &= form->prokind == PROKIND_AGGREGATE;
-	foreach (cell, functions_below(function))
+	foreach (cell, rs_functions_below(function))
 		(void) add_function(lfirst_oid(cell), &below);
 	return false;
 }
