@@ -69,7 +69,7 @@ CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle'), ruststream.schedule('yearly', '0 0 1 1 *', 'tick');
 SQL
 queue_works('one extension');
-is(admin('SELECT count(*) FROM pg_event_trigger'), 5, 'the queue needs five event triggers');
+is(admin('SELECT count(*) FROM pg_event_trigger'), 6, 'the queue needs six event triggers');
 like(messages('CALL ruststream.wait_for()'), qr/ERROR:  0A000: .*HINT:  Pass a name/s, 'wait_for needs a name');
 like(messages(q{SELECT ruststream.unsubscribe('jobs', 'done')}), qr/ERROR:  42809/, 'unsubscribe refuses a source');
 like(messages(q{CALL ruststream.wait_for('unknown')}), qr/ERROR:  42704/, 'wait_for refuses an unknown name');
