@@ -40,6 +40,12 @@ def in_block(statements):
         body(statements)
 
 @task
+def after_begin(statements):
+    query("SELECT")
+    pg_ruststream.begin()
+    body(statements)
+
+@task
 def in_other(statements):
     body(statements, "other")
 
@@ -136,12 +142,13 @@ def test_other_clients_of_a_pooler_get_nothing(
     project.define(RUNS, atomic=atomic)
     host = conninfo_to_dict(pooler)["host"]
     configure(project, f'DATABASES["default"] |= {{"HOST": "{host}", "PORT": 6432}}')
-    calls = [("blocking", [*LITTER, "SELECT 1 / 0"])]
-    for name in "blocking", "awaiting", "in_block":
+    names = ["blocking", "awaiting", "in_block"] if atomic else ["after_begin"]
+    calls = [(names[0], [*LITTER, "SELECT 1 / 0"])]
+    for name in names:
         calls += [(name, [LOOK, *LITTER])] * 2
     enqueue(project, calls)
     project.work("--concurrency=1")
-    assert seen() == [""] * 6
+    assert seen() == [""] * 2 * len(names)
     assert db.failures("sqlstate") == ["22012"]
     assert_clean(pooler)
 
