@@ -162,11 +162,12 @@ DECLARE
 	sent pg_catalog.record;
 BEGIN
 	FOR sent IN SELECT * FROM ruststream_internal.sent_definition ORDER BY queue, name LOOP
-		-- Ignore new shard ids, so that the DDL of other tables never has to write.
+		-- Ignore new shard ids, so that the DDL of other tables never has to write.  Ignore new columns too, because
+		-- an update adds them here before the nodes have them.
 		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream_internal.definitions_for_nodes(sent.queue) AS w
 			WHERE w.name = sent.name
-				AND w.definition #- '{relation, shard}'
-					<> sent.definition #- '{relation, shard}');
+				AND (sent.definition #- '{relation, shard}') || (w.definition #- '{relation, shard}')
+					<> (w.definition #- '{relation, shard}') || (sent.definition #- '{relation, shard}'));
 		UPDATE ruststream_internal.queue SET fifo = fifo WHERE relation = sent.queue AND sent.name = '';
 		UPDATE ruststream_internal.subscription SET paused = paused WHERE name = sent.name;
 	END LOOP;
