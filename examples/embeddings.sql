@@ -53,5 +53,8 @@ SELECT document_id, embedding FROM document_vector ORDER BY document_id;
 
 -- Leave the queue to embeddings.py, and let it compute all vectors again.
 SELECT ruststream.subscribe('embed', 'document_vector', handler => NULL);
+BEGIN;
+SET LOCAL ruststream_session.reopen = on;
 UPDATE document_vector SET embedding = NULL, processed_at = NULL, locked_until = NULL;
+COMMIT;
 -- With pgvector, also run: ALTER TABLE document_vector ALTER embedding TYPE vector(384);

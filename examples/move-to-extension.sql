@@ -52,9 +52,10 @@ WITH RECURSIVE object (class, id, schema, is_part) AS (
     WHERE d.deptype IN ('a', 'i'))
 TABLE object
 UNION ALL
--- The extension needs no triggers on a queue's table.
+-- The edition's triggers on a queue's table.  The extension creates its own when it attaches the table.
 SELECT tableoid, oid, 'ruststream_internal', false
-FROM pg_trigger WHERE tgfoid = 'ruststream_internal.report_backdated()'::regprocedure
+FROM pg_trigger WHERE tgfoid IN (to_regprocedure('ruststream_internal.report_backdated()'),
+    to_regprocedure('ruststream_internal.refuse_reopening()'))
 UNION ALL
 SELECT tableoid, oid, nspname, false FROM pg_namespace WHERE nspname IN ('ruststream', 'ruststream_internal');
 

@@ -92,10 +92,10 @@ DROP TRIGGER note ON jobs;
 CREATE RULE note AS ON DELETE TO jobs DO ALSO INSERT INTO log (entry) VALUES ('rule');
 :run
 DROP RULE note ON jobs;
-CREATE TABLE child (job int REFERENCES jobs ON DELETE CASCADE);
+CREATE TABLE child (job int REFERENCES jobs ON DELETE SET NULL);
 INSERT INTO jobs VALUES (1, 'INSERT INTO rs_place.child VALUES (1)');
 CALL ruststream.drain('place');
-SELECT count(*) FROM child;
+SELECT count(job) FROM child;
 DROP TABLE child;
 TRUNCATE log;
 

@@ -126,9 +126,10 @@ SELECT explanation, (SELECT count(*) FROM line) FROM ruststream.status WHERE sub
 CALL ruststream.drain('parts');
 SELECT explanation, (SELECT count(*) FROM line) FROM ruststream.status WHERE subscription = 'parts';
 
--- attach_queue also removes the consent.  A retention of zero needs none.
+-- attach_queue also removes the consent.  A retention of zero needs it too.
 :attach, retention => '1 day');
 :attach, retention => '0');
+:attach, retention => '0', cascade => true);
 INSERT INTO parts VALUES (3, 4, '1');
 INSERT INTO line VALUES (3, 4);
 CALL ruststream.drain('parts');

@@ -86,7 +86,7 @@ DROP TABLE part;
 CREATE UNIQUE INDEX ON parted (key, tenant);
 :attach;
 
--- A retention that would delete the lines of an order gets a warning.
+-- A retention that would delete the lines of an order gets a warning.  A retention of zero is refused.
 CREATE TABLE sale (id int PRIMARY KEY, ended_at timestamptz);
 CREATE INDEX ON sale (id) WHERE ended_at IS NULL;
 CREATE INDEX ON sale (ended_at);

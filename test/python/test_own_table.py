@@ -12,14 +12,15 @@ from conftest import PATIENCE
 pytestmark = pytest.mark.long
 
 PAGE = (Path(__file__).parents[2] / "docs/queues/own-table.md").read_text()
-ORDERS, PRIVILEGES, _, SALES, PAYMENTS = re.findall(r"(?ms)^```sql\n(.*?)^```", PAGE)
+BLOCKS = re.findall(r"(?ms)^```sql\n(.*?)^```", PAGE)
+ORDERS, PRIVILEGES, *_, SALES, PAYMENTS = BLOCKS
 FIELDS, MODEL, LISTENER = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
 
 SETUP = """
 import sys
 import django
 from django.conf import settings
-from django.db import ProgrammingError, connection, models
+from django.db import IntegrityError, ProgrammingError, connection, models
 from django.db.models.functions import Now
 
 database = {"ENGINE": "django.db.backends.postgresql", "NAME": sys.argv[1]}
@@ -46,6 +47,24 @@ for order in orders:
 assert state() == before, (before, state())
 """
 
+ORDINARY_FIELDS = """
+QueueTime = models.DateTimeField
+QueueInteger = models.IntegerField
+QueueText = models.TextField
+"""
+
+ORDINARY_SAVE = """
+order = Order.objects.create(total=1)
+connection.cursor().execute("CALL ruststream.drain('invoicing')")
+order.total = 2
+try:
+    order.save()
+except IntegrityError as error:
+    assert "would run a finished task" in str(error)
+else:
+    raise AssertionError("save() has reopened the task")
+"""
+
 WITHOUT_PRIVILEGE = """
 order = Order.objects.create(total=1)
 order.total = 2
@@ -65,9 +84,9 @@ def define(db, sql, subscription):
     db.execute(f"{sql} {stop}, retry_delay => '1 h')")
 
 
-def run_django(db, code, role="app"):
+def run_django(db, code, role="app", fields=FIELDS):
     model = MODEL.replace("class Meta:", "class Meta:\n        app_label = 'shop'")
-    command = [sys.executable, "-c", SETUP + FIELDS + model + code]
+    command = [sys.executable, "-c", SETUP + fields + model + code]
     command += [db.connection.info.dbname, role]
     subprocess.run(command, check=True, timeout=PATIENCE)
 
@@ -127,13 +146,11 @@ def test_only_paid_orders(db):
     assert db.column("SELECT count(*) FROM paid_sale") == [2]
 
 
-def test_only_the_first_attach_queue_names_the_columns(db):
-    notices = []
-    db.connection.add_notice_handler(lambda n: notices.append(n.message_primary))
+@pytest.mark.both_editions
+def test_a_stale_save_of_ordinary_fields_is_refused(db):
     define(db, ORDERS, "invoicing")
-    db.execute(re.search(r"(?s)SELECT ruststream.attach_queue.*?;", ORDERS)[0])
-    db.execute("SELECT ruststream.create_queue('created')")
-    assert [notice for notice in notices if "must not write" in notice] == [
-        "the application must not write the queue's columns of table public.orders:"
-        " retry_at, attempt, invoiced_at, outcome"
+    run_django(db, ORDINARY_SAVE, fields=ORDINARY_FIELDS)
+    db.execute("CALL ruststream.drain('invoicing')")
+    assert db.execute("SELECT total, outcome FROM orders").fetchall() == [
+        (1, "completed")
     ]

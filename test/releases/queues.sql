@@ -53,6 +53,15 @@ SELECT ruststream.create_queue('receipt', retention => '0');
 SELECT ruststream.subscribe('receipt', 'receipt', 'handle');
 INSERT INTO purchase DEFAULT VALUES RETURNING ruststream.publish('receipt', to_jsonb(id));
 
+-- A queue whose acks cascade, which has needed no consent.
+CREATE TABLE request (id int PRIMARY KEY);
+CREATE TABLE attachment (request int REFERENCES request ON DELETE CASCADE);
+CREATE FUNCTION answer(task request) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.attach_queue('request', id_column => 'id', delete_finished => true);
+SELECT ruststream.subscribe('request', 'request', 'answer');
+INSERT INTO request VALUES (1);
+INSERT INTO attachment VALUES (1);
+
 -- A schedule with a run that has succeeded, and one with a run that has failed.
 SELECT ruststream.schedule('nightly', '0 0 29 2 *', command => $$ INSERT INTO handled VALUES ('nightly', 0) $$,
 	time_zone => 'Europe/Berlin');

@@ -15,6 +15,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/own_statement.h"
+#include "backend/catalog/table_triggers.h"
 #include "backend/compat.h"
 #include "derive/apply/apply.h"
 
@@ -235,9 +236,15 @@ write_table(RsRun *run, RsComparison *comparison)
 	}
 	if (differences->count > 0)
 	{
+		int nest_level = NewGUCNestLevel();
+
+		/* If the target is a queue, "reset" reopens its rows on purpose. */
+		if (writer->definition.reset != NIL)
+			rs_use_setting(RS_REOPEN_SETTING, "on");
 		rs_begin_writes();
 		run_statements(run, differences, are_new, has_nulls);
 		rs_end_writes();
+		AtEOXact_GUC(true, nest_level);
 	}
 	run->work.rows_written += differences->count;
 	rs_rows_free(differences);

@@ -64,12 +64,15 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *	outcome_column	how a task has ended; needs processed_at_column
  *	unique_key_column	the unique_key of publish; needs a unique index
  *	retention	delete rows that ended so long ago, except dead ones; NULL: never
- *	cascade		let pruning delete further rows through ON DELETE CASCADE; NULL:
- *				keep the present choice
+ *	cascade		let the deletion of a task delete further rows through ON DELETE
+ *				CASCADE; NULL: keep the present choice
+ *
+ * With processed_at_column, a trigger refuses to reopen a finished row by accident
+ * (shared/reopening.sql).
  *
  * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
  * unsuitable type, 22023 an invalid combination of arguments, 55000 the id or the unique key is not
- * unique, 0A000 unique keys on partitions by time,
+ * unique, or finishing a task would cascade, 0A000 unique keys on partitions by time,
  * 55006 the queue has subscriptions, and its id_column, locked_until_column, lock_key,
  * processed_at_column, outcome_column or group_column would change, except to follow a renamed column.
  */
@@ -99,7 +102,7 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_attach_queue';
 
 /*
- * detach_queue: delete a queue's description, its subscriptions and its trigger.
+ * detach_queue: delete a queue's description, its subscriptions and its triggers.
  * The table and its rows remain.  Errors: 42704 not a queue, 42501 not the owner.
  */
 CREATE OR REPLACE FUNCTION ruststream.detach_queue(queue regclass)

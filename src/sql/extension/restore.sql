@@ -15,7 +15,8 @@
 SELECT pg_extension_config_dump('ruststream_internal.dumped', $filter$
 	WHERE false
 	UNION ALL (SELECT o.rows FROM (
-		SELECT 1, q.relation::bigint, jsonb_build_object('queue', ARRAY[q]) FROM ruststream_internal.queue AS q
+		SELECT 1, q.relation::bigint, jsonb_build_object('queue', ARRAY[q], 'checks_cascade', true)
+		FROM ruststream_internal.queue AS q
 		UNION ALL
 		SELECT 2, u.id, jsonb_build_object(
 			'subscription', ARRAY[to_jsonb(u) || jsonb_build_object(
@@ -60,6 +61,12 @@ DECLARE
 	subscription pg_catalog.jsonb := ruststream_internal.localize(rows -> 'subscription' -> 0);
 	relation pg_catalog.text;
 BEGIN
+	-- An earlier version has deleted finished rows without asking for consent.  See may_cascade.
+	IF NOT rows ? 'checks_cascade' AND rows #>> '{queue, 0, cascade}' = 'false'
+		AND (rows #>> '{queue, 0, processed_at_column}' IS NULL OR (rows #>> '{queue, 0, retention}')::interval = '0')
+	THEN
+		rows := jsonb_set(rows, '{queue, 0, cascade}', 'null');
+	END IF;
 	FOREACH relation IN ARRAY tables LOOP
 		CONTINUE WHEN rows -> relation -> 0 IS NULL;
 		EXECUTE format('INSERT INTO %1$I.%2$I '

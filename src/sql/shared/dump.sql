@@ -29,7 +29,8 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream_internal.call('attach_queue
 	'isolation', q.isolation, 'published_at_column', q.published_at_column,
 	'delete_finished', q.processed_at_column IS NULL, 'outcome_column', q.outcome_column,
 	'unique_key_column', q.unique_key_column, 'retention', q.retention,
-	'cascade', nullif(q.cascade, false))) || ';' AS statement, NULL AS missing,
+	'cascade', nullif(coalesce(q.cascade, ruststream_internal.cascading_tables(q.relation) IS NOT NULL), false)))
+	|| ';' AS statement, NULL AS missing,
 	'{}'::integer[] AS upstream, false AS shares_rows
 FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE')

@@ -139,6 +139,59 @@ BEGIN
 		WHERE t.tgrelid = ANY (tree) AND t.tgfoid = '"RI_FKey_cascade_del"'::regproc);
 END $$;
 
+/*
+ * Return true if deleting a task may cascade.  Before version 0.4, a queue that deletes its finished rows needed no
+ * consent.  Such a queue keeps running, so the foreign keys that it has count as confirmed.  A restore creates those
+ * keys after our rows, so it stores NULL, and decide_cascade replaces that later.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.may_cascade(queue ruststream_internal.queue)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT coalesce(queue.cascade, ruststream_internal.cascading_tables(queue.relation) IS NOT NULL);
+$$;
+
+CREATE OR REPLACE FUNCTION ruststream_internal.decide_cascade(relation regclass)
+RETURNS void
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+UPDATE ruststream_internal.queue AS q SET cascade = ruststream_internal.may_cascade(q)
+WHERE q.relation = $1 AND q.cascade IS NULL;
+$$;
+
+-- Raise the error for a queue that deletes its finished rows, if that would delete rows of the "referring" tables.
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_cascade(relation regclass, referring text)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RAISE object_not_in_prerequisite_state USING
+		MESSAGE = format('finishing a task of %s would also delete rows of %s', relation, referring),
+		DETAIL = 'The queue deletes its finished rows, and a foreign key has ON DELETE CASCADE.',
+		HINT = 'Keep the finished rows, or change the foreign key. '
+			'To delete the referring rows with their tasks, pass cascade => true to attach_queue.';
+END $$;
+
+-- Raise that error if a queue deletes its finished rows, and that would cascade without the owner's consent.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_cascade(queue ruststream_internal.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	referring pg_catalog.text;
+BEGIN
+	IF (queue.processed_at_column IS NULL OR queue.retention = '0') AND NOT queue.cascade THEN
+		referring := ruststream_internal.cascading_tables(queue.relation);
+	END IF;
+	IF referring IS NOT NULL THEN
+		PERFORM ruststream_internal.refuse_cascade(queue.relation, referring);
+	END IF;
+END $$;
+
 -- Return the reason and the remedy if pruning would cascade without the owner's consent, or else NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.cascade_refusal(queue ruststream_internal.queue)
 RETURNS text
@@ -146,7 +199,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF queue.retention > '0' AND NOT queue.cascade THEN
+	IF queue.retention IS NOT NULL AND NOT queue.cascade THEN
 		RETURN 'ON DELETE CASCADE would also delete rows of ' || ruststream_internal.cascading_tables(queue.relation)
 			|| ' (change the foreign key, or pass cascade => true to attach_queue)';
 	END IF;
@@ -217,7 +270,7 @@ BEGIN
 	END IF;
 END $$;
 
--- Warn if a foreign key cascades without consent.  That stops pruning, but not a retention of zero.
+-- Warn if a foreign key cascades without consent, because that stops pruning.
 CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_cascade(queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
@@ -226,13 +279,7 @@ AS $$
 DECLARE
 	referring pg_catalog.text := ruststream_internal.cascading_tables(queue.relation);
 BEGIN
-	IF queue.retention IS NULL OR queue.cascade OR referring IS NULL THEN
-		RETURN;
-	ELSIF queue.retention = '0' THEN
-		RAISE WARNING 'the retention of % also deletes rows of %', queue.relation, referring USING
-			DETAIL = 'Workers delete the whole row of an ended task, and a foreign key has ON DELETE CASCADE.',
-			HINT = 'Attach the queue without a retention to keep these rows.';
-	ELSE
+	IF queue.retention IS NOT NULL AND NOT queue.cascade AND referring IS NOT NULL THEN
 		RAISE WARNING 'queue % keeps its expired rows', queue.relation USING
 			DETAIL = format('ON DELETE CASCADE would also delete rows of %s.', referring),
 			HINT = 'Change the foreign key, or pass cascade => true to attach_queue.';
@@ -251,10 +298,11 @@ DECLARE
 		FROM pg_class AS c WHERE c.oid = queue.relation);
 	missing pg_catalog.record;
 BEGIN
+	PERFORM ruststream_internal.check_retention(queue);
+	PERFORM ruststream_internal.check_cascade(queue);
 	IF num_nonnulls(queue.outcome_column, queue.unique_key_column, queue.retention) = 0 THEN
 		RETURN;
 	END IF;
-	PERFORM ruststream_internal.check_retention(queue);
 	PERFORM ruststream_internal.warn_of_cascade(queue);
 	IF queue.unique_key_column IS NOT NULL THEN
 		PERFORM ruststream_internal.check_unique_key(queue);

@@ -410,27 +410,6 @@ BEGIN
 END $$;
 
 /*
- * Name the columns that hold the state of a task, when attach_queue attaches a table for the first time.  No trigger
- * guards them, because it could not tell a stale write from a deliberate one.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.report_state_columns(queue ruststream_internal.queue)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	names pg_catalog.text := concat_ws(', ', quote_ident(queue.retry_after_column), quote_ident(queue.attempt_column),
-		quote_ident(queue.locked_until_column), quote_ident(queue.processed_at_column),
-		quote_ident(queue.outcome_column));
-BEGIN
-	IF names <> '' THEN
-		RAISE NOTICE 'the application must not write the queue''s columns of table %: %', queue.relation, names USING
-			DETAIL = 'An ORM that saves a whole row writes old values back, so a finished task can run again.',
-			HINT = 'Map these columns as read-only, as the guide "Your own table as a queue" shows.';
-	END IF;
-END $$;
-
-/*
  * Name the other roles that may read or write a table that create_queue has just created.  They are in the primary
  * message, because many clients show nothing else.
  */

@@ -10,5 +10,21 @@
 
 ALTER TABLE ruststream_internal.schedule_run ADD COLUMN IF NOT EXISTS row_count bigint;
 
+/*
+ * A queue that deletes its finished rows now needs consent to cascades.  A stored one keeps its foreign keys.  With
+ * Citus, the UPDATE sends the queue's definitions to nodes that are not updated yet, so it must precede new columns.
+ */
+DO $$
+BEGIN
+	IF EXISTS (SELECT FROM pg_attribute AS a
+		WHERE a.attrelid = 'ruststream_internal.queue'::regclass AND a.attname = 'cascade' AND a.attnotnull)
+	THEN
+		ALTER TABLE ruststream_internal.queue ALTER cascade DROP NOT NULL;
+		UPDATE ruststream_internal.queue AS q SET cascade = true
+		WHERE (q.processed_at_column IS NULL OR q.retention = '0') AND NOT q.cascade
+			AND ruststream_internal.cascading_tables(q.relation) IS NOT NULL;
+	END IF;
+END $$;
+
 -- confirm_pairs.sql fills it.
 ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS shares_rows boolean;

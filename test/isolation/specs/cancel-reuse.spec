@@ -65,6 +65,7 @@ setup
 	DO $$ BEGIN
 		PERFORM set_config('role', 'regress_ruststream_application', false) FROM pg_extension WHERE extname = 'ruststream';
 	END $$;
+	SET ruststream_session.reopen = on;
 	DO 'BEGIN PERFORM pg_advisory_lock(1), pg_advisory_lock(2); END';
 }
 step dead		{ UPDATE q SET payload = 'dead'; }

@@ -16,6 +16,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
+#include "backend/catalog/table_triggers.h"
 #include "backend/delivery/search/search.h"
 
 #include "access/genam.h"
@@ -195,7 +196,7 @@ static bool
 may_hide_rows(Relation table)
 {
 	return table->rd_rel->relrowsecurity || table->rd_rules != NULL ||
-		   (table->trigdesc != NULL && table->trigdesc->trig_update_before_row);
+		   rs_has_before_update_trigger(table);
 }
 
 static bool

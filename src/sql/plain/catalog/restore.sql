@@ -133,6 +133,10 @@ BEGIN
 			EXECUTE format('INSERT INTO ruststream_internal.%1$I '
 				'SELECT * FROM jsonb_populate_record(NULL::ruststream_internal.%1$I, $1) ON CONFLICT DO NOTHING', kind)
 			USING lost.fields || jsonb_build_object('relation', relation, 'queue', relation);
+			-- If the dump comes from an earlier version, the upgrade has not seen this queue.
+			IF kind = 'queue' THEN
+				PERFORM ruststream_internal.try_reopening_command(ruststream_internal.queue_of(relation));
+			END IF;
 		ELSIF kind = 'queue' THEN
 			RAISE WARNING 'queue % was not restored: its table was not found', lost.fields ->> 'relation'
 				USING ERRCODE = 'undefined_table', HINT = 'Create or attach it again if you need it here.';

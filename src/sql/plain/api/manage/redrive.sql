@@ -20,6 +20,7 @@ DECLARE
 	statements pg_catalog.text[];
 	changed bigint;
 	done bigint := 0;
+	callers_value pg_catalog.text := coalesce(current_setting('ruststream_session.reopen', true), '');
 BEGIN
 	PERFORM ruststream_internal.require('queue', relation::text);
 	IF id IS NULL THEN
@@ -43,6 +44,7 @@ BEGIN
 			CASE WHEN id <> '*' THEN format(' AND q.%I OPERATOR(pg_catalog.=) %L::%s',
 				queue.id_column, id, ruststream_internal.type_name(queue, queue.id_column)) END),
 		key_is_free, id <> '*', is_retry);
+	PERFORM set_config('ruststream_session.reopen', 'on', true); -- see shared/reopening.sql
 	PERFORM set_config('search_path', path, true);
 	FOR i IN 1 .. 3 LOOP
 		CONTINUE WHEN statements[i] IS NULL;
@@ -53,6 +55,7 @@ BEGIN
 		END IF;
 		done := done OPERATOR(pg_catalog.+) changed;
 	END LOOP;
+	PERFORM pg_catalog.set_config('ruststream_session.reopen', callers_value, true);
 	RETURN done;
 END $$;
 
