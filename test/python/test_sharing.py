@@ -2,6 +2,7 @@
 
 import threading
 
+import psycopg
 import pytest
 from conftest import PATIENCE
 
@@ -66,3 +67,17 @@ def test_workers_per_key_changes_for_all_queues(db, work):
     for _ in range(2):
         meet.using(partition_key="one").enqueue(db.connection)
     db.until("count(*) = 2 FROM done")
+
+
+def test_apply_shares_no_tasks_unasked(db):
+    pg_ruststream.queue()
+    pg_ruststream.apply(db.connection)
+    db.execute(
+        "SELECT ruststream.subscribe('audit', 'ruststream_tasks.task', NULL, 'mail')"
+    )
+    pg_ruststream.queue("mail")
+    with pytest.raises(psycopg.Error, match="would share the rows"):
+        pg_ruststream.apply(db.connection)
+    pg_ruststream.queue("mail", shares_rows=True)
+    pg_ruststream.apply(db.connection)
+    db.until("shares_rows FROM ruststream.subscriptions WHERE name = 'mail'")

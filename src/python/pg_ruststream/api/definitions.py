@@ -68,6 +68,8 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
             All queues must have the same number.
         max_wait: The duration that a due task may wait before ruststream.status
             reports a problem.  By default, 5 minutes.
+        shares_rows: Allow that another subscription takes some of the queue's tasks.
+            By default, False.
 
     Raise TypeError for a setting of ruststream.subscribe that conflicts with tasks, such
     as timeout.  Raise ValueError if workers is not positive, or if the queue "debounced"

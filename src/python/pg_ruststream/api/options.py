@@ -61,3 +61,4 @@ class QueueSettings(TypedDict, total=False):
     fair: bool
     workers_per_key: int
     max_wait: str | timedelta
+    shares_rows: bool
