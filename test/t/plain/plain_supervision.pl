@@ -147,8 +147,11 @@ ask(ask(q{SELECT remedy FROM ruststream.why('jobs', 1)}));
 ok($worker->finish, 'the remedy for a cancelled handler does not end "ruststream work --drain"');
 
 # A migration that waits for a handler gets its lock before the settlement does.
-jobs($forms{lease}, 'transactional => false', "$gate; SET lock_timeout = '10 ms'");
-$worker = start_until_gate(q{CALL ruststream.work('0 s')});
+jobs($forms{lease}, 'transactional => false', "SET lock_timeout = 0; $gate");
+{
+	local $ENV{PGOPTIONS} = ($ENV{PGOPTIONS} // '') . ' -c lock_timeout=10ms';
+	$worker = start_until_gate(q{CALL ruststream.work('0 s')});
+}
 my $migration = $node->background_psql('postgres');
 $migration->query_until(qr/locking/, "BEGIN;\n\\echo locking\nLOCK jobs;\n");
 wait_until($node, 'SELECT count(*) = 2 FROM pg_locks WHERE NOT granted');
