@@ -82,7 +82,7 @@ sub regress_results
 		  : $routine eq 'exec_stmt_raise' && $level ne 'WARNING' && $rest !~ /^CONTEXT:  PL\/pgSQL function ruststream(_internal)?\./m ? "$level $message\n" : ''
 	}msge;
 	# In the extension, the context of an error goes on with the callers of drain.
-	$output =~ s/\\nSQL statement \\"CALL ruststream\.drain(?:[^"\\]|\\.)*//g;
+	$output =~ s/\\n(?:SQL statement \\"CALL ruststream\.drain|PL\/pgSQL function [^\\"]* at CALL)(?:[^"\\]|\\.)*//g;
 	return $output;
 }
 
