@@ -109,7 +109,7 @@ BEGIN
 	-- The order keeps two commands from deadlocking.
 	FOR function IN
 		WITH suspect AS MATERIALIZED (
-			SELECT f.id, f.source FROM ruststream_internal.compiled_function AS f
+			SELECT f.id, f.source FROM ruststream_internal.compiled_functions() AS f
 			WHERE EXISTS (SELECT FROM unnest(names) AS n WHERE strpos(lower(f.source COLLATE "C"), n) > 0))
 		SELECT f.id, bool_or(d.column_name IS NOT NULL OR t.typrelid = 0) AS needs_version
 		FROM suspect AS f, ruststream_internal.declarations(f.source) AS d

@@ -9,13 +9,23 @@
  * only a compilation.
  */
 
--- Return the users' PL/pgSQL functions, with the versions of their rows.
-CREATE OR REPLACE VIEW ruststream_internal.compiled_function WITH (security_barrier) AS
-SELECT p.oid AS id, concat(p.xmin, p.ctid) AS version, p.prosrc AS source
-FROM pg_proc AS p
-WHERE p.oid >= 16384 AND p.prolang = (SELECT l.oid FROM pg_language AS l WHERE l.lanname = 'plpgsql')
-	AND p.pronamespace NOT IN (SELECT n.oid FROM pg_namespace AS n
-		WHERE n.nspname IN ('ruststream', 'ruststream_internal') OR starts_with(n.nspname, 'pg_temp_'));
+/*
+ * Return the users' PL/pgSQL functions, with the versions of their rows.  This has no SET clause, so that it is
+ * inlined.  It is not a view, because a delivery that locks a view after our tables could deadlock with an upgrade.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.compiled_functions()
+RETURNS TABLE (id oid, version text, source text)
+LANGUAGE sql STABLE
+AS $$
+SELECT p.oid, pg_catalog.concat(p.xmin, p.ctid), p.prosrc
+FROM pg_catalog.pg_proc AS p
+WHERE p.oid OPERATOR(pg_catalog.>=) 16384
+	AND p.prolang OPERATOR(pg_catalog.=) (
+		SELECT l.oid FROM pg_catalog.pg_language AS l WHERE l.lanname OPERATOR(pg_catalog.=) 'plpgsql')
+	AND NOT p.pronamespace OPERATOR(pg_catalog.=) ANY (SELECT n.oid FROM pg_catalog.pg_namespace AS n
+		WHERE n.nspname OPERATOR(pg_catalog.=) ANY ('{ruststream, ruststream_internal}')
+			OR pg_catalog.starts_with(n.nspname, 'pg_temp_'));
+$$;
 
 /*
  * Return the names in a function's text that may be the types of variables.  column_name is NULL, except for %TYPE.

@@ -87,7 +87,7 @@ AS $$
 BEGIN
 	RETURN (SELECT jsonb_strip_nulls(jsonb_object_agg(f.id,
 			to_jsonb(r) || jsonb_build_object('version', f.version, 'declarations', n.declarations)))
-		FROM ruststream_internal.compiled_function AS f,
+		FROM ruststream_internal.compiled_functions() AS f,
 			LATERAL (SELECT known -> f.id::text) AS k (old),
 			LATERAL (SELECT CASE WHEN k.old ->> 'version' = f.version THEN k.old -> 'declarations' ELSE (
 				-- Most names are no types.  But a type is missing for a moment while a migration replaces it.
@@ -113,7 +113,7 @@ SET jit = off
 AS $$
 BEGIN
 	RETURN (SELECT coalesce(sum(h.hash), 0) FROM (
-		SELECT hashtextextended(f.version, f.id::bigint) FROM ruststream_internal.compiled_function AS f
+		SELECT hashtextextended(f.version, f.id::bigint) FROM ruststream_internal.compiled_functions() AS f
 		UNION ALL
 		SELECT hashnameextended(t.typname, hashtextextended(t.typnamespace::regnamespace::text, t.oid::bigint))
 		FROM pg_type AS t WHERE t.typname = ANY (ARRAY(SELECT jsonb_array_elements_text(summary -> 'names')::name))
