@@ -57,4 +57,8 @@ sql(q{TRUNCATE jobs; UPDATE total SET n = 0; SELECT ruststream.publish('jobs', '
 is(sql(q{DO $$ BEGIN CALL ruststream.drain('jobs', 150); UPDATE total SET n = -n; END $$; TABLE total}),
 	'-150', 'a procedure continues after a long drain');
 
+sql(q{SET track_functions = 'all'; CALL ruststream.drain('jobs', 150); SELECT pg_stat_force_next_flush()});
+is(sql(q{SELECT calls FROM pg_stat_user_functions WHERE funcname = 'drain'}),
+	1, 'a long call keeps its own counters of track_functions');
+
 done_testing();
