@@ -240,6 +240,12 @@ SQL
 	$migration->disconnect;
 }
 
+define($run);
+publish('ack');
+drain();
+isnt(ask(q{SELECT source FROM pg_settings WHERE name = 'search_path'}),
+	'session', 'a drain does not make the search path a setting of the session, which subscribe would store');
+
 # ------------------------------------------- settings that only a superuser may set
 
 define($run);

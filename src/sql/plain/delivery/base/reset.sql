@@ -93,9 +93,15 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-BEGIN
-	PERFORM ruststream_internal.restore_settings(
+DECLARE
+	path pg_catalog.text := ruststream_internal.restore_settings(
 		ruststream_internal.kept_settings((state.session).settings || remembered, state.subscription_id::text));
+BEGIN
+	-- The default path must not look as if the session had set it, because subscribe would then store it.
+	RESET search_path;
+	IF path OPERATOR(pg_catalog.<>) pg_catalog.current_setting('search_path') THEN
+		path := pg_catalog.set_config('search_path', path, false);
+	END IF;
 END $$;
 
 /*
