@@ -45,11 +45,16 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Give a function a new version without changing it.  With Citus, the event trigger of each node does that itself.
+/*
+ * Give a function a new version without changing it.  With Citus, the event trigger of each node does that itself.
+ *
+ * The event triggers of users must not fire, because they would run as a superuser, and with our search path.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.renew_function(function regprocedure)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET session_replication_role = replica
 AS $$
 DECLARE
 	tries CONSTANT integer := 100;

@@ -266,6 +266,15 @@ test_migrations('a background worker', \&publish);
 	ask($second, 'COMMIT');
 }
 
+begin_case(1);
+$node->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO ddl_log VALUES (TG_TAG); END';
+CREATE EVENT TRIGGER audit ON ddl_command_end WHEN TAG IN ('ALTER TABLE', 'ALTER ROUTINE') EXECUTE FUNCTION audit();
+SQL
+sql("CREATE TABLE ddl_log (tag text); $migrations[0][1]");
+is(sql('TABLE ddl_log'), 'ALTER TABLE', "a user's event trigger sees only the migration");
+$node->safe_psql('postgres', 'DROP EVENT TRIGGER audit');
+
 begin_case(undef);
 sql(<<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
