@@ -217,7 +217,9 @@ for my $name (qw(postgres plain))
 
 # The plain edition cannot alter another role's function.
 {
-	my @sessions = map { $node->open_session($database, 'app') } 1 .. 3;
+	$node->safe_psql($database, 'CREATE ROLE worker LOGIN IN ROLE app; ALTER ROLE worker SET role = app');
+
+	my @sessions = map { $node->open_session($database, $_) } qw(app worker app);
 	my $drain = "CALL ruststream.drain('jobs')";
 
 	begin_case(1);

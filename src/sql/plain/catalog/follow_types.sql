@@ -262,6 +262,7 @@ BEGIN
 		ELSIF current_setting(outdated.setting, true) IS NULL THEN
 			IF is_replaceable THEN
 				RAISE WARNING 'this session ends, because the types of function % have changed', outdated.function;
+				SET LOCAL ROLE NONE; -- only the login role may end its session
 				PERFORM pg_terminate_backend(pg_backend_pid());
 			END IF;
 			RAISE object_not_in_prerequisite_state USING
