@@ -356,9 +356,12 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	rs_reconcile_at_commit(id);
 	(void) rs_call_for(id, "check_sources");
 	(void) rs_call_for(id, "check_readers");
-	/* This comes last, because it is the slowest check, and needs a table that fits the view. */
+	/*
+	 * This comes last, because it is the slowest check, and needs a table that fits the view.  Only
+	 * the stored definition has the numbers of the table's columns.
+	 */
 	if (has_own_rows)
-		check_rows(wanted, rs_refuse_extra_rows);
+		check_rows(rs_definition_read(id), rs_refuse_extra_rows);
 	(void) rs_load_as_member(id);
 }
 

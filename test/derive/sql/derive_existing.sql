@@ -61,6 +61,14 @@ CREATE TRIGGER restored AFTER INSERT ON visit FOR EACH ROW EXECUTE FUNCTION rust
 SELECT ruststream.derive('other', 'counting', workers => 0);
 SELECT ruststream.derive('rollup', 'counting', workers => 0);
 
+-- The table's columns can be in another order than the view's.
+CREATE TABLE swapped (gone int, n bigint, day int PRIMARY KEY);
+ALTER TABLE swapped DROP gone;
+INSERT INTO swapped VALUES (4, 1);
+SELECT ruststream.derive('swapped', 'counting', workers => 0);
+UPDATE swapped SET n = 1, day = 4;
+SELECT ruststream.derive('swapped', 'counting', workers => 0);
+
 -- A partition, an empty view, and a key without columns.
 CREATE TABLE parted (day int PRIMARY KEY, n bigint) PARTITION BY RANGE (day);
 CREATE TABLE parted_all PARTITION OF parted DEFAULT;
