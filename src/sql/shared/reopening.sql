@@ -32,7 +32,10 @@ BEGIN
 				INTO ended, old_due, due USING OLD, NEW;
 		EXCEPTION
 			WHEN undefined_column OR data_exception THEN
-				has_due := false; -- A column was renamed or replaced, and the queue was not attached again yet.
+				-- A column was renamed or replaced, and the queue was not attached again yet.
+				RAISE LOG 'ruststream could not read the due time of table %: %', TG_RELID::regclass, SQLERRM
+					USING ERRCODE = SQLSTATE;
+				has_due := false;
 		END;
 	END IF;
 	/*

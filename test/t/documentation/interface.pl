@@ -178,6 +178,8 @@ while (defined(my $name = shift @called))
 }
 # Only the owner of the database may schedule commands without a further grant.
 delete $is_needed{run_command};
+# A role that creates a partition copies the table's triggers, and needs the privilege for their functions.
+$is_needed{refuse_reopening} = 1;
 my @granted = column(
 	q{SELECT proname FROM pg_proc
 	WHERE pronamespace = 'ruststream_internal'::regnamespace AND has_function_privilege('public', oid, 'EXECUTE')});
