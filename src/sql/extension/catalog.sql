@@ -101,3 +101,12 @@ CREATE OR REPLACE FUNCTION ruststream_internal.outside_script(command text)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_outside_script';
+
+/*
+ * For upgrade/reopening.sql: execute a CREATE TRIGGER on this relation, whichever name the command has.  Citus does not
+ * send it to its nodes.  Return false, and create nothing, if that would run code of the relation's owner.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.create_trigger_in_update(relation regclass, command text)
+RETURNS boolean
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_create_trigger_in_update';
