@@ -4,6 +4,9 @@
  *
  * An application may write its table and then publish, or the reverse.  So we must not wait long for one kind of table
  * while we hold the other.  Wait long only for the first lock.  If a later one is busy, release all, and begin with it.
+ *
+ * Two busy tables are never free together, so the later locks must outlast a usual transaction.  But a session may have
+ * waited for us since the round began.  So they give way before its deadlock_timeout, or after 50 ms if that is later.
  */
 DO $$
 DECLARE
@@ -12,19 +15,22 @@ DECLARE
 	awaited pg_catalog.regclass; -- NULL stands for our own tables, also in the next variable
 	locking pg_catalog.regclass;
 	waits boolean;
+	patience pg_catalog.interval := current_setting('deadlock_timeout')::interval * 0.7;
+	round_end pg_catalog.timestamptz;
 BEGIN
 	LOOP
 		BEGIN
 			waits := true;
+			round_end := least(clock_timestamp() + patience, deadline);
 			IF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = awaited) THEN
 				EXECUTE format('LOCK %s IN SHARE ROW EXCLUSIVE MODE', awaited);
 				waits := false;
-				PERFORM set_config('lock_timeout', '50 ms', true);
+				PERFORM set_config('lock_timeout',
+					greatest(extract(epoch FROM round_end - clock_timestamp()), 0.05) || ' s', true);
 			END IF;
 			locking := NULL;
 			PERFORM ruststream_internal.lock_for_update();
 			waits := false;
-			PERFORM set_config('lock_timeout', '50 ms', true);
 			-- This is the rule of wants_reopening_trigger.  Skip a table that we may not change.
 			FOR locking IN
 				SELECT q.relation FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation
@@ -39,6 +45,8 @@ BEGIN
 					AND has_schema_privilege(c.relnamespace, 'USAGE')
 				ORDER BY c.oid
 			LOOP
+				PERFORM set_config('lock_timeout',
+					greatest(extract(epoch FROM round_end - clock_timestamp()), 0.05) || ' s', true);
 				EXECUTE format('LOCK %s IN SHARE ROW EXCLUSIVE MODE', locking);
 			END LOOP;
 			EXIT;

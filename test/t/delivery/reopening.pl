@@ -177,6 +177,29 @@ sub update_adds_trigger
 	return;
 }
 
+# Some transaction always uses the attached table, and another one always uses our tables.
+sub update_beside_busy_writers
+{
+	my @steps = ('LOCK timeless IN ROW EXCLUSIVE MODE', q{PERFORM ruststream.publish('created', '1')}) x 3;
+	my @writers = map { $node->open_session($database, 'app') } @steps;
+
+	sql('GRANT TRIGGER ON timeless TO app; CREATE TABLE is_busy AS SELECT true');
+	for my $i (0 .. $#steps)
+	{
+		$writers[$i]->do(<<"SQL", { pg_async => DBD::Pg::PG_ASYNC() });
+DO \$\$ BEGIN
+	WHILE EXISTS (TABLE is_busy) LOOP $steps[$i]; PERFORM pg_sleep(0.15 + random() / 10); COMMIT; END LOOP;
+END \$\$
+SQL
+	}
+	wait_until($node, q{SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'}, scalar @steps, $database);
+	is(messages(q{SET lock_timeout = '1 min';} . slurp_file(plain_script())), '', 'the update gets its locks');
+	is(triggers('timeless'), 1, 'it adds the trigger');
+	sql('DELETE FROM is_busy');
+	ok($_->pg_result, 'a writer gets no error') for @writers;
+	return;
+}
+
 for my $edition (qw(extension plain))
 {
 	$database = $edition eq 'plain' ? 'plain' : 'postgres';
@@ -185,5 +208,6 @@ for my $edition (qw(extension plain))
 	subtest "$edition: definitions" => \&follows_definitions;
 }
 subtest 'plain: updates' => \&update_adds_trigger;
+subtest 'plain: an update beside busy writers' => \&update_beside_busy_writers;
 
 done_testing();
