@@ -73,6 +73,12 @@ def configure(project: Any, code: str) -> None:
         file.write(code + "\n")
 
 
+def watch_writes(project: Any) -> None:
+    """Remove max_attempts, so that the worker watches the writes of each task."""
+    configure(project, 'del TASKS["default"]["OPTIONS"]["max_attempts"]')
+    assert project.command("migrate").wait() == 0
+
+
 def enqueue(project: Any, calls: list[tuple[str, list[str]]]) -> None:
     lines = []
     for name, statements in calls:
@@ -178,3 +184,72 @@ def test_an_unfinished_iterator_fails_no_later_task(
     project.work("--concurrency=1")
     seen()
     assert (db.done(), db.failures()) == ([1, 2], [])
+
+
+THREADS = """
+import gc
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+def select():
+    query("SET application_name = helper")
+
+def in_executor():
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(select).result()
+
+def in_thread():
+    thread = threading.Thread(target=select)
+    thread.start()
+    thread.join()
+
+def body(name):
+    for _ in range(5):
+        globals()[name]()
+    gc.collect()
+    query("SET application_name = counted")
+    query("SELECT pg_advisory_lock(7)")
+"""
+
+
+@pytest.mark.parametrize("name", ["in_executor", "in_thread"])
+def test_a_running_task_keeps_no_connections_of_finished_threads(
+    db: Any, project: Any, name: str
+) -> None:
+    project.define(THREADS, atomic=False)
+    watch_writes(project)
+    project.shell(f"blocking.enqueue({name!r})")
+    db.execute("SELECT pg_advisory_lock(7)")
+    project.work("--concurrency=1")
+    count = (
+        "(SELECT count(*) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND application_name = '{}')"
+    )
+    db.until(f"{count.format('counted')} = 1 AND {count.format('helper')} <= 1")
+
+
+INITIALIZER = """
+from concurrent.futures import ThreadPoolExecutor
+
+def body(look):
+    with ThreadPoolExecutor(1, "", query, ["SET app.tenant = acme"]) as executor:
+        executor.submit(query, look).result()
+        executor.submit(query, look).result()
+"""
+
+
+def test_a_task_gets_the_connection_of_its_initializer(project: Any, seen: Any) -> None:
+    project.define(INITIALIZER, atomic=False)
+    project.shell(f"blocking.enqueue({show('app.tenant')!r})")
+    project.work("--concurrency=1")
+    assert seen() == ["acme"] * 2
+
+
+def test_a_write_in_an_executor_ends_the_retries(
+    db: Any, project: Any, seen: Any
+) -> None:
+    project.define(RUNS, atomic=False)
+    watch_writes(project)
+    enqueue(project, [("in_executor", [LOOK, "SELECT 1 / 0"])])
+    project.work("--threads")
+    assert (seen(), db.failures("sqlstate")) == ([""], ["22012"])

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
@@ -20,6 +21,7 @@ from ..api import hooks
 from ..execution import attempts
 from . import cleanup
 from .pool import Pool
+from .writes.watch import call_under, current_watch
 
 _guests: ContextVar["_Guests | None"] = ContextVar("a task's wrappers", default=None)
 
@@ -35,14 +37,19 @@ class _Guests:
     def __init__(self) -> None:
         # The wrappers of the threads that run no call of this task now.
         self.resting: dict[threading.Thread, list[Any]] = {}
+        self.older = set(threading.enumerate())  # may have served earlier tasks
         self.has_ended = False
         self.lock = threading.Lock()
 
     def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function while the task's wrappers replace those of this thread."""
         thread = threading.current_thread()
+        self.close_orphans()
         with self.lock:
             resting = self.resting.pop(thread, [])
+        if not resting and thread not in self.older:
+            # The executor's initializer may have selected a tenant.
+            resting = _exchange([])
         previous, token = _exchange(resting), _guests.set(self)
         try:
             return function(*args, **kwargs)
@@ -53,6 +60,13 @@ class _Guests:
                 if used and not self.has_ended:
                     self.resting[thread], used = used, []
             _close(used)
+
+    def close_orphans(self) -> None:
+        """Close the wrappers of finished threads, because a long task may start many."""
+        with self.lock:
+            finished = [thread for thread in self.resting if not thread.is_alive()]
+            orphans = [each for thread in finished for each in self.resting.pop(thread)]
+        _close(orphans)
 
     def end(self) -> list[Any]:
         """Return the wrappers to close.  A call that still runs will close its own."""
@@ -84,7 +98,8 @@ def _submit_as_guest(
 ) -> Future[Any]:
     """Replace ThreadPoolExecutor.submit."""
     if guests := _guests.get():
-        return _submit(executor, guests.call, function, *args, **kwargs)
+        watched = partial(call_under, current_watch(), function)
+        return _submit(executor, guests.call, watched, *args, **kwargs)
     return _submit(executor, function, *args, **kwargs)
 
 

@@ -7,7 +7,7 @@ an answer therefore counts as a write.
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -66,6 +66,12 @@ class Watch:
             self.count(+1)
             self.is_over = True
 
+    def forget_orphans(self) -> None:
+        """Drop the sessions of finished threads, whose connections would stay open."""
+        for inner, session in list(self.sessions.items()):
+            if not session.thread.is_alive() and not session.has_pending:
+                self.sessions.pop(inner, None)
+
 
 class Session:
     """The transaction of one connection.  Only one thread uses it at a time."""
@@ -74,6 +80,7 @@ class Session:
         self.watch = watch
         self.wrapper = wrapper
         self.inner = wrapper.connection
+        self.thread = threading.current_thread()
         self.is_postgresql = isinstance(self.inner, psycopg.Connection)
         # A test's transaction never commits.  The task's outermost savepoint then stands
         # for a transaction, so that the test sees the same retries as a worker.
@@ -185,7 +192,7 @@ class Session:
 _watch: ContextVar[Watch | None] = ContextVar("the watch of writes", default=None)
 
 # A task in the main thread has the process to itself.  So it also owns the threads that
-# lack its context variables, as those of a ThreadPoolExecutor do.
+# lack its context variables, as a plain Thread does.
 _of_main_thread: list[Watch] = []
 
 
@@ -221,6 +228,17 @@ def current_watch() -> Watch | None:
     return watch
 
 
+def call_under(
+    watch: Watch | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call a function for a task, in a thread that lacks the task's context variables."""
+    token = _watch.set(watch)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _watch.reset(token)
+
+
 def session_of(wrapper: Any) -> Session | None:
     """Return the running task's view of a connection, or None if it needs no watching."""
     watch, inner = current_watch(), wrapper.connection
@@ -228,6 +246,7 @@ def session_of(wrapper: Any) -> Session | None:
         return None
     session = watch.sessions.get(inner)
     if session is None:
+        watch.forget_orphans()
         session = watch.sessions[inner] = Session(watch, wrapper)
     session.catch_up()
     return None if watch.is_over else session
