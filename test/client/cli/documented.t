@@ -228,8 +228,9 @@ SHELL
 	must('subscribe', $url, qw(batch bytes --batch-size 2 --exec cat));
 	$sql->(q{INSERT INTO bytes (id, headers, payload) VALUES (17, '{"trace":"a"}', '...')});
 	my $line = documented($REFERENCE, qr/^(\{"id".*)/m);
-	# MySQL adds spaces to stored JSON.
-	like((run('work', $url, qw(batch --drain)))[2] =~ s/": /":/gr,
+	my ($published) = $line =~ /(\@[0-9]{13})/;
+	# MySQL adds spaces to stored JSON, and the key has the time of the INSERT.
+	like((run('work', $url, qw(batch --drain)))[2] =~ s/": /":/gr =~ s/\@[0-9]{13}/$published/r,
 		qr/\Q$line\E$/m, "a batch's program gets the reference's line");
 
 	must('publish', $url, qw(bytes 1), split ' ', documented($REFERENCE, qr/`publish (--run-at .*?)`/));

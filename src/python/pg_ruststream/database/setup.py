@@ -50,8 +50,8 @@ class Recorder:
     def attach(self, connection: Any, adapted: Any) -> None:
         """Watch a driver's connection, and the object with which SQLAlchemy wraps it."""
         if isinstance(connection, psycopg.BaseConnection):
-            factory = getattr(connection, "cursor_factory")
-            setattr(connection, "cursor_factory", self.cursor_class(factory))
+            driver: Any = connection  # only the subclasses declare this attribute
+            driver.cursor_factory = self.cursor_class(driver.cursor_factory)
             return
 
         def log(logged: Any) -> None:

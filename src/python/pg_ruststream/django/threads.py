@@ -107,7 +107,7 @@ def register(pool: Pool) -> None:
     """Prepare the process for a worker."""
     global _pool
     _pool = pool
-    setattr(ThreadPoolExecutor, "submit", _submit_as_guest)
+    setattr(ThreadPoolExecutor, "submit", _submit_as_guest)  # noqa: B010 (for mypy)
     if _on_loop not in hooks.registered:
         hooks.registered.insert(0, _on_loop)
 
