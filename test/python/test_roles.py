@@ -312,7 +312,8 @@ def test_each_option_of_enqueue(db, url, edition, publisher, project):
 
 
 def test_the_grants_for_own_tables(db, edition, publisher):
-    orders, privileges, _, sales, _ = re.findall(r"(?ms)^```sql\n(.*?)^```", OWN_TABLE)
+    blocks = re.findall(r"(?ms)^```sql\n(.*?)^```", OWN_TABLE)
+    orders, privileges, *_, sales, _ = blocks
     db.execute(orders + privileges + sales)
     # The trigger of "sale" needs no grant on the edition.
     db.execute("GRANT INSERT ON sale, paid_sale TO publisher")

@@ -47,8 +47,7 @@ RETURN set_config('ruststream_session.setting_names', '', false);
 CREATE OR REPLACE FUNCTION ruststream_internal.save_session(subscription_id integer, path text)
 RETURNS ruststream_internal.session
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-SET plan_cache_mode = force_generic_plan
+SET search_path = pg_catalog, pg_temp -- the value of a further SET clause would be saved as the session's own
 AS $$
 DECLARE
 	saved ruststream_internal.session;
