@@ -30,11 +30,11 @@ END $$;
 \pset format unaligned
 SELECT format('CALL prepare(%L, %L, %L)', shape, settings, key),
 	'SELECT FROM pg_stat_force_next_flush()',
-	'SELECT FROM blocks, set_config(''test.before'', blocks::text, false)',
+	'CREATE TEMP TABLE before AS TABLE blocks',
 	'CALL ruststream.drain(''history'', 20)',
 	'SELECT FROM pg_stat_force_next_flush()',
-	format('SELECT %L, %L, (SELECT count(outcome) FROM jobs), (blocks - current_setting(''test.before'')::int) / 20 < 80 AS few FROM blocks', shape, settings),
-	'SELECT FROM ruststream.unsubscribe(''history'')', 'DROP TABLE jobs'
+	format('SELECT %L, %L, (SELECT count(outcome) FROM jobs), (blocks - (TABLE before)) / 20 < 80 AS few FROM blocks', shape, settings),
+	'SELECT FROM ruststream.unsubscribe(''history'')', 'DROP TABLE jobs, before'
 FROM (VALUES
 	('form => ''row_lock''', NULL, NULL),
 	('form => ''lease''', NULL, NULL),
