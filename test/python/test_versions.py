@@ -113,6 +113,12 @@ def test_a_running_worker_stops_after_an_update(
             db.until(db.done)
             set_version(NEWER)
             if noticed_by == "claim":
+                # A real update waits for the running claims, which have the old version.
+                [now] = db.column("SELECT clock_timestamp()::text")
+                db.until(
+                    f"count(*) = 0 FROM pg_stat_activity WHERE xact_start < '{now}'"
+                    " AND datname = current_database() AND query ~ 'ruststream.claim'"
+                )
                 insert.enqueue(db.connection, 2)
             with pytest.raises(VersionMismatch, match=UPDATE_PACKAGE):
                 running.result(PATIENCE)

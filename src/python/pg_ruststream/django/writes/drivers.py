@@ -114,7 +114,8 @@ def _prepare(connection: Any, **kwargs: Any) -> None:
     if isinstance(inner, psycopg.Connection):
         _wrappers[inner] = ref(connection)
         if not issubclass(inner.cursor_factory, _Cursor):
-            inner.cursor_factory = _extended(inner.cursor_factory)
+            factory: Any = inner.cursor_factory  # mypy takes this class for unhashable
+            inner.cursor_factory = _extended(factory)
     elif _execute not in connection.execute_wrappers:
         # An open execute_wrapper pops the last one.
         connection.execute_wrappers.insert(0, _execute)
