@@ -285,7 +285,7 @@ begin_as_run(Search *search, Oid target)
 	if (row == NULL)
 		return;
 	id = DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID));
-	row = rs_subscription_row_by_id(id);
+	row = rs_subscription_row_for_writer_by_id(id);
 	if (row == NULL)
 		return;
 	search->role = rs_subscription_owner(row);

@@ -136,7 +136,7 @@ rs_add_fixed_settings(List *settings, Oid owner)
 List *
 rs_derived_settings(int32 subscription)
 {
-	const RsRow *row = rs_subscription_row_by_id(subscription);
+	const RsRow *row = rs_subscription_row_for_writer_by_id(subscription);
 	List *settings = NIL;
 
 	rs_require_same(row != NULL, "of the subscription");

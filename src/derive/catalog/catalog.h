@@ -73,9 +73,9 @@ extern NullableDatum rs_derive_call_as_extension(const char *name, int count,
 /* ----------------------------------------------------------------- tables.c */
 
 /*
- * Return the row of a subscription, or NULL, for a trigger on a user's table.  After an upgrade of
- * the package, the library is newer than the extension in this database.  This function then still
- * works, so that writes to the table do not fail.
+ * Return the row of a subscription, or NULL, for a user's write or DDL.  After an upgrade of the
+ * package, the library is newer than the extension in this database.  This function then still
+ * works, so that the application does not fail.
  */
 extern RsRow *rs_subscription_row_for_writer(const char *name);
 extern RsRow *rs_subscription_row_for_writer_by_id(int32 id);
