@@ -60,7 +60,7 @@ class Children(Python):
 		"""Hold up the commits, and kill a child whose COMMIT the server is executing."""
 		self.ask('SELECT pg_advisory_lock(0)')
 		child, transaction = self.until(lambda: self.ask("""SELECT application_name::int, backend_xid::text FROM pg_stat_activity
-			WHERE query = 'COMMIT' AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"""), 'a commit')
+			WHERE query ~ 'COMMIT' AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"""), 'a commit')
 		with frozen(child) as is_alive:
 			if kind == IN_COMMIT:
 				kill(child)

@@ -64,7 +64,7 @@ CREATE FUNCTION fail(token) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'sec
 SELECT ruststream.attach_queue(t, 'id', locked_until_column => 'locked_until', delete_finished => true),
 	ruststream.subscribe(t::text, t, NULL, lease => '1 h') FROM unnest('{token, faulty}'::regclass[]) AS t;
 SELECT ruststream.claim('token');
-SELECT ruststream.subscribe('failing', 'token', 'fail', workers => 0, on_error => 'discard');
+SELECT ruststream.subscribe('failing', 'token', 'fail', workers => 0, on_error => 'discard', shares_rows => true);
 CALL ruststream.drain('failing');
 ALTER TABLE faulty ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE POLICY p ON faulty USING (id::int > 0);
