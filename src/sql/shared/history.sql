@@ -131,6 +131,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.cascading_tables(relation regclas
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off -- status calls this for each subscription, and would read all of pg_trigger
+SET jit = off
 AS $$
 DECLARE
 	tree pg_catalog.oid[] := ruststream_internal.tree(relation);

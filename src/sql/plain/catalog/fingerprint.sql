@@ -20,8 +20,6 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET IntervalStyle = postgres
 SET plan_cache_mode = force_generic_plan
-SET enable_seqscan = off -- the generic plan would read all of pg_trigger
-SET jit = off
 AS $$
 DECLARE
 	owner pg_catalog.name := ruststream_internal.owner();
