@@ -29,10 +29,10 @@ sub available
 	$self->sql("\\i $self->{script}");
 	# The reset after each task must keep the settings in which start() follows the steps.
 	$self->sql(<<'SQL');
-ALTER FUNCTION ruststream_internal.kept_settings RENAME TO own_kept_settings;
-CREATE FUNCTION ruststream_internal.kept_settings(saved text[], subscription_id text) RETURNS text[]
-RETURN ruststream_internal.own_kept_settings(saved, subscription_id)
-	|| ARRAY[['test.steps', current_setting('test.steps', true)], ['test.stopped', current_setting('test.stopped', true)]]
+ALTER FUNCTION ruststream_internal.restore_settings RENAME TO restore_only;
+CREATE FUNCTION ruststream_internal.restore_settings(saved text[]) RETURNS text STRICT
+RETURN ruststream_internal.restore_only(saved
+	|| ARRAY[['test.steps', current_setting('test.steps', true)], ['test.stopped', current_setting('test.stopped', true)]])
 SQL
 	return '';
 }
