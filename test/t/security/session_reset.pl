@@ -121,6 +121,15 @@ my %workers = (
 	work => q{CALL ruststream.work('10 ms', 'job')},
 	serve => q{CALL ruststream_internal.serve('job', 1, NULL)});
 my $run = handler('RETURN run(task)');
+my $read_currval = handler(<<'SQL');
+BEGIN
+	INSERT INTO seen VALUES (currval('starts'));
+EXCEPTION WHEN object_not_in_prerequisite_state THEN
+	INSERT INTO seen VALUES ('none');
+END;
+PERFORM nextval('starts');
+ASSERT task <> '"error"'
+SQL
 
 for (qw(postgres plain))
 {
@@ -153,20 +162,27 @@ for (qw(postgres plain))
 		publish(qw(ack error ack ack));
 		ask($callers_state);
 		keeps_state($workers{$name}, 3, $name);
-
-		next if $database ne 'plain';
-		define(handler(<<'SQL'));
-BEGIN
-	INSERT INTO seen VALUES (currval('starts'));
-EXCEPTION WHEN object_not_in_prerequisite_state THEN
-	INSERT INTO seen VALUES ('none');
-END;
-PERFORM nextval('starts')
-SQL
-		publish(qw(first second));
-		ask($workers{$name}) until ask('SELECT count(*) FROM seen') == 2;
-		is(ask('SELECT DISTINCT state FROM seen'), 'none', "$database, $name: currval does not reach the next task");
 	}
+
+	# A failed task keeps no row in "seen", but a rollback does not undo its nextval.
+	my %discarding = (%workers, drain_slice => q{CALL ruststream_internal.drain_slice('job', 1, '{}')});
+	for my $name (sort keys %discarding)
+	{
+		for my $per_commit (1, 10)
+		{
+			define($read_currval, '', ", deliveries_per_commit => $per_commit, max_commit_wait => '1 min'");
+			publish(qw(error ack ack ack ack ack ack));
+			ask($discarding{$name}) until ask('SELECT count(*) FROM seen') == 6;
+			is(ask('SELECT DISTINCT state FROM seen'),
+				'none', "$database, $name, $per_commit per commit: currval does not reach the next task");
+		}
+	}
+
+	define($run);
+	publish('ack');
+	my $value = ask(q{SELECT nextval('starts')});
+	drain();
+	is(ask(q{SELECT currval('starts')}), $value, "$database: the caller of drain keeps its currval");
 
 	define(handler(q{RETURN run('"ack"')}, 'job[]'), '', ', batch_size => 2, transactional => false');
 	publish(('ack') x 6);

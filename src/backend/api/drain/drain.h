@@ -47,9 +47,11 @@ extern int32 rs_drain_find_subscription(const char *name);
 
 /*
  * Run a loop of deliveries.  Then restore the session and free the engines that are in
- * PortalContext, also after an error.
+ * PortalContext, also after an error.  Unless keeps_currval is set, discard currval and lastval
+ * after each delivery, including the caller's.
  */
-extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines);
+extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines,
+						 bool keeps_currval);
 
 /* Call rs_deliver in that loop, and note whether tasks have used a part of statement_timeout. */
 extern RsDelivered rs_drain_deliver(RsEngine *engine, int64 max_rows);
@@ -70,12 +72,12 @@ extern void rs_drain_prune_failures(RsEngine *engine);
 extern bool rs_has_active_handler(const RsRow *row);
 
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
-extern void rs_drain_remember_session(MemoryContext context);
+extern void rs_drain_remember_session(MemoryContext context, bool keeps_currval);
 
 /* The callbacks of an RsSession.  delivery/base/engine.h describes them. */
 extern void rs_drain_drop_cursors(void);
 extern void rs_drain_clean(void);
-extern bool rs_drain_is_clean(void);
+extern bool rs_drain_clean_within(void);
 extern void rs_drain_remember_claimed(MemoryContext context);
 
 /*

@@ -21,6 +21,7 @@
 #include "catalog/dependency.h"
 #include "commands/async.h"
 #include "commands/prepare.h"
+#include "commands/sequence.h"
 #include "lib/stringinfo.h"
 #include "miscadmin.h"
 #include "storage/lock.h"
@@ -167,6 +168,9 @@ static bool may_have_left = false;
 /* The result of the query before the first delivery, each row as one text. */
 static List *callers_state;
 
+/* True if currval and lastval stay.  PostgreSQL can discard them only all together. */
+static bool keeps_sequences;
+
 /* The queries, prepared once per backend. */
 static SPIPlanPtr cursors_plan;
 static SPIPlanPtr session_state_plan;
@@ -248,7 +252,7 @@ read_rows(SPIPlanPtr *plan, const char *text, int *count)
 }
 
 void
-rs_drain_remember_session(MemoryContext context)
+rs_drain_remember_session(MemoryContext context, bool keeps_currval)
 {
 	int count;
 	StateRow *rows = read_rows(&session_state_plan, session_state_text, &count);
@@ -261,6 +265,7 @@ rs_drain_remember_session(MemoryContext context)
 	claims_locks = (HeldLocks){0};
 	MemoryContextSwitchTo(save);
 	may_have_left = false;
+	keeps_sequences = keeps_currval;
 	rs_utility_wrap(note_command);
 }
 
@@ -349,16 +354,18 @@ remove_what_was_left(void)
 }
 
 /*
- * Return true if the handler has left nothing, so that the next delivery can use the
- * same transaction.  Otherwise, the transaction must end first.
+ * Discard the handler's currval.  Return true if the handler has left nothing else, so that the
+ * next delivery can use the same transaction.  Otherwise, the transaction must end first.
  *
  * A lock at transaction level also counts, because it looks like one at session level.
  */
 bool
-rs_drain_is_clean(void)
+rs_drain_clean_within(void)
 {
 	HeldLocks held = read_locks();
 
+	if (!keeps_sequences)
+		ResetSequenceCaches();
 	if (may_have_left || (MyXactFlags & XACT_FLAGS_ACCESSEDTEMPNAMESPACE) != 0)
 		return false;
 	for (int i = 0; i < held.count; i++)
@@ -386,6 +393,8 @@ void
 rs_drain_clean(void)
 {
 	release_locks();
+	if (!keeps_sequences)
+		ResetSequenceCaches();
 	claims_locks = (HeldLocks){0};
 	if (may_have_left)
 		remove_what_was_left();

@@ -287,7 +287,7 @@ rs_sql_work(PG_FUNCTION_ARGS)
 	}
 	work.serves_schedules = PG_ARGISNULL(2) || PG_GETARG_BOOL(2);
 	work.serves_others = PG_ARGISNULL(2) || !PG_GETARG_BOOL(2);
-	rs_drain_run(serve_all, &work, &work.engines);
+	rs_drain_run(serve_all, &work, &work.engines, /* keeps_currval */ false);
 	PG_RETURN_VOID();
 }
 
@@ -360,6 +360,6 @@ rs_work_slice(int32 id, const char *name, NullableDatum stop_key)
 	engine = lasting_engine(id);
 	engine->stop_key = stop_key;
 	work.engines = list_make1(engine);
-	rs_drain_run(serve_one, &work, &work.engines);
+	rs_drain_run(serve_one, &work, &work.engines, /* keeps_currval */ false);
 	return (int32) TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll);
 }
