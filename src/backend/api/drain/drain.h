@@ -5,7 +5,8 @@
  *
  * drain.c and work.c call rs_deliver as a worker does.  drain_session.c removes what a handler has
  * left in the session, but keeps the caller's own state.  A worker outside the server polls
- * through due.c, and then runs one time slice per call through slice.c.
+ * through due.c, and then runs one time slice per call through slice.c.  statistics.c lets
+ * autovacuum see the writes of a long call.
  *
  *-------------------------------------------------------------------------
  */
@@ -55,6 +56,12 @@ extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engine
 
 /* Call rs_deliver in that loop, and note whether tasks have used a part of statement_timeout. */
 extern RsDelivered rs_drain_deliver(RsEngine *engine, int64 max_rows);
+
+/* In that loop, connect to SPI again after SPI_finish or an abort. */
+extern void rs_drain_reconnect_spi(void);
+
+/* At the start of a CALL, decide whether and when it first flushes its statistics. */
+extern void rs_drain_schedule_flush(FunctionCallInfo fcinfo, bool is_nested);
 
 /*
  * In that loop, let autovacuum see the writes of the call, at most once per second.  This may
