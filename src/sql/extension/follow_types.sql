@@ -46,31 +46,26 @@ BEGIN
 END $$;
 
 /*
- * Give a function a new version without changing it.  With Citus, the event trigger of each node does that itself.
- *
- * The event triggers of users must not fire, because they would run as a superuser, and with our search path.
+ * Write a function's row in pg_proc again, unchanged, unless the function was dropped.  This fires no event trigger.
+ * Errors: 42501 not its owner, XX000 another transaction has written the row meanwhile.
  */
+CREATE OR REPLACE FUNCTION ruststream_internal.rewrite_function(function regprocedure)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_rewrite_function';
+
+-- Give a function a new version without changing it.  With Citus, the event trigger of each node does that itself.
 CREATE OR REPLACE FUNCTION ruststream_internal.renew_function(function regprocedure)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
-SET session_replication_role = replica
 AS $$
 DECLARE
 	tries CONSTANT integer := 100;
-	propagation pg_catalog.text := current_setting('citus.enable_ddl_propagation', true);
 BEGIN
 	FOR try IN 1 .. tries LOOP
-		EXIT WHEN (pg_identify_object('pg_proc'::regclass, function, 0)).identity IS NULL; -- it was dropped
 		BEGIN
-			IF propagation = 'on' THEN
-				PERFORM set_config('citus.enable_ddl_propagation', 'off', true);
-			END IF;
-			-- No function sets this option of PostgreSQL's developers.
-			EXECUTE format('ALTER ROUTINE %s RESET trace_notify', function);
-			IF propagation = 'on' THEN
-				PERFORM set_config('citus.enable_ddl_propagation', 'on', true);
-			END IF;
+			PERFORM ruststream_internal.rewrite_function(function);
 			RETURN;
 		EXCEPTION
 			WHEN internal_error THEN
@@ -78,8 +73,10 @@ BEGIN
 				IF try = tries THEN
 					RAISE;
 				END IF;
-				-- Any new lock makes the session's caches show that version.  This one is released immediately.
-				PERFORM pg_relation_size('pg_largeobject_metadata');
+			WHEN undefined_file OR undefined_function OR object_not_in_prerequisite_state THEN
+				-- Our library is missing or does not fit, so there are no workers.
+				RAISE LOG 'ruststream could not renew function %: %', function, SQLERRM USING ERRCODE = SQLSTATE;
+				RETURN;
 		END;
 	END LOOP;
 END $$;

@@ -270,11 +270,12 @@ test_migrations('a background worker', \&publish);
 
 begin_case(1);
 $node->safe_psql('postgres', <<'SQL');
-CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO ddl_log VALUES (TG_TAG); END';
+CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO app.ddl_log VALUES (TG_TAG); END';
 CREATE EVENT TRIGGER audit ON ddl_command_end WHEN TAG IN ('ALTER TABLE', 'ALTER ROUTINE') EXECUTE FUNCTION audit();
+ALTER EVENT TRIGGER audit ENABLE ALWAYS;
 SQL
 sql("CREATE TABLE ddl_log (tag text); $migrations[0][1]");
-is(sql('TABLE ddl_log'), 'ALTER TABLE', "a user's event trigger sees only the migration");
+is(sql('TABLE ddl_log'), 'ALTER TABLE', "a user's event trigger sees only the migration, even with ENABLE ALWAYS");
 $node->safe_psql('postgres', 'DROP EVENT TRIGGER audit');
 
 begin_case(undef);
