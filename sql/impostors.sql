@@ -82,6 +82,25 @@ CREATE DOMAIN rs_impostor.body AS text;
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION swap_before();
 SELECT ruststream.create_queue('typed', payload_type => 'rs_here.body', retention => '0');
 DROP EVENT TRIGGER rs_swap;
+
+-- the trigger against reopening is created on the table that the caller meant, and dropped only from that table
+CREATE TABLE rs_here.guarded (id int PRIMARY KEY, done timestamptz);
+CREATE TABLE rs_impostor.guarded (id int, done timestamptz) PARTITION BY LIST (id);
+SELECT ruststream.attach_queue('rs_here.guarded', 'id', processed_at_column => 'done');
+DROP TRIGGER ruststream_reopened ON rs_here.guarded;
+CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TRIGGER') EXECUTE FUNCTION swap_before();
+BEGIN ISOLATION LEVEL REPEATABLE READ;
+SELECT ruststream.attach_queue('rs_here.guarded', 'id', processed_at_column => 'done');
+COMMIT;
+DROP EVENT TRIGGER rs_swap;
+SELECT c.oid::regclass, c.relkind FROM pg_trigger AS t JOIN pg_class AS c ON c.oid = t.tgrelid
+WHERE t.tgname = 'ruststream_reopened' AND c.relname = 'guarded';
+DROP TRIGGER ruststream_wake ON rs_here.guarded;
+CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('DROP TRIGGER') EXECUTE FUNCTION swap_before();
+BEGIN ISOLATION LEVEL REPEATABLE READ;
+SELECT ruststream.detach_queue('rs_here.guarded');
+ROLLBACK;
+DROP EVENT TRIGGER rs_swap;
 DROP SCHEMA rs_here, rs_impostor CASCADE;
 
 -- a policy gets the owner's search path and settings
