@@ -6,7 +6,7 @@
  * drain.c and work.c call rs_deliver as a worker does.  drain_session.c removes what a handler has
  * left in the session, but keeps the caller's own state.  A worker outside the server polls
  * through due.c, and then runs one time slice per call through slice.c.  statistics.c lets
- * autovacuum see the writes of a long call.
+ * autovacuum see the writes of a long call.  drain_transaction.c begins and ends the transactions.
  *
  *-------------------------------------------------------------------------
  */
@@ -57,9 +57,6 @@ extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engine
 /* Call rs_deliver in that loop, and note whether tasks have used a part of statement_timeout. */
 extern RsDelivered rs_drain_deliver(RsEngine *engine, int64 max_rows);
 
-/* In that loop, connect to SPI again after SPI_finish or an abort. */
-extern void rs_drain_reconnect_spi(void);
-
 /* At the start of a CALL, decide whether and when it first flushes its statistics. */
 extern void rs_drain_schedule_flush(FunctionCallInfo fcinfo, bool is_nested);
 
@@ -81,7 +78,17 @@ extern bool rs_has_active_handler(const RsRow *row);
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
 extern void rs_drain_remember_session(MemoryContext context, bool keeps_currval);
 
+/* Connect to SPI at the start of a CALL, or again after SPI_finish or an abort. */
+extern void rs_drain_connect_spi(void);
+extern void rs_drain_reconnect_spi(void);
+
 /* The callbacks of an RsSession.  delivery/base/engine.h describes them. */
+extern void rs_drain_begin(rs_isolation isolation);
+extern void rs_drain_commit(void);
+extern void rs_drain_rollback(void);
+extern void rs_drain_begin_procedure(void);
+extern void rs_drain_commit_procedure(void);
+extern void rs_drain_rollback_procedure(void);
 extern void rs_drain_drop_cursors(void);
 extern void rs_drain_clean(void);
 extern bool rs_drain_clean_within(void);
