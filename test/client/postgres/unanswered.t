@@ -224,7 +224,7 @@ for my $case (
 	],
 	[
 		'the lock of an upgrade' => sub {
-			lock_before_settlement('SELECT ruststream_internal.lock_for_update()');
+			lock_before_settlement(ClientTest::contents("$FindBin::Bin/../../../src/sql/upgrade/lock.sql"));
 			publish_at_gate(qw(inside locked hooks));
 			await_reports(qw(inside outside));
 			$gate->do('COMMIT');
