@@ -1,0 +1,64 @@
+"""Find out whether a pooler passes a session to other clients between transactions.
+
+A pooler in session mode invents the pid too, but its clients can keep session locks.
+"""
+
+import selectors
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import psycopg
+
+_PID = "SELECT pg_catalog.pg_backend_pid()"
+_ROUNDS = 5
+_PATIENCE = 2  # seconds for each answer, because the pooler may be full
+
+
+class Pooler:
+    """The way from one process to its database.  connect opens a further connection."""
+
+    def __init__(self, connect: Callable[[], Any]) -> None:
+        self.connect = connect
+        self.has_transaction_mode: bool | None = None
+
+    def is_in_transaction_mode(self, ask: Callable[[str], Any], known_pid: int) -> bool:
+        """Test a new connection.  ask runs a query there, and ends its transaction.
+
+        Return true if the test fails, because that is the safe answer.
+        """
+        if int(ask(_PID)) == known_pid:
+            return False
+        if self.has_transaction_mode is None:
+            try:
+                # A pool lends either the session that it got last, or each one in turn.
+                with closing(self.connect()) as other:
+                    # connect may bypass the pooler, and the test then proves nothing.
+                    is_direct = _pid_of(other.pgconn) == other.info.backend_pid
+                    pid = int(ask(_PID))
+                    self.has_transaction_mode = is_direct or any(
+                        _pid_of(other.pgconn) == pid or int(ask(_PID)) != pid
+                        for _ in range(_ROUNDS)
+                    )
+            except (psycopg.Error, TimeoutError):
+                return True
+        return self.has_transaction_mode
+
+
+def _pid_of(pgconn: Any) -> int:
+    """Return the pid of the next session.  Raise TimeoutError if none is free."""
+    pgconn.send_query(_PID.encode())
+    results = []
+    with selectors.DefaultSelector() as selector:
+        selector.register(pgconn.socket, selectors.EVENT_READ)
+        while True:
+            while pgconn.is_busy():
+                if not selector.select(_PATIENCE):
+                    raise TimeoutError
+                pgconn.consume_input()
+            if (result := pgconn.get_result()) is None:
+                break
+            results.append(result)
+    if not results[0].ntuples:
+        raise psycopg.errors.error_from_result(results[0])
+    return int(results[0].get_value(0, 0))

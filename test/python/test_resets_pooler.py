@@ -1,0 +1,230 @@
+"""Behind PgBouncer, the transactions that a task commits itself leave nothing."""
+
+from contextlib import ExitStack
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+from test_children_django import project
+from test_resets import (
+    LITTER,
+    LOOK,
+    assert_clean,
+    behind,
+    engines,
+    seen,
+    show,
+)
+from test_resets_django import RUNS, SETUP, configure, enqueue, watch_writes
+
+import pg_ruststream
+
+__all__ = ["project", "seen"]  # fixtures
+
+pytestmark = pytest.mark.long
+
+LOCK = "SELECT pg_advisory_lock(7)"
+UNLOCKED = [statement for statement in LITTER if statement != LOCK]
+KEPT = show("app.tenant", "work_mem", "search_path", "role")
+ACME = "acme 777kB acme, public app"
+WAIT = "WAIT"  # The task waits outside a transaction, until the test has looked.
+IS_WAITING = "EXISTS (SELECT FROM pg_locks WHERE objid = 8 AND NOT granted)"
+
+WAITING = """
+import psycopg
+
+def body(statements):
+    for statement in statements:
+        if statement == "WAIT":
+            with psycopg.connect({url!r}) as direct:
+                direct.execute("SELECT pg_advisory_xact_lock(8)")
+        else:
+            connection.cursor().execute(statement)
+
+@task
+def in_psycopg(statements):
+    connection.ensure_connection()
+    with connection.connection.transaction():
+        body(statements[:-2])
+    body(statements[-2:])
+
+@task
+def in_atomic(statements):
+    with transaction.atomic():
+        body(["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", *statements[:-2]])
+    body(statements[-2:])
+
+@task
+def before_begin(statements):
+    body(statements[:-1])
+    pg_ruststream.begin()
+    body(statements[-1:])
+
+@task
+def with_cursors(statements):
+    body(["SELECT set_tenant()"])
+    tenant = "current_setting('app.shop')"
+    with connection.cursor() as cursor:
+        cursor.executemany(f"INSERT INTO seen VALUES ({{tenant}} || %s)", [["1"], ["2"]])
+        with cursor.copy(f"COPY (SELECT {{tenant}}) TO STDOUT") as copy:
+            [row] = copy.rows()
+        cursor.execute("INSERT INTO seen VALUES (%s)", row)
+    with connection.chunked_cursor() as cursor:
+        cursor.execute(f"SELECT {{tenant}}")
+        connection.cursor().execute("INSERT INTO seen VALUES (%s)", cursor.fetchone())
+"""
+
+
+def define(project: Any, pooler: str, url: str, code: str = "") -> None:
+    project.define(RUNS + WAITING.format(url=url) + code, atomic=False)
+    host = conninfo_to_dict(pooler)["host"]
+    configure(project, f'DATABASES["default"] |= {{"HOST": "{host}", "PORT": 6432}}')
+
+
+def on_each_session(pooler: str, statement: Any) -> None:
+    with ExitStack() as clients:
+        for _ in range(3):
+            clients.enter_context(psycopg.connect(pooler)).execute(statement)
+
+
+def look_while_waiting(db: Any, pooler: str) -> None:
+    """Check the pooler's sessions in the middle of a task.  The caller holds lock 8."""
+    db.until(IS_WAITING)
+    assert_clean(pooler)
+    db.execute("SELECT pg_advisory_unlock(8)")
+
+
+@pytest.mark.parametrize(
+    "name", ["blocking", "in_atomic", "in_psycopg", "before_begin"]
+)
+def test_only_the_task_of_django_keeps_its_settings(
+    db: Any, url: str, pooler: str, project: Any, seen: Any, name: str
+) -> None:
+    define(project, pooler, url)
+    enqueue(project, [(name, [*UNLOCKED, WAIT, KEPT]), ("blocking", [LOOK])])
+    db.execute("SELECT pg_advisory_lock(8)")
+    project.work("--concurrency=1")
+    look_while_waiting(db, pooler)
+    assert (seen(), db.failures()) == ([ACME, ""], [])
+    assert_clean(pooler)
+
+
+@pytest.mark.both_editions
+def test_the_statements_of_django(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    db.execute(
+        """
+        ALTER TABLE done ADD UNIQUE (n) DEFERRABLE INITIALLY DEFERRED;
+        CREATE FUNCTION set_tenant() RETURNS text
+            RETURN set_config('app.shop', 'acme', false);
+        CREATE PROCEDURE commits() LANGUAGE plpgsql
+            AS $$ BEGIN INSERT INTO done VALUES (1); COMMIT; END $$
+        """
+    )
+    define(project, pooler, url)
+    tenant = show("app.tenant")
+    scripts = [
+        ["VACUUM done", "CREATE INDEX CONCURRENTLY ON done (n)", "CALL commits()"],
+        ["SELECT pg_advisory_xact_lock(7)", "SET LOCAL app.tenant = acme", tenant],
+        ["BEGIN", *LITTER, "ROLLBACK", LOOK],
+        ["BEGIN", "SET app.tenant = 'a''b'", "COMMIT", tenant, "RESET ALL", tenant],
+        [f"INSERT INTO done VALUES (2); {LOCK}"],
+        ["SET search_path = acme, public", "VACUUM done"],
+        [f"{LOCK}; INSERT INTO done VALUES (1)"],
+        ["SET default_transaction_read_only = on", "INSERT INTO done VALUES (3)"],
+        ["BEGIN; SET app.tenant = acme; COMMIT"],
+    ]
+    enqueue(project, [("blocking", s) for s in scripts] + [("with_cursors", [])])
+    project.work("--concurrency=1")
+    assert seen() == ["", "", "a'b", "", "acme1", "acme2", "acme", "acme"]
+    assert db.done() == [1]
+    lock, vacuum, duplicate, read_only, script = db.failures()
+    assert "session lock" in lock and "search_path" in vacuum and "unique" in duplicate
+    assert "COMMIT or ROLLBACK separately" in script
+    assert "read-only" in read_only
+    assert_clean(pooler)
+
+
+def test_a_setting_that_one_session_has_already(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    """Another client has left the task's tenant, but not in the task's next session."""
+    define(project, pooler, url)
+    select = "SET search_path = acme, public"
+    enqueue(project, [("blocking", [select, WAIT, show("search_path")])])
+    on_each_session(pooler, select)
+    db.execute("SELECT pg_advisory_lock(8)")
+    project.work("--concurrency=1")
+    db.until(IS_WAITING)
+    on_each_session(pooler, "SET search_path = other, public")
+    db.execute("SELECT pg_advisory_unlock(8)")
+    assert seen() == ["acme, public"]
+
+
+def test_a_receiver_and_a_committed_write(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    define(project, pooler, url, SETUP.replace("app.region", "app.tenant"))
+    watch_writes(project)
+    tenant = show("app.tenant")
+    enqueue(project, [("in_hook", [tenant]), ("blocking", [tenant, "SELECT 1 / 0"])])
+    project.work("--concurrency=1")
+    assert (seen(), db.failures("sqlstate")) == (["eu"] * 2, ["22012"])
+
+
+def test_a_pooler_in_session_mode_allows_locks(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    with psycopg.connect(pooler, dbname="pgbouncer", user="pgbouncer") as console:
+        for setting in "pool_mode = 'session'", "default_pool_size = 20":
+            assert not console.pgconn.exec_(f"SET {setting}".encode()).error_message
+    define(project, pooler, url)
+    enqueue(project, [("blocking", [LOCK, LOOK]), ("blocking", [LOOK])])
+    project.work("--concurrency=1")
+    assert (seen(), db.failures()) == (["lock", ""], [])
+
+
+@engines
+@pytest.mark.parametrize("level", ["READ_COMMITTED", "AUTOCOMMIT"])
+def test_only_the_task_of_an_engine_keeps_its_settings(
+    db: Any, url: str, pooler: str, stack: Any, work: Any, seen: Any, level: str
+) -> None:
+    from sqlalchemy import exc, text
+
+    db.execute("ALTER TABLE done ADD UNIQUE (n) DEFERRABLE INITIALLY DEFERRED")
+    engine, errors = behind(pooler, stack), []
+
+    def execute(connection: Any, statements: Any) -> None:
+        connection.execution_options(isolation_level=level)
+        for statement in statements:
+            if statement == WAIT:
+                with psycopg.connect(url) as direct:
+                    direct.execute("SELECT pg_advisory_xact_lock(8)")
+                continue
+            try:
+                with connection.begin():
+                    connection.execute(text(statement))
+            except exc.DBAPIError as error:
+                errors.append(error)
+
+    def own(*statements: str) -> None:
+        with engine.connect() as connection:
+            execute(connection, statements)
+
+    async def own_async(*statements: str) -> None:
+        async with engine.connect() as connection:
+            await connection.run_sync(execute, statements)
+
+    task = pg_ruststream.task(own_async if stack.is_async else own)
+    db.execute("SELECT pg_advisory_lock(8)")
+    work(engine)
+    task.enqueue(db.connection, *LITTER, "INSERT INTO done VALUES (1), (1)", WAIT, KEPT)
+    look_while_waiting(db, pooler)
+    assert seen() == [ACME]
+    task.enqueue(db.connection, LOOK)
+    assert (seen(), db.failures()) == ([ACME, ""], [])
+    lock, duplicate = errors
+    assert "session lock" in str(lock)
+    assert isinstance(duplicate, exc.IntegrityError)
