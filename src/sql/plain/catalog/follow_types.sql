@@ -6,7 +6,8 @@
  * catalog before a delivery, and alters a function whose types have changed.  Memos with the id 0 have that state:
  *
  *	declarations	the result of inspect_types()
- *	types			its summary, which is all that a time slice usually reads
+ *	types			its summary, which is all that a time slice with tasks usually reads
+ *	types_version	the summary's version alone, so that the cost of a fingerprint does not grow with the summary
  *	outdated		the entries of the functions that we could not alter
  *
  * A memo commits together with the ALTER that it calls for.  So no lock is needed: if an outdated memo wins a race, the
@@ -15,18 +16,21 @@
  * Twin: src/sql/extension/follow_types.sql
  */
 
--- Return the tables whose triggers call a function, without temporary tables and the copies on partitions.
-CREATE OR REPLACE FUNCTION ruststream_internal.triggering_tables(function oid)
-RETURNS oid[]
+-- Return the tables whose triggers call these functions, without temporary tables and the copies on partitions.
+CREATE OR REPLACE FUNCTION ruststream_internal.triggering_tables(functions oid[])
+RETURNS TABLE (id oid, function oid)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
-	RETURN ARRAY(
-		SELECT c.oid FROM pg_depend AS d JOIN pg_trigger AS g ON g.oid = d.objid JOIN pg_class AS c ON c.oid = g.tgrelid
-		WHERE (d.refclassid, d.refobjid, d.classid) = ('pg_proc'::regclass, function, 'pg_trigger'::regclass)
-			AND g.tgparentid = 0 AND c.relpersistence <> 't');
+	-- Each OFFSET 0 keeps a lookup in an index.
+	RETURN QUERY
+	SELECT g.tgrelid, d.refobjid
+	FROM pg_depend AS d,
+		LATERAL (SELECT t.tgrelid FROM pg_trigger AS t WHERE t.oid = d.objid AND t.tgparentid = 0 OFFSET 0) AS g,
+		LATERAL (SELECT FROM pg_class AS c WHERE c.oid = g.tgrelid AND c.relpersistence <> 't' OFFSET 0) AS permanent
+	WHERE d.refclassid = 'pg_proc'::regclass AND d.refobjid = ANY (functions) AND d.classid = 'pg_trigger'::regclass;
 END $$;
 
 /*
@@ -64,7 +68,7 @@ BEGIN
 		UNION ALL
 		-- Skip times, because many applications have a trigger that sets one in each of their tables.
 		SELECT a.attrelid, false, concat((a.attrelid, a.attname, a.atttypid, a.atttypmod, a.attcollation))
-		FROM declared AS d, unnest(ruststream_internal.triggering_tables(function)) AS t (id),
+		FROM declared AS d, ruststream_internal.triggering_tables(ARRAY[function]) AS t,
 			LATERAL (SELECT c.* FROM pg_attribute AS c
 				WHERE c.attrelid = t.id AND c.attname = d.type_name OFFSET 0) AS a
 		WHERE d.qualifier = 'new' AND a.atttypid <> 'timestamptz'::regtype)
@@ -122,8 +126,8 @@ BEGIN
 		SELECT hashtidextended(a.ctid, a.xmin::text::bigint) FROM pg_attribute AS a
 		WHERE a.attrelid = ANY (ARRAY(SELECT jsonb_array_elements_text(summary -> 'relations')::oid)) AND a.attnum > 0
 		UNION ALL
-		SELECT hashoidextended(t.id, f.id::bigint) FROM jsonb_array_elements_text(summary -> 'triggers') AS f (id),
-			unnest(ruststream_internal.triggering_tables(f.id::oid)) AS t (id)) AS h (hash));
+		SELECT hashoidextended(t.id, t.function::bigint) FROM ruststream_internal.triggering_tables(
+			ARRAY(SELECT jsonb_array_elements_text(summary -> 'triggers')::oid)) AS t) AS h (hash));
 END $$;
 
 /*
@@ -233,7 +237,8 @@ BEGIN
 		PERFORM ruststream_internal.remember(0, 'outdated', nullif(outdated, '{}')::text);
 	END IF;
 	IF now.summary IS DISTINCT FROM ruststream_internal.recall(0, 'types')::jsonb THEN
-		PERFORM ruststream_internal.remember(0, 'types', now.summary::text);
+		PERFORM ruststream_internal.remember(0, 'types', now.summary::text),
+			ruststream_internal.remember(0, 'types_version', now.summary ->> 'version');
 	END IF;
 END $$;
 
