@@ -16,8 +16,6 @@ AS $$
 DECLARE
 	numbers pg_catalog.text;
 	prepared pg_catalog.record;
-	command pg_catalog.text;
-	answer pg_catalog.record;
 BEGIN
 	-- Citus sets worker_query for the transactions of other nodes, but also for those of background processes.
 	SELECT string_agg(t.transaction_number::text, '|') INTO numbers
@@ -37,17 +35,9 @@ BEGIN
 			JOIN pg_dist_node AS n ON n.nodename || ':' || n.nodeport = a.node
 			CROSS JOIN LATERAL jsonb_array_elements(a.entries) AS e
 	LOOP
-		-- Before Citus prepares, it inserts a record into pg_dist_transaction, and holds that table's lock until the
-		-- local transaction ends.  Without the lock, the outcome is final, and a later snapshot shows it.
-		CONTINUE WHEN EXISTS (SELECT FROM pg_locks AS l
-			WHERE l.pid::text = split_part(prepared.gid, '_', 3) AND l.relation = 'pg_dist_transaction'::regclass);
-		command := format('%s PREPARED %L', CASE
-			WHEN EXISTS (SELECT FROM pg_dist_transaction AS t WHERE t.gid = prepared.gid) THEN 'COMMIT'
-			ELSE 'ROLLBACK' END, prepared.gid);
-		SELECT * INTO answer
-		FROM master_run_on_worker(ARRAY[prepared.nodename], ARRAY[prepared.nodeport], ARRAY[command], false);
-		RAISE LOG 'ruststream sent % to node %:%: %', command, prepared.nodename, prepared.nodeport, answer.result
-			USING DETAIL = 'Citus does not recover that transaction, because a running one has the same number.';
+		IF ruststream_internal.is_decided(prepared.gid) THEN
+			PERFORM ruststream_internal.finish_prepared(prepared.nodename, prepared.nodeport, prepared.gid);
+		END IF;
 	END LOOP;
 EXCEPTION
 	-- For example, Citus refuses all calls while it waits for its own update.  The supervisor must go on.

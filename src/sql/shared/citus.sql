@@ -1,5 +1,6 @@
 /*
- * Recognize the tables of Citus.  These functions also work in a database without Citus.
+ * Recognize the tables of Citus, and complete its commits in two phases.  Except is_decided and finish_prepared, these
+ * functions also work in a database without Citus.
  */
 
 /*
@@ -117,4 +118,37 @@ BEGIN
 			HINT = format('Make role %I the owner of a distributed table, which can be empty. '
 				'If the role never calls the function, revoke its privilege to execute it.', current_user);
 	END IF;
+END $$;
+
+/*
+ * Return true if the outcome of a transaction that this server has prepared on a node is final.  Before Citus prepares,
+ * it inserts a record into pg_dist_transaction, and holds that table's lock until the local transaction ends.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.is_decided(gid text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN NOT EXISTS (SELECT FROM pg_locks AS l
+		WHERE l.pid::text = split_part(gid, '_', 3) AND l.relation = 'pg_dist_transaction'::regclass);
+END $$;
+
+/*
+ * Commit or roll back a prepared transaction, as the record of Citus says, and log the node's answer.  Only a snapshot
+ * that is taken after is_decided shows the outcome, so call this at READ COMMITTED.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.finish_prepared(host text, port integer, gid text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	command pg_catalog.text := format('%s PREPARED %L', CASE
+		WHEN EXISTS (SELECT FROM pg_dist_transaction AS t WHERE t.gid = $3) THEN 'COMMIT' ELSE 'ROLLBACK' END, gid);
+	answer pg_catalog.text;
+BEGIN
+	SELECT r.result INTO answer FROM master_run_on_worker(ARRAY[host], ARRAY[port], ARRAY[command], false) AS r;
+	RAISE LOG 'ruststream sent % to node %:%: %', command, host, port, answer
+		USING DETAIL = 'Citus does not recover that transaction while a running one has the same number.';
 END $$;
