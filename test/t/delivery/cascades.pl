@@ -106,12 +106,44 @@ sub key_during_delivery
 	return;
 }
 
+# The delivery's transaction takes its snapshot, and then waits for the migration that adds the key.
+sub key_after_snapshot
+{
+	my ($migration, $worker) = map { $node->open_session($database, 'app') } 1 .. 2;
+
+	make_tables();
+	sql(attaching(q{delete_finished => true, lock_key => 'job-{id}', isolation => 'repeatable read'}));
+	sql(q{SELECT ruststream.subscribe('job', 'job', 'handle', workers => 0)});
+
+	# Stop the drain in the transaction before the handler's.
+	sql(<<'SQL');
+CREATE OR REPLACE FUNCTION ruststream_internal.trace_step(step text) RETURNS void LANGUAGE sql
+AS $$ SELECT pg_advisory_xact_lock_shared(2) WHERE step = 'TAKE' $$;
+SQL
+	my $blocker = $node->open_session($database, 'app');
+	$blocker->do('SELECT pg_advisory_lock(2)');
+	$worker->do('SET ruststream.trace = on');
+	$worker->do(q{CALL ruststream.drain('job')}, { pg_async => 1 });
+	wait_until($node, q{SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
+	$migration->do('BEGIN');
+	$migration->do($add_key, { pg_async => 1 });
+	wait_until($node, q{SELECT count(*) = 1 FROM pg_locks WHERE mode = 'ShareRowExclusiveLock' AND NOT granted});
+	$blocker->do('SELECT pg_advisory_unlock(2)');
+	$migration->pg_result;
+	wait_until($node, q{SELECT count(*) = 1 FROM pg_locks WHERE mode = 'RowExclusiveLock' AND NOT granted});
+	$migration->do('COMMIT');
+	like(eval { $worker->pg_result } ? '' : $worker->errstr, $refusal, 'drain refuses');
+	is(counts(), '2|2', 'no row is lost');
+	return;
+}
+
 for my $edition (qw(extension plain))
 {
 	$database = $edition eq 'plain' ? 'plain' : 'postgres';
 	subtest "$edition: $_" => \&needs_consent, $ways{$_} for sort keys %ways;
 	subtest "$edition: a key after a claim" => \&key_after_claim;
 	key_during_delivery() if $edition eq 'extension';
+	subtest "$edition: a key after the snapshot" => \&key_after_snapshot if $edition eq 'plain';
 
 	sql(q{SELECT ruststream.create_queue('made', retention => '0');
 		CREATE TABLE line (made bigint REFERENCES made ON DELETE CASCADE)});
