@@ -61,7 +61,9 @@ END $$;
 /*
  * Return true if a queue should have the trigger.  That is a queue that marks finished rows, in a table of the
  * application.  The tables of create_queue belong to no model, so their acks need not pay for the trigger.  We
- * recognize them by their columns and a storage parameter, which survive a dump.  upgrade/lock.sql repeats this rule.
+ * recognize them by a storage parameter and the exact sequence of their columns, which survive a dump.  The names alone
+ * would not do, because a model may use them too, and the manual advises that parameter for attached tables.
+ * upgrade/lock.sql repeats this rule.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.wants_reopening_trigger(queue ruststream_internal.queue)
 RETURNS boolean
@@ -72,7 +74,10 @@ SELECT EXISTS (SELECT FROM pg_class AS c
 	WHERE c.oid = queue.relation AND c.oid <> 'ruststream.schedule'::regclass AND queue.processed_at_column IS NOT NULL
 		AND ('vacuum_index_cleanup=on' = ANY (c.reloptions) AND ARRAY[queue.priority_column, queue.retry_after_column,
 			queue.processed_at_column, queue.outcome_column, queue.headers_column, queue.payload_column]
-			= '{priority, retry_after, processed_at, outcome, headers, payload}') IS NOT TRUE);
+			= '{priority, retry_after, processed_at, outcome, headers, payload}'
+			AND (SELECT string_agg(a.attname, ' ' ORDER BY a.attnum) FROM pg_attribute AS a
+				WHERE a.attrelid = c.oid AND a.attname NOT IN ('locked_until', 'unique_key') AND NOT a.attisdropped)
+			~ ' priority retry_after attempt processed_at outcome published_at headers payload') IS NOT TRUE);
 $$;
 
 /*

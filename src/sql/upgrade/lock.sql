@@ -52,6 +52,10 @@ BEGIN
 					AND ('vacuum_index_cleanup=on' = ANY (c.reloptions) AND ARRAY[q.priority_column,
 						q.retry_after_column, q.processed_at_column, q.outcome_column, q.headers_column,
 						q.payload_column] = '{priority, retry_after, processed_at, outcome, headers, payload}'
+						AND (SELECT string_agg(a.attname, ' ' ORDER BY a.attnum) FROM pg_attribute AS a
+							WHERE a.attrelid = c.oid AND a.attname NOT IN ('locked_until', 'unique_key')
+								AND NOT a.attisdropped)
+						~ ' priority retry_after attempt processed_at outcome published_at headers payload'
 					) IS NOT TRUE
 					AND NOT EXISTS (
 						SELECT FROM pg_trigger AS t WHERE t.tgrelid = c.oid AND t.tgname = 'ruststream_reopened')

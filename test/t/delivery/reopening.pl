@@ -145,6 +145,21 @@ sub follows_definitions
 	sql(q{SELECT ruststream.create_queue('created')});
 	sql(sql(q{SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'public.created'}));
 	is(triggers('created'), 0, 'a table of create_queue has none, even after its statement of definitions()');
+
+	sql(<<'SQL');
+CREATE TABLE tuned (id int PRIMARY KEY, payload jsonb, headers jsonb, priority int NOT NULL DEFAULT 0,
+	retry_after timestamptz NOT NULL DEFAULT now(), processed_at timestamptz, outcome text)
+	WITH (vacuum_index_cleanup = on);
+CREATE INDEX ON tuned (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
+CREATE INDEX ON tuned (priority, retry_after, id) WHERE processed_at IS NULL;
+SELECT ruststream.attach_queue('tuned', 'id', payload_column => 'payload', headers_column => 'headers',
+	priority_column => 'priority', retry_after_column => 'retry_after', processed_at_column => 'processed_at',
+	outcome_column => 'outcome');
+INSERT INTO tuned (id, processed_at) VALUES (1, now());
+SQL
+	like(messages('UPDATE tuned SET processed_at = NULL'),
+		$refusal, 'an own table has it, even with the column names and the storage parameter of create_queue');
+	sql(q{SELECT ruststream.detach_queue('tuned')});
 	return;
 }
 
