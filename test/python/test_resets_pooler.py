@@ -19,6 +19,7 @@ from test_resets import (
 from test_resets_django import RUNS, SETUP, configure, enqueue, watch_writes
 
 import pg_ruststream
+from pg_ruststream.database.adapters import Blocking, Given, run_blocking
 
 __all__ = ["project", "seen"]  # fixtures
 
@@ -144,6 +145,64 @@ def test_the_statements_of_django(
     assert "session lock" in lock and "search_path" in vacuum and "unique" in duplicate
     assert "COMMIT or ROLLBACK separately" in script
     assert "read-only" in read_only
+    assert_clean(pooler)
+
+
+def test_each_spelling_of_a_commit(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    define(project, pooler, url)
+    begin = ["BEGIN", "SET app.tenant = acme"]
+    endings = ["END", "end work -- now", "COMMIT AND NO CHAIN"]
+    create = "CREATE FUNCTION {}() RETURNS void BEGIN ATOMIC {} END"
+    full = create.format("one", "SELECT CASE WHEN true THEN 1 END;")
+    refused = [["; ".join([*begin, end])] for end in endings]
+    refused += [[f"{full}; END"], [create.format("empty", "") + "; END"]]
+    allowed = [[*begin, end, show("app.tenant")] for end in endings] + [[full]]
+    enqueue(project, [("blocking", script) for script in refused + allowed])
+    project.work("--concurrency=1")
+    assert seen() == ["acme"] * len(endings)
+    assert ["separately" in error for error in db.failures()] == [True] * len(refused)
+    assert_clean(pooler)
+
+
+COUNTS = """
+import tempfile
+
+@task
+def counts(statements):
+    body(statements)
+    pgconn = connection.connection.pgconn
+    for run in body, transaction.atomic(body):
+        with tempfile.TemporaryFile() as trace:
+            pgconn.trace(trace.fileno())
+            run(statements)
+            pgconn.untrace()
+            trace.seek(0)
+            body([f"INSERT INTO seen VALUES ({trace.read().count(b'ReadyForQuery')})"])
+"""
+
+
+def test_a_transaction_costs_two_further_round_trips(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    define(project, pooler, url, COUNTS)
+    enqueue(project, [("counts", ["SET app.tenant = acme"])])
+    project.work("--concurrency=1")
+    # A direct connection needs one for the statement, and two more for BEGIN and COMMIT.
+    assert (seen(), db.failures()) == ([str(1 + 2), str(3 + 2)], [])
+
+
+def test_an_error_after_the_commit_only_closes_the_session(
+    db: Any, pooler: str
+) -> None:
+    """A task that got this error could repeat a write that has committed."""
+    first = ["BEGIN", "INSERT INTO done VALUES (1)", *LITTER, "COMMIT", "BEGIN"]
+    with psycopg.connect(pooler, autocommit=True) as client:
+        ask_between = Blocking(Given(client)).ask_between
+        answer = run_blocking(ask_between(client, first, "SELECT 1", ["SELECT 1 / 0"]))
+        assert (answer, client.closed, db.done()) == (None, True, [1])
+    db.until("NOT EXISTS (SELECT FROM pg_locks WHERE objid = 7)")
     assert_clean(pooler)
 
 

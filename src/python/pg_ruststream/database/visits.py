@@ -5,8 +5,9 @@ Each transaction visits a session, which the pooler passes on as soon as it is i
     BEGIN; read the settings; apply the task's settings .. the task's statements ..
     refuse session locks; COMMIT; BEGIN; read the settings; reset; COMMIT
 
-The settings of the second reading travel to the task's next transaction.  A statement in
-autocommit mode gets a transaction for this purpose.
+Our statements on each of these lines are one message.  The settings of the second reading
+travel to the task's next transaction.  A statement in autocommit mode gets a transaction
+for this purpose.
 """
 
 import json
@@ -46,21 +47,22 @@ _OF_TRANSACTION = {
     "transaction_deferrable",
 }
 
-# pg_locks does not tell session locks from those of the transaction, but unlocking does.
-_REFUSE_LOCKS = """DO $$
+_LOCKS = """FROM pg_catalog.pg_lock_status() WHERE locktype OPERATOR(pg_catalog.=) 'advisory'
+    AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()"""
+
+# Any function may take a session lock, and only the server's list of all locks shows it.
+# That list does not tell session locks from those of the transaction, but unlocking does.
+_REFUSE_LOCKS = f"""DO $$
 DECLARE
-    query pg_catalog.text := 'SELECT pg_catalog.count(*) FROM pg_catalog.pg_locks
-        WHERE locktype OPERATOR(pg_catalog.=) ''advisory''
-            AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()';
     held bigint;
-    remaining bigint;
 BEGIN
-    EXECUTE query INTO held;
-    IF held OPERATOR(pg_catalog.>) 0 THEN
-        PERFORM pg_catalog.pg_advisory_unlock_all();
-        EXECUTE query INTO remaining;
+    PERFORM {_LOCKS};
+    IF NOT FOUND THEN
+        RETURN;
     END IF;
-    IF remaining OPERATOR(pg_catalog.<) held THEN
+    GET DIAGNOSTICS held = ROW_COUNT;
+    PERFORM pg_catalog.pg_advisory_unlock_all();
+    IF pg_catalog.count(*) OPERATOR(pg_catalog.<) held {_LOCKS} THEN
         RAISE feature_not_supported USING
             MESSAGE = 'a session lock cannot outlast its transaction behind this pooler',
             DETAIL = 'The pooler passes the session to other clients after each commit.',
@@ -73,7 +75,8 @@ _NEEDS_NO_BLOCK = "25001", "2D000"
 
 _COMMENT = r"--[^\n]*+|/\*.*?\*/"
 _START = rf"(?:\s|{_COMMENT})*+"
-_END = r"(?:\s+(?:work|transaction))?[\s;]*\Z"
+_NOISE = rf"(?:{_START}(?:work|transaction))?(?:{_START}and\s+no\s+chain)?"
+_END = rf"{_NOISE}(?:[\s;]|{_COMMENT})*+\Z"
 _FLAGS = re.IGNORECASE | re.DOTALL
 _BEGIN = re.compile(_START + r"(?:begin|start)\b", _FLAGS)
 _COMMIT = re.compile(_START + r"(?:commit|end)" + _END, _FLAGS)
@@ -85,9 +88,10 @@ _QUOTED = re.compile(
     r"""\be'(?:[^'\\]|\\.)*+'|'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$(?!\d)\w*\$).*?\1""",
     _FLAGS,
 )
+# The body of a function in standard SQL, whose END commits nothing.
+_BODY = re.compile(r"\bbegin\s+atomic\b(?:.*?;)??\s*end\b", _FLAGS)
 _ENDS = re.compile(
-    r"(?:\A|;)\s*(?:commit|rollback|abort)(?:\s+(?:work|transaction))?\s*(?:;|\Z)",
-    _FLAGS,
+    rf"(?:\A|;)\s*(?:commit|end|rollback|abort){_NOISE}\s*(?:;|\Z)", _FLAGS
 )
 
 _SET = re.compile(
@@ -103,15 +107,6 @@ def _literal(value: str) -> str:
     return "E'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def _assignment(name: str, value: str) -> str:
-    """Return an expression that sets a value.  Skip an equal one, which may be privileged."""
-    name, value = _literal(name), _literal(value)
-    return (
-        f"CASE WHEN pg_catalog.current_setting({name}, true) OPERATOR(pg_catalog.=) {value}"
-        f" THEN '' ELSE pg_catalog.set_config({name}, {value}, false) END"
-    )
-
-
 class Visits:
     """The transactions of one connection, except the one that commits with the ack.
 
@@ -123,7 +118,7 @@ class Visits:
         self.call = call
         self.is_paused = False  # Other code cares for the session.
         self.reset = ""  # ends the present visit, and is empty between visits
-        self.found: dict[str, str] = {}  # the settings at the start of the visit
+        self.found: dict[str, str | None] = {}  # the settings at the visit's start
         self.carried: dict[str, str] = {}  # the settings at the end of the last one
         self.changed: set[str] = set()  # those of them that the task has made
         self.names: set[str] = set()  # of the settings in the task's statements
@@ -163,7 +158,8 @@ class Visits:
     ) -> Any:
         """Return the result of run, which executes a query.
 
-        begin runs a statement after the driver's BEGIN, and is None in autocommit mode.
+        begin returns the rows of a statement that it runs after the driver's BEGIN.  It is
+        None in autocommit mode.
         """
         if isinstance(query, Composable):
             query = query.as_string(None)
@@ -175,7 +171,7 @@ class Visits:
         if _COMMIT.match(text) or _ROLLBACK.match(text):
             self.leave(commits=bool(_COMMIT.match(text)))
             return run()
-        if ";" in text and _ENDS.search(_QUOTED.sub(" ", text)):
+        if ";" in text and _ENDS.search(_BODY.sub(" ", _QUOTED.sub(" ", text))):
             raise RuntimeError(
                 "behind this pooler, a text with several statements cannot end a"
                 " transaction: execute COMMIT or ROLLBACK separately"
@@ -232,38 +228,28 @@ class Visits:
 
     def settings(self) -> str:
         """Return an expression for the session's settings, as a JSON object."""
-        names = ",".join(
-            map(_literal, (self.known_names | self.names) - _OF_TRANSACTION)
-        )
+        names = ",".join((self.known_names | self.names) - _OF_TRANSACTION)
         return (
-            "(SELECT pg_catalog.json_object_agg(name, value)"
-            f" FROM pg_catalog.unnest(ARRAY[{names}]) AS name,"
-            " pg_catalog.current_setting(name, true) AS value WHERE value IS NOT NULL)"
+            "(SELECT pg_catalog.json_object_agg(name, pg_catalog.current_setting(name, true))"
+            f" FROM pg_catalog.string_to_table({_literal(names)}, ',') AS name)"
         )
 
     def first_statements(self) -> list[str]:
         """Return statements that apply the task's defaults, which BEGIN could not see."""
-        modes = [
+        return [
             f"SET {name} = {_literal(self.carried['default_' + name])}"
             for name in _OF_TRANSACTION
             if f"default_{name}" in self.changed
         ]
-        return modes or ["SELECT"]
 
     def enter(self, begin: Callable[[str], Any] | None) -> None:
         """Start a visit, unless the present transaction has one."""
-        status, first = self.status(), []
-        if status == TransactionStatus.IDLE:
-            if begin:
-                for statement in self.first_statements():
-                    begin(statement)
-            else:
-                first = ["BEGIN", *self.first_statements()]
-        elif self.reset or status != TransactionStatus.INTRANS:
+        status = self.status()
+        is_new = status == TransactionStatus.IDLE
+        if not is_new and (self.reset or status != TransactionStatus.INTRANS):
             return
         # If the transaction is older, the task's SET LOCAL would count as the session's,
         # and we must not overwrite it needlessly.
-        is_new = status == TransactionStatus.IDLE
         reset = self.baseline.reset_text() if is_new else "NULL"
         columns = [
             f"pg_catalog.json_build_array({reset}, {self.settings()})::pg_catalog.text",
@@ -271,8 +257,18 @@ class Visits:
         ]
         if is_new:  # Another client's lock would count as the task's.
             columns.append("pg_catalog.pg_advisory_unlock_all()")
-        self.reset = self.baseline.reset or "SELECT"  # A new connection has none yet.
-        reset, self.found = json.loads(self.ask(*first, f"SELECT {','.join(columns)}"))
+        query = f"SELECT {','.join(columns)}"
+        # A new connection has no baseline yet.
+        self.reset = self.baseline.reset or "BEGIN; COMMIT"
+        if not is_new:
+            answer = self.ask(query)
+        elif begin:
+            for statement in self.first_statements():
+                begin(statement)
+            answer = begin(query)[0][0]
+        else:
+            answer = self.ask("BEGIN", *self.first_statements(), query)
+        reset, self.found = json.loads(answer)
         self.reset = reset or self.reset
 
     def leave(self, commits: bool, is_ours: bool = False) -> None:
@@ -283,49 +279,60 @@ class Visits:
         reset, self.reset = self.reset, ""
         if not reset:
             return
-        has_committed = False
+        last = [] if is_ours else ["BEGIN"]
+        if not commits or self.status() != TransactionStatus.INTRANS:
+            self.roll_back(reset, *last)
+            return
+        # An error in COMMIT itself would return the session to the pooler, and so would a
+        # later error outside a transaction block.
+        first = ["SET CONSTRAINTS ALL IMMEDIATE", _REFUSE_LOCKS, "COMMIT", "BEGIN"]
+        query = f"SELECT {self.settings()}::pg_catalog.text"
+        rest = [reset.removeprefix("BEGIN;"), *last]
         try:
-            if commits and self.status() == TransactionStatus.INTRANS:
-                # An error in COMMIT itself would return the session to the pooler.
-                checks = "SET CONSTRAINTS ALL IMMEDIATE", _REFUSE_LOCKS
-                self.send(*checks, "COMMIT", "BEGIN")
-                has_committed = True
-        finally:
-            self.restore(reset, has_committed, [] if is_ours else ["BEGIN"])
-            if (
-                commits
-                and not has_committed
-                and self.status() == TransactionStatus.INTRANS
-            ):
-                self.send("ROLLBACK")  # After an error, the driver may not end it.
+            settings = self.call(
+                lambda adapter, inner: adapter.ask_between(inner, first, query, rest)
+            )
+        except BaseException:
+            self.roll_back(reset)  # After an error, the driver may end no transaction.
+            raise
+        if settings:
+            self.carry(json.loads(settings))
 
-    def restore(self, reset: str, has_committed: bool, last: list[str]) -> None:
+    def roll_back(self, *reset: str) -> None:
         """Reset the session.  After an error, close it, which the next statement reports."""
         try:
-            if has_committed:
-                self.carry(
-                    json.loads(self.ask(f"SELECT {self.settings()}::pg_catalog.text"))
-                )
             first = [] if self.status() == TransactionStatus.IDLE else ["ROLLBACK"]
-            self.send(*first, reset, *last)
+            self.send(*first, *reset)
         except BaseException as error:
             self.call(lambda adapter, inner: adapter.abandon(inner))
             if not isinstance(error, Exception):
                 raise
 
-    def carry(self, settings: dict[str, str]) -> None:
+    def carry(self, values: dict[str, str | None]) -> None:
         """Remember the session's settings for the task's next transaction.
 
         That includes the unchanged ones.  The task may have set a value that this session
         had already, and that the next session lacks.
         """
+        settings = {name: value for name, value in values.items() if value is not None}
         for name, value in settings.items():
-            if value != self.found.get(name, "") or (value and name in self.names):
+            if value != (self.found.get(name) or "") or (value and name in self.names):
                 self.changed.add(name)
         self.carried = settings
         self.baseline.carried = self.assignments(settings)
 
     def assignments(self, names: Collection[str]) -> list[str]:
-        """Return the expressions that repeat these carried settings."""
+        """Return expressions that repeat these carried settings.
+
+        They skip an equal value, which may be privileged.
+        """
         ordered = [n for n in self.carried if n not in _ROLES] + _ROLES
-        return [_assignment(n, self.carried[n]) for n in ordered if n in names]
+        values = {n: self.carried[n] for n in ordered if n in names}
+        if not values:
+            return []
+        return [
+            "(SELECT pg_catalog.count(pg_catalog.set_config(key, value, false))"
+            f" FROM pg_catalog.json_each_text({_literal(json.dumps(values, ensure_ascii=False))})"
+            " WHERE (pg_catalog.current_setting(key, true) OPERATOR(pg_catalog.=) value)"
+            " IS NOT TRUE)"
+        ]
