@@ -166,6 +166,57 @@ def test_each_spelling_of_a_commit(
     assert_clean(pooler)
 
 
+BLOCKS = """
+@task
+def after_set(statements):
+    body(["SET app.region = eu"])
+    in_block.func(statements)
+
+@task
+def after_hidden_write(statements):
+    with transaction.atomic():
+        body(["SET LOCAL app.tenant = acme"])
+        psycopg.Cursor(connection.connection).execute("INSERT INTO done VALUES (1)")
+        body(statements)
+"""
+
+
+def test_a_set_may_precede_the_isolation_level(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    define(project, pooler, url, BLOCKS)
+    level = "SET TRANSACTION ISOLATION LEVEL "
+    sets = ["SET search_path = acme, public", "SET LOCAL app.tenant = acme"]
+    note = show("transaction_isolation", "search_path", "app.tenant", "app.region")
+    calls = [
+        ("after_set", [*sets, level + "SERIALIZABLE", note]),
+        ("in_block", [*sets, "SELECT 1", level + "SERIALIZABLE"]),
+        ("after_hidden_write", [level + "READ COMMITTED"]),
+    ]
+    enqueue(project, calls)
+    project.work("--concurrency=1")
+    assert seen() == ["serializable acme, public acme eu"]
+    assert (db.done(), db.failures("sqlstate")) == ([1], ["25001"])
+    assert_clean(pooler)
+
+
+def test_a_lock_precedes_the_snapshot(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    define(project, pooler, url)
+    count = "INSERT INTO seen SELECT count(*) FROM done"
+    level = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
+    enqueue(project, [("in_block", [level, "LOCK done", count])])
+    with psycopg.connect(url) as writer:
+        writer.execute("INSERT INTO done VALUES (1)")
+        project.work("--concurrency=1")
+        db.until(
+            "EXISTS (SELECT FROM pg_locks"
+            " WHERE relation = 'done'::regclass AND NOT granted)"
+        )
+    assert (seen(), db.failures()) == (["1"], [])
+
+
 COUNTS = """
 import tempfile
 

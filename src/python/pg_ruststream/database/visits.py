@@ -70,6 +70,10 @@ BEGIN
     END IF;
 END $$"""
 
+# This returns no row if the transaction has not written.
+_TRANSACTION_ID = """SELECT id::pg_catalog.text
+    FROM pg_catalog.pg_current_xact_id_if_assigned() AS id WHERE id IS NOT NULL"""
+
 # The errors of a statement that cannot run, or cannot commit, in a transaction block.
 _NEEDS_NO_BLOCK = "25001", "2D000"
 
@@ -83,6 +87,11 @@ _COMMIT = re.compile(_START + r"(?:commit|end)" + _END, _FLAGS)
 _ROLLBACK = re.compile(_START + r"(?:rollback|abort)" + _END, _FLAGS)
 # These must precede the first query of a transaction, and so our queries too.
 _MODE = re.compile(_START + r"(?:begin|start|set\s+transaction)\b[^;]*[\s;]*\Z", _FLAGS)
+_NEEDS_NO_SNAPSHOT = re.compile(r"\b(?:isolation|deferrable|snapshot)\b", _FLAGS)
+# Above read committed, a LOCK protects the later queries only if it precedes the snapshot.
+_LOCK = re.compile(_START + r"lock\b[^;]*[\s;]*\Z", _FLAGS)
+# A SET that we can send again as it is.  The driver would replace a percent sign.
+_REPEATABLE = re.compile(_START + r"set\s[^;%]*[\s;]*\Z", _FLAGS)
 # Constants, quoted names and comments.
 _QUOTED = re.compile(
     r"""\be'(?:[^'\\]|\\.)*+'|'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$(?!\d)\w*\$).*?\1""",
@@ -122,6 +131,7 @@ class Visits:
         self.carried: dict[str, str] = {}  # the settings at the end of the last one
         self.changed: set[str] = set()  # those of them that the task has made
         self.names: set[str] = set()  # of the settings in the task's statements
+        self.prelude: list[str] = []  # the visit's statements, if each is a SET
         self.send("BEGIN")
         self.known_names = {
             *_ROLES,
@@ -166,7 +176,14 @@ class Visits:
         text = (
             query.decode(errors="replace") if isinstance(query, bytes) else str(query)
         )
-        if self.is_paused or _MODE.match(text):
+        if self.is_paused:
+            return run()
+        if _MODE.match(text):
+            if self.prelude and _NEEDS_NO_SNAPSHOT.search(text):
+                return self.run_before_prelude(run)
+            return run()
+        # The task's settings may decide which table it locks, and only a visit has them.
+        if _LOCK.match(text) and not self.reset and self.changed <= {"timezone"}:
             return run()
         if _COMMIT.match(text) or _ROLLBACK.match(text):
             self.leave(commits=bool(_COMMIT.match(text)))
@@ -177,13 +194,18 @@ class Visits:
                 " transaction: execute COMMIT or ROLLBACK separately"
             )
         self.note_names(text, parameters)
-        is_alone = begin is None and self.status() == TransactionStatus.IDLE
+        is_first = self.status() == TransactionStatus.IDLE
+        is_alone = begin is None and is_first
         if is_alone and _BEGIN.match(text):  # The task will end this transaction.
             self.enter(begin)
             return run()
+        prelude = self.prelude
         try:
             with self.around(begin):
-                return run()
+                result = run()
+                if (is_first or prelude) and _REPEATABLE.match(text):
+                    self.prelude = [*prelude, text]
+                return result
         except Exception as error:
             if not is_alone or sqlstate(error) not in _NEEDS_NO_BLOCK:
                 raise
@@ -196,6 +218,23 @@ class Visits:
                 ) from error
         return run()
 
+    def run_before_prelude(self, run: Callable[[], Any]) -> Any:
+        """Begin the transaction again in the same session, with run as its first statement.
+
+        A SET may precede SET TRANSACTION, as that of django-tenants always does.  But our
+        query before that SET has taken a snapshot.
+        """
+        # Code that bypasses us may have written, and a rollback would lose that silently.
+        if self.ask(_TRANSACTION_ID):
+            return run()
+        self.send("ROLLBACK AND CHAIN")
+        result = run()
+        for expression in self.baseline.carried:
+            self.send(f"SELECT {expression}")
+        for statement in self.prelude:
+            self.send(statement)
+        return result
+
     def note_names(self, text: str, parameters: Any) -> None:
         """Remember the settings that a statement may make."""
         names = _SET.findall(re.sub(_COMMENT, " ", text))
@@ -206,6 +245,7 @@ class Visits:
     @contextmanager
     def around(self, begin: Callable[[str], Any] | None) -> Iterator[None]:
         """Surround statements.  In autocommit mode, also commit them."""
+        self.prelude = []
         if self.is_paused:
             yield
         elif begin is None and self.status() == TransactionStatus.IDLE:
@@ -277,6 +317,7 @@ class Visits:
         Unless the transaction is ours, leave an empty one for the driver to end.
         """
         reset, self.reset = self.reset, ""
+        self.prelude = []
         if not reset:
             return
         last = [] if is_ours else ["BEGIN"]
