@@ -1,6 +1,8 @@
 """Behind PgBouncer, the transactions that a task commits itself leave nothing."""
 
 from contextlib import ExitStack
+from functools import partial
+from itertools import cycle
 from typing import Any
 
 import psycopg
@@ -19,7 +21,8 @@ from test_resets import (
 from test_resets_django import RUNS, SETUP, configure, enqueue, watch_writes
 
 import pg_ruststream
-from pg_ruststream.database.adapters import Blocking, Given, run_blocking
+from pg_ruststream.database.adapters import Blocking, Given, command, run_blocking
+from pg_ruststream.database.poolers import Pooler
 
 __all__ = ["project", "seen"]  # fixtures
 
@@ -282,6 +285,27 @@ def test_a_receiver_and_a_committed_write(
     enqueue(project, [("in_hook", [tenant]), ("blocking", [tenant, "SELECT 1 / 0"])])
     project.work("--concurrency=1")
     assert (seen(), db.failures("sqlstate")) == (["eu"] * 2, ["22012"])
+
+
+def test_the_mode_of_poolers_behind_a_load_balancer(pooler: str) -> None:
+    """The pool of another database stands for a second pooler, which shares no session."""
+    urls = cycle([f"{pooler} dbname=postgres"] * 3 + [pooler])
+    with psycopg.connect(pooler, autocommit=True) as client:
+        balanced = Pooler(lambda: psycopg.connect(next(urls)))
+        ask = partial(command, client)
+        assert balanced.is_in_transaction_mode(ask, client.info.backend_pid)
+
+
+def test_the_mode_of_a_pooler_that_lends_two_sessions_in_turn(pooler: str) -> None:
+    with psycopg.connect(pooler, dbname="pgbouncer", user="pgbouncer") as console:
+        assert not console.pgconn.exec_(b"SET server_round_robin = 1").error_message
+    with psycopg.connect(pooler) as first, psycopg.connect(pooler) as second:
+        first.execute("SELECT")
+        second.execute("SELECT")
+    with psycopg.connect(pooler, autocommit=True) as client:
+        in_turn = Pooler(partial(psycopg.connect, pooler))
+        ask = partial(command, client)
+        assert in_turn.is_in_transaction_mode(ask, client.info.backend_pid)
 
 
 def test_a_pooler_in_session_mode_allows_locks(

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 
 _PID = "SELECT pg_catalog.pg_backend_pid()"
-_ROUNDS = 5
+_ROUNDS = 12
 _PATIENCE = 2  # seconds for each answer, because the pooler may be full
 
 
@@ -31,18 +31,23 @@ class Pooler:
             return False
         if self.has_transaction_mode is None:
             try:
-                # A pool lends either the session that it got last, or each one in turn.
-                with closing(self.connect()) as other:
-                    # connect may bypass the pooler, and the test then proves nothing.
-                    is_direct = _pid_of(other.pgconn) == other.info.backend_pid
-                    pid = int(ask(_PID))
-                    self.has_transaction_mode = is_direct or any(
-                        _pid_of(other.pgconn) == pid or int(ask(_PID)) != pid
-                        for _ in range(_ROUNDS)
-                    )
+                # A load balancer may lead a further connection to another pooler.
+                self.has_transaction_mode = any(
+                    self.shares_session(ask) for _ in range(_ROUNDS)
+                )
             except (psycopg.Error, TimeoutError):
                 return True
         return self.has_transaction_mode
+
+    def shares_session(self, ask: Callable[[str], Any]) -> bool:
+        """Return true if a further connection suggests that ask does not keep its session."""
+        with closing(self.connect()) as other:
+            # connect may bypass the pooler, and the test then proves nothing.
+            if _pid_of(other.pgconn) == other.info.backend_pid:
+                return True
+            # A pool lends either the session that it got last, or each one in turn.
+            pid = int(ask(_PID))
+            return int(ask(_PID)) != pid or _pid_of(other.pgconn) == pid
 
 
 def _pid_of(pgconn: Any) -> int:
