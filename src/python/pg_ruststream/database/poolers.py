@@ -11,6 +11,7 @@ from typing import Any
 import psycopg
 
 _PID = "SELECT pg_catalog.pg_backend_pid()"
+_ADDRESS = "SELECT pg_catalog.concat(pg_catalog.inet_client_addr())"  # of the pooler
 _ROUNDS = 12
 _PATIENCE = 2  # seconds for each answer, because the pooler may be full
 
@@ -31,28 +32,31 @@ class Pooler:
             return False
         if self.has_transaction_mode is None:
             try:
-                # A load balancer may lead a further connection to another pooler.
-                self.has_transaction_mode = any(
-                    self.shares_session(ask) for _ in range(_ROUNDS)
-                )
+                self.has_transaction_mode = not self.keeps_session(ask)
             except (psycopg.Error, TimeoutError):
                 return True
         return self.has_transaction_mode
 
-    def shares_session(self, ask: Callable[[str], Any]) -> bool:
-        """Return true if a further connection suggests that ask does not keep its session."""
-        with closing(self.connect()) as other:
-            # connect may bypass the pooler, and the test then proves nothing.
-            if _pid_of(other.pgconn) == other.info.backend_pid:
-                return True
-            # A pool lends either the session that it got last, or each one in turn.
-            pid = int(ask(_PID))
-            return int(ask(_PID)) != pid or _pid_of(other.pgconn) == pid
+    def keeps_session(self, ask: Callable[[str], Any]) -> bool:
+        """Return true if further connections suggest that ask keeps its session."""
+        addresses = set()
+        for _ in range(_ROUNDS):
+            with closing(self.connect()) as other:
+                # connect may bypass the pooler, and the test then proves nothing.
+                if int(_value(other.pgconn, _PID)) == other.info.backend_pid:
+                    return False
+                # A pool lends either the session that it got last, or each one in turn.
+                pid = int(ask(_PID))
+                if int(ask(_PID)) != pid or int(_value(other.pgconn, _PID)) == pid:
+                    return False
+                addresses.add(_value(other.pgconn, _ADDRESS))
+        # A load balancer may have led all those connections to other poolers.
+        return ask(_ADDRESS) in addresses
 
 
-def _pid_of(pgconn: Any) -> int:
-    """Return the pid of the next session.  Raise TimeoutError if none is free."""
-    pgconn.send_query(_PID.encode())
+def _value(pgconn: Any, query: str) -> str:
+    """Return the result of a query.  Raise TimeoutError if no session is free."""
+    pgconn.send_query(query.encode())
     results = []
     with selectors.DefaultSelector() as selector:
         selector.register(pgconn.socket, selectors.EVENT_READ)
@@ -66,4 +70,4 @@ def _pid_of(pgconn: Any) -> int:
             results.append(result)
     if not results[0].ntuples:
         raise psycopg.errors.error_from_result(results[0])
-    return int(results[0].get_value(0, 0))
+    return str((results[0].get_value(0, 0) or b"").decode())
