@@ -176,6 +176,12 @@ def after_set(statements):
     in_block.func(statements)
 
 @task
+def psycopg_after_set(statements):
+    body(["SET app.region = eu"])
+    with connection.connection.transaction():
+        body(statements)
+
+@task
 def after_hidden_write(statements):
     with transaction.atomic():
         body(["SET LOCAL app.tenant = acme"])
@@ -203,21 +209,98 @@ def test_a_set_may_precede_the_isolation_level(
     assert_clean(pooler)
 
 
+def test_each_way_to_choose_the_isolation_level(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    define(project, pooler, url, BLOCKS)
+    level, note = "ISOLATION LEVEL SERIALIZABLE", show("transaction_isolation")
+    default = "SET default_transaction_isolation = "
+    calls = [
+        ("after_set", [f"SET TRANSACTION {level}; SET LOCAL app.tenant = acme", note]),
+        ("after_set", ["SET LOCAL transaction_isolation = serializable", note]),
+        ("blocking", [f"BEGIN {level}; {note}", "COMMIT"]),
+        ("blocking", ["SET app.region = eu", f"SET TRANSACTION {level}; {note}"]),
+        ("blocking", [default + "serializable", "BEGIN", note, "COMMIT"]),
+        ("blocking", [default + "'repeatable read'", f"BEGIN {level}", note, "END"]),
+    ]
+    enqueue(project, calls)
+    project.work("--concurrency=1")
+    assert (seen(), db.failures()) == (["serializable"] * len(calls), [])
+    assert_clean(pooler)
+
+
+REPEATABLE = "TRANSACTION ISOLATION LEVEL REPEATABLE READ"
+LOCK_AND_COUNT = ["LOCK done", "INSERT INTO seen SELECT count(*) FROM done"]
+WAITS_FOR_TABLE = (
+    "EXISTS (SELECT FROM pg_locks WHERE relation = 'done'::regclass AND NOT granted)"
+)
+
+
 def test_a_lock_precedes_the_snapshot(
     db: Any, url: str, pooler: str, project: Any, seen: Any
 ) -> None:
-    define(project, pooler, url)
-    count = "INSERT INTO seen SELECT count(*) FROM done"
-    level = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
-    enqueue(project, [("in_block", [level, "LOCK done", count])])
+    define(project, pooler, url, BLOCKS)
+    block = [f"SET {REPEATABLE}", *LOCK_AND_COUNT]
+    by_hand = ["SET app.region = eu", f"BEGIN {REPEATABLE}", *LOCK_AND_COUNT, "COMMIT"]
+    calls = [(name, block) for name in ("in_block", "after_set", "psycopg_after_set")]
+    project.work("--concurrency=1")
+    for count, call in enumerate([*calls, ("blocking", by_hand)], start=1):
+        with psycopg.connect(url) as writer:
+            writer.execute("INSERT INTO done VALUES (1)")
+            enqueue(project, [call])
+            db.until(WAITS_FOR_TABLE)
+        assert (seen()[-1], db.failures()) == (str(count), [])
+    assert_clean(pooler)
+
+
+@engines
+def test_a_lock_precedes_the_snapshot_of_an_engine(
+    db: Any, url: str, pooler: str, stack: Any, work: Any, seen: Any
+) -> None:
+    engine = behind(pooler, stack)
+
+    def execute(connection: Any) -> None:
+        connection.execution_options(isolation_level="REPEATABLE READ")
+        for statements in ["SET app.region = eu"], LOCK_AND_COUNT:
+            with connection.begin():
+                for statement in statements:
+                    connection.exec_driver_sql(statement)
+
+    def own() -> None:
+        with engine.connect() as connection:
+            execute(connection)
+
+    async def own_async() -> None:
+        async with engine.connect() as connection:
+            await connection.run_sync(execute)
+
+    task = pg_ruststream.task(own_async if stack.is_async else own)
+    work(engine)
     with psycopg.connect(url) as writer:
         writer.execute("INSERT INTO done VALUES (1)")
-        project.work("--concurrency=1")
-        db.until(
-            "EXISTS (SELECT FROM pg_locks"
-            " WHERE relation = 'done'::regclass AND NOT granted)"
-        )
+        task.enqueue(db.connection)
+        db.until(WAITS_FOR_TABLE)
     assert (seen(), db.failures()) == (["1"], [])
+
+
+def test_a_quoted_text_names_no_setting(
+    db: Any, url: str, pooler: str, project: Any, seen: Any
+) -> None:
+    """The task's role cannot read data_directory."""
+    define(project, pooler, url)
+    text = "a; set data_directory = 1"
+    statements = [
+        f"SELECT '{text}', E'\\'{text}', $x${text}$x$ AS \"{text}\"",
+        "SELECT $$ set_config('data_directory', $$",
+        f"DO $$ BEGIN SET app.a = 1; PERFORM '{text}'; END $$",
+        "DO 'BEGIN PERFORM set_config(''app.b'', ''2'', false); END'",
+        "SELECT '--'; SET \"app.c\" = 3",
+        "SELECT set_config('app.d', '4', false)",
+        show("app.a", "app.b", "app.c", "app.d"),
+    ]
+    enqueue(project, [("blocking", statements)])
+    project.work("--concurrency=1")
+    assert (seen(), db.failures()) == (["1 2 3 4"], [])
 
 
 COUNTS = """
@@ -293,6 +376,18 @@ def test_the_mode_of_poolers_behind_a_load_balancer(pooler: str) -> None:
     with psycopg.connect(pooler, autocommit=True) as client:
         balanced = Pooler(lambda: psycopg.connect(next(urls)))
         ask = partial(command, client)
+        assert balanced.is_in_transaction_mode(ask, client.info.backend_pid)
+
+
+def test_the_mode_if_no_test_connection_reaches_the_pooler(pooler: str) -> None:
+    """The server sees the tested connection come from another address than the others."""
+    with psycopg.connect(pooler, autocommit=True) as client:
+
+        def ask(query: str) -> Any:
+            address = "pg_catalog.inet_client_addr()"
+            return command(client, query.replace(address, "'192.0.2.1'"))
+
+        balanced = Pooler(partial(psycopg.connect, pooler, dbname="postgres"))
         assert balanced.is_in_transaction_mode(ask, client.info.backend_pid)
 
 

@@ -2,18 +2,23 @@
 
 Each transaction visits a session, which the pooler passes on as soon as it is idle:
 
-    BEGIN; read the settings; apply the task's settings .. the task's statements ..
+    BEGIN; read the settings; apply the task's settings; COMMIT AND CHAIN
+    .. the task's statements ..
     refuse session locks; COMMIT; BEGIN; read the settings; reset; COMMIT
 
 Our statements on each of these lines are one message.  The settings of the second reading
 travel to the task's next transaction.  A statement in autocommit mode gets a transaction
 for this purpose.
+
+The chain keeps the session, but drops the snapshot of our query.  So SET TRANSACTION and
+LOCK can precede the task's snapshot, as on a direct connection.
 """
 
 import json
 import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from psycopg.pq import TransactionStatus
@@ -70,9 +75,11 @@ BEGIN
     END IF;
 END $$"""
 
-# This returns no row if the transaction has not written.
-_TRANSACTION_ID = """SELECT id::pg_catalog.text
-    FROM pg_catalog.pg_current_xact_id_if_assigned() AS id WHERE id IS NOT NULL"""
+# This carries our reading across the chain, because SHOW takes no snapshot.
+_READING = "ruststream_session.visit"
+
+# This replaces the reset while a new connection has no baseline.
+_NO_RESET = "BEGIN; COMMIT"
 
 # The errors of a statement that cannot run, or cannot commit, in a transaction block.
 _NEEDS_NO_BLOCK = "25001", "2D000"
@@ -85,16 +92,10 @@ _FLAGS = re.IGNORECASE | re.DOTALL
 _BEGIN = re.compile(_START + r"(?:begin|start)\b", _FLAGS)
 _COMMIT = re.compile(_START + r"(?:commit|end)" + _END, _FLAGS)
 _ROLLBACK = re.compile(_START + r"(?:rollback|abort)" + _END, _FLAGS)
-# These must precede the first query of a transaction, and so our queries too.
-_MODE = re.compile(_START + r"(?:begin|start|set\s+transaction)\b[^;]*[\s;]*\Z", _FLAGS)
-_NEEDS_NO_SNAPSHOT = re.compile(r"\b(?:isolation|deferrable|snapshot)\b", _FLAGS)
-# Above read committed, a LOCK protects the later queries only if it precedes the snapshot.
-_LOCK = re.compile(_START + r"lock\b[^;]*[\s;]*\Z", _FLAGS)
-# A SET that we can send again as it is.  The driver would replace a percent sign.
-_REPEATABLE = re.compile(_START + r"set\s[^;%]*[\s;]*\Z", _FLAGS)
 # Constants, quoted names and comments.
 _QUOTED = re.compile(
-    r"""\be'(?:[^'\\]|\\.)*+'|'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$(?!\d)\w*\$).*?\1""",
+    r"""\be'(?:[^'\\]|\\.|'')*+'|'(?:[^']|'')*+'|"[^"]*"|"""
+    rf"{_COMMENT}|(?P<tag>\$(?!\d)\w*\$).*?(?P=tag)",
     _FLAGS,
 )
 # The body of a function in standard SQL, whose END commits nothing.
@@ -103,8 +104,14 @@ _ENDS = re.compile(
     rf"(?:\A|;)\s*(?:commit|end|rollback|abort){_NOISE}\s*(?:;|\Z)", _FLAGS
 )
 
+# A quoted text, with the words that make it a program or the name of a setting.
+_IN_CONTEXT = re.compile(
+    r"(?:(?P<do>\bdo\s*(?:language\s+\w+\s*)?)|(?P<call>\bset_config\s*\(\s*))?"
+    rf"(?P<quoted>{_QUOTED.pattern})",
+    _FLAGS,
+)
 _SET = re.compile(
-    r"""(?:\A|;|\$|\bbegin\b)\s*set\s+(?:session\s+)?([\w"$.]+)(?:\s*=|\s+to\b)""",
+    r"""(?:\A|;|\bbegin\b)\s*set\s+(?:session\s+)?([\w"$.]+)(?:\s*=|\s+to\b)""",
     _FLAGS,
 )
 _SET_CONFIG = re.compile(r"\bset_config\s*\(\s*(?:'([\w$.]+)'|([%$]))", _FLAGS)
@@ -114,6 +121,23 @@ _QUOTED_NAME = re.compile(r"'([\w$]+\.[\w$.]+)'")
 def _literal(value: str) -> str:
     """Quote a text, whatever standard_conforming_strings is."""
     return "E'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def _code(text: str) -> str:
+    """Remove comments and constants, except the body of DO and the names of settings."""
+
+    def replace(match: re.Match[str]) -> str:
+        quoted, tag = match["quoted"], match["tag"]
+        if match["do"] and tag:
+            return _code(quoted[len(tag) : -len(tag)])
+        if match["do"] and quoted.startswith("'"):
+            return _code(quoted[1:-1].replace("''", "'"))
+        may_be_name = match["call"] or quoted.startswith('"')
+        if may_be_name and re.fullmatch(r"""['"][\w$.]+['"]""", quoted):
+            return match[0]
+        return (match["call"] or "") + " "
+
+    return _IN_CONTEXT.sub(replace, text)
 
 
 class Visits:
@@ -131,7 +155,6 @@ class Visits:
         self.carried: dict[str, str] = {}  # the settings at the end of the last one
         self.changed: set[str] = set()  # those of them that the task has made
         self.names: set[str] = set()  # of the settings in the task's statements
-        self.prelude: list[str] = []  # the visit's statements, if each is a SET
         self.send("BEGIN")
         self.known_names = {
             *_ROLES,
@@ -164,12 +187,12 @@ class Visits:
         run: Callable[[], Any],
         query: Any,
         parameters: Any,
-        begin: Callable[[str], Any] | None,
+        begin: Callable[..., Any] | None,
     ) -> Any:
         """Return the result of run, which executes a query.
 
-        begin returns the rows of a statement that it runs after the driver's BEGIN.  It is
-        None in autocommit mode.
+        begin runs statements after the driver's BEGIN, and returns the first value of the
+        last one.  It is None in autocommit mode.
         """
         if isinstance(query, Composable):
             query = query.as_string(None)
@@ -177,13 +200,6 @@ class Visits:
             query.decode(errors="replace") if isinstance(query, bytes) else str(query)
         )
         if self.is_paused:
-            return run()
-        if _MODE.match(text):
-            if self.prelude and _NEEDS_NO_SNAPSHOT.search(text):
-                return self.run_before_prelude(run)
-            return run()
-        # The task's settings may decide which table it locks, and only a visit has them.
-        if _LOCK.match(text) and not self.reset and self.changed <= {"timezone"}:
             return run()
         if _COMMIT.match(text) or _ROLLBACK.match(text):
             self.leave(commits=bool(_COMMIT.match(text)))
@@ -194,18 +210,12 @@ class Visits:
                 " transaction: execute COMMIT or ROLLBACK separately"
             )
         self.note_names(text, parameters)
-        is_first = self.status() == TransactionStatus.IDLE
-        is_alone = begin is None and is_first
+        is_alone = begin is None and self.status() == TransactionStatus.IDLE
         if is_alone and _BEGIN.match(text):  # The task will end this transaction.
-            self.enter(begin)
-            return run()
-        prelude = self.prelude
+            return self.run_begin(run, text)
         try:
             with self.around(begin):
-                result = run()
-                if (is_first or prelude) and _REPEATABLE.match(text):
-                    self.prelude = [*prelude, text]
-                return result
+                return run()
         except Exception as error:
             if not is_alone or sqlstate(error) not in _NEEDS_NO_BLOCK:
                 raise
@@ -218,34 +228,30 @@ class Visits:
                 ) from error
         return run()
 
-    def run_before_prelude(self, run: Callable[[], Any]) -> Any:
-        """Begin the transaction again in the same session, with run as its first statement.
-
-        A SET may precede SET TRANSACTION, as that of django-tenants always does.  But our
-        query before that SET has taken a snapshot.
-        """
-        # Code that bypasses us may have written, and a rollback would lose that silently.
-        if self.ask(_TRANSACTION_ID):
+    def run_begin(self, run: Callable[[], Any], text: str) -> Any:
+        """Return the result of run, which executes a text that starts with BEGIN."""
+        # Further statements need the visit, and BEGIN must override the task's defaults.
+        # The server applies the options of a second BEGIN, but logs a warning.
+        if ";" in text.rstrip("; \n") or self.first_statements():
+            self.enter(None)
             return run()
-        self.send("ROLLBACK AND CHAIN")
         result = run()
-        for expression in self.baseline.carried:
-            self.send(f"SELECT {expression}")
-        for statement in self.prelude:
-            self.send(statement)
+        self.enter_empty(self.ask)
         return result
 
     def note_names(self, text: str, parameters: Any) -> None:
         """Remember the settings that a statement may make."""
-        names = _SET.findall(re.sub(_COMMENT, " ", text))
-        for name, is_parameter in _SET_CONFIG.findall(text):
+        if "set" not in text.lower():
+            return
+        code = _code(text)
+        names = _SET.findall(code)
+        for name, is_parameter in _SET_CONFIG.findall(code):
             names += _QUOTED_NAME.findall(repr(parameters)) if is_parameter else [name]
         self.names.update(name.replace('"', "").lower() for name in names)
 
     @contextmanager
-    def around(self, begin: Callable[[str], Any] | None) -> Iterator[None]:
+    def around(self, begin: Callable[..., Any] | None) -> Iterator[None]:
         """Surround statements.  In autocommit mode, also commit them."""
-        self.prelude = []
         if self.is_paused:
             yield
         elif begin is None and self.status() == TransactionStatus.IDLE:
@@ -282,34 +288,37 @@ class Visits:
             if f"default_{name}" in self.changed
         ]
 
-    def enter(self, begin: Callable[[str], Any] | None) -> None:
+    def enter(self, begin: Callable[..., Any] | None) -> None:
         """Start a visit, unless the present transaction has one."""
         status = self.status()
-        is_new = status == TransactionStatus.IDLE
-        if not is_new and (self.reset or status != TransactionStatus.INTRANS):
-            return
-        # If the transaction is older, the task's SET LOCAL would count as the session's,
-        # and we must not overwrite it needlessly.
-        reset = self.baseline.reset_text() if is_new else "NULL"
+        if status == TransactionStatus.IDLE:
+            self.enter_empty(begin or partial(self.ask, "BEGIN"))
+        elif status == TransactionStatus.INTRANS and not self.reset:
+            # Code that bypasses us has begun this transaction, so we cannot commit it.  Its
+            # SET LOCAL would count as the session's, and we must not overwrite it needlessly.
+            columns = [f"{self.settings()}::pg_catalog.text"]
+            columns += self.assignments(self.changed)
+            self.reset = self.baseline.reset or _NO_RESET
+            self.found = json.loads(self.ask(f"SELECT {','.join(columns)}"))
+
+    def enter_empty(self, ask: Callable[..., Any]) -> None:
+        """Start a visit with ask, whose statements are the first of a transaction."""
+        reset = self.baseline.reset_text()
+        reading = f"pg_catalog.json_build_array({reset}, {self.settings()})"
         columns = [
-            f"pg_catalog.json_build_array({reset}, {self.settings()})::pg_catalog.text",
-            *(self.baseline.carried if is_new else self.assignments(self.changed)),
+            f"pg_catalog.set_config('{_READING}', {reading}::pg_catalog.text, false) IS NULL",
+            *self.baseline.carried,
+            # Another client's lock would count as the task's.
+            "pg_catalog.pg_advisory_unlock_all()",
         ]
-        if is_new:  # Another client's lock would count as the task's.
-            columns.append("pg_catalog.pg_advisory_unlock_all()")
-        query = f"SELECT {','.join(columns)}"
-        # A new connection has no baseline yet.
-        self.reset = self.baseline.reset or "BEGIN; COMMIT"
-        if not is_new:
-            answer = self.ask(query)
-        elif begin:
-            for statement in self.first_statements():
-                begin(statement)
-            answer = begin(query)[0][0]
-        else:
-            answer = self.ask("BEGIN", *self.first_statements(), query)
-        reset, self.found = json.loads(answer)
-        self.reset = reset or self.reset
+        self.reset = self.baseline.reset or _NO_RESET
+        answer = ask(
+            f"SELECT {','.join(columns)}",
+            "COMMIT AND CHAIN",
+            *self.first_statements(),
+            f"SHOW {_READING}",
+        )
+        self.reset, self.found = json.loads(answer)
 
     def leave(self, commits: bool, is_ours: bool = False) -> None:
         """End the visit and its transaction.  Raise an error if the commit fails.
@@ -317,7 +326,6 @@ class Visits:
         Unless the transaction is ours, leave an empty one for the driver to end.
         """
         reset, self.reset = self.reset, ""
-        self.prelude = []
         if not reset:
             return
         last = [] if is_ours else ["BEGIN"]

@@ -19,8 +19,11 @@ def attach(connection: Any, visits: Visits) -> None:
         """Return false inside a pipeline, whose visit has begun before it."""
         return bool(connection.pgconn.pipeline_status == PipelineStatus.OFF)
 
+    def ask(*statements: str) -> Any:
+        return execute(connection, ";".join(statements))[0][0]
+
     def begin() -> Any:
-        return None if connection.autocommit else partial(execute, connection)
+        return None if connection.autocommit else ask
 
     def around() -> Any:
         return visits.around(begin()) if is_direct() else nullcontext()
@@ -67,6 +70,8 @@ def attach(connection: Any, visits: Visits) -> None:
             with nullcontext() if is_outermost else around():
                 with super().transaction(*arguments, **options) as block:
                     with visits.ending() if is_outermost else nullcontext():
+                        if is_outermost and is_direct() and not visits.is_paused:
+                            visits.enter_empty(visits.ask)
                         yield block
                         if is_outermost and block.force_rollback:
                             raise psycopg.Rollback(block)
