@@ -31,11 +31,12 @@ RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
 	rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --create-home ruststream
 COPY --from=build-worker /source/src/client/build/ruststream /usr/local/bin/ruststream
-# A subscription can name any program, so the workers must not run as root.  Kubernetes can verify only a number.
+# Programs run with the privileges of the worker, so it must not be root.  Kubernetes can verify only a number.
 USER 10001
 WORKDIR /home/ruststream
 # Start the command without a shell, so that it receives SIGTERM.  "-" reads RUSTSTREAM_URL.
 ENTRYPOINT ["ruststream"]
+# On SQLite and MySQL, append "--allow-exec", "PROGRAM" for each program of a subscription.
 CMD ["work", "-"]
 
 # The last stage is the default target.

@@ -17,12 +17,27 @@ optional_word(const request *asked, int n)
 	return asked->words[n];
 }
 
+/* Add a value of --allow-exec.  The list lasts until the program exits. */
+static void
+add_allowed(request *asked, const char *program)
+{
+	static rs_arena arena;
+	static int room;
+
+	asked->allowed = rs_grow(&arena, asked->allowed, asked->allowed_count, &room, sizeof(char *));
+	if (asked->allowed == NULL)
+		exit(show_error(asked, NULL));
+	asked->allowed[asked->allowed_count++] = program;
+}
+
 void
 set_option(request *asked, int n, const char *value)
 {
 	/* The last value of an option counts, but a request must not lose a header that way. */
 	if (asked->values[n] != NULL && strcmp(asked->command->options[n].name, "http-headers") == 0)
 		complain(asked, "give --http-headers only once, with commas between the headers");
+	if (strcmp(asked->command->options[n].name, "allow-exec") == 0)
+		add_allowed(asked, value);
 	asked->values[n] = value;
 }
 

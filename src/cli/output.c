@@ -8,11 +8,12 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/cli.h"
+#include "client/catalog/allow.h"
 
 #include <jansson.h>
 #include <stdarg.h>
 
-/* The buffer size for printable(), which is larger than any message or hint. */
+/* The buffer size for printable(), which is larger than any message. */
 #define MOST_SHOWN 4096
 
 int
@@ -88,6 +89,28 @@ print_json(FILE *to, json_t *value)
 	json_decref(value);
 }
 
+/* Print a hint of any length, because a command in it is useless if it is truncated. */
+static void
+print_hint(const char *hint)
+{
+	size_t size = strlen("\\xNN") * strlen(hint) + sizeof("\\xNN") + 1;
+	char *shown = malloc(size);
+
+	if (shown != NULL)
+		fprintf(stderr, "hint: %s\n", printable(hint, shown, size));
+	free(shown);
+}
+
+void
+show_allow_option(const char *program)
+{
+	rs_arena arena = {0};
+
+	fprintf(stderr, "ruststream: to run this program, start work with %s\n",
+			rs_allow_option(&arena, program));
+	rs_arena_free(&arena);
+}
+
 void
 print_error(const request *asked, int code, const char *message, const char *hint,
 			const char *state)
@@ -102,7 +125,7 @@ print_error(const request *asked, int code, const char *message, const char *hin
 	else
 		fprintf(stderr, "ruststream: %s\n", printable(message, shown, sizeof(shown)));
 	if (!asked->json && hint[0] != '\0')
-		fprintf(stderr, "hint: %s\n", printable(hint, shown, sizeof(shown)));
+		print_hint(hint);
 }
 
 int

@@ -66,10 +66,12 @@ publish_in_container() {
 		(docker_run subscribe - report job --exec 'id -u >/tmp/user') && (docker_run publish - job)
 }
 
-# Run the default command until it has delivered that task.  Then stop it as Docker does, and return its status.
+# Run the default command, with that program allowed, until it has delivered the task.  Then stop it as Docker does, and
+# return its status.
 work_in_container() {
-	local deadline=$((SECONDS + 60)) first
-	docker_run &
+	local deadline=$((SECONDS + 60)) first command
+	mapfile -t command < <(words CMD)
+	docker_run "${command[@]}" --allow-exec 'id -u >/tmp/user' &
 	until [ -s /tmp/user ]; do
 		[ "$SECONDS" -lt "$deadline" ] || { kill -KILL $!; return 1; }
 		sleep 0.1

@@ -455,7 +455,7 @@ SKIP:
 		for n in \$(seq 600); do pid=\$(cat $left); [ -z "\$pid" ] || [ -e /proc/\$pid ] || exit 0; sleep 0.1; done; echo discard >\$RUSTSTREAM_OUTCOME}
 	);
 	sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
-	is(system('sh', '-c', 'exec "$@" 2>/dev/null', 'sh', @contained, program(), 'work', $url, '--drain'),
+	is(system('sh', '-c', 'exec "$@" 2>/dev/null', 'sh', @contained, program(), 'work', $url, '--drain', allowed()),
 		0, 'works as process 1');
 	is(sql('SELECT acked FROM ruststream_counter'), 2, '.. and leaves no zombies');
 	unlink $left;
@@ -527,7 +527,7 @@ for my $options ([], [qw(--batch-size 2)])
 
 run('subscribe', $url, 's', 'leased', '--exec', '[ ! -e /proc/self/fd/9 ] && echo discard >$RUSTSTREAM_OUTCOME');
 sql("INSERT INTO leased (payload) VALUES ('a')");
-system("exec 9</dev/null; exec @{[program()]} work '$url' --drain 2>/dev/null");
+system('sh', '-c', 'exec "$@" 9</dev/null 2>/dev/null', 'sh', program(), 'work', $url, '--drain', allowed());
 is(sql('SELECT discarded FROM ruststream_counter'), 1, 'a program inherits only the standard files');
 
 # Some supervisors start their children with SIGCHLD ignored.  The system then discards the exit codes of programs.

@@ -185,7 +185,7 @@ on_each_engine
 	is(output_of($shell, <<'SHELL'), "1\n2", '.. and the attached table keeps its rows, and delivers only new ones');
 $sql "INSERT INTO orders (id, invoiced_at) VALUES (1, NULL), (2, '2020-01-01 00:00:00')"
 ruststream subscribe $url invoice orders --exec 'echo $RUSTSTREAM_ID >>invoices' 2>/dev/null
-ruststream work $url invoice --drain 2>/dev/null
+ruststream work $url invoice --drain --allow-exec 'echo $RUSTSTREAM_ID >>invoices' 2>/dev/null
 cat invoices
 $sql "SELECT COUNT(invoiced_at) FROM orders"
 SHELL

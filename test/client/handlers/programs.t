@@ -102,7 +102,8 @@ sub check_programs
 	# SQLite itself could not work with this limit.
 	if ($url !~ /^sqlite/)
 	{
-		open(my $output, '-|', 'sh', '-c', q{trap '' XFSZ; ulimit -f 0; exec "$@" 2>&1}, 'sh', program(), @work)
+		open(my $output, '-|', 'sh', '-c', q{trap '' XFSZ; ulimit -f 0; exec "$@" 2>&1},
+			'sh', program(), @work, allowed())
 		  or die "sh: $!";
 		like(join('', <$output>), qr/Set TMPDIR/, '.. and so does a worker that cannot write the marker');
 	}

@@ -15,11 +15,15 @@ use Poll;
 use Sqlite;
 
 our @EXPORT =
-  qw(new_database run must start finish has_ended deadline eventually patiently said appears sql refuses wait_for url program documented long_run overview on_each_engine);
+  qw(new_database run must start allowed finish has_ended deadline eventually patiently said appears sql refuses wait_for url program documented long_run overview on_each_engine);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../../src/client/build/ruststream';
 my $database = "$directory/queue.db";
+
+# The programs that the test has subscribed.  A test of --allow-exec clears the flag, and passes that option itself.
+my %subscribed;
+our $allows_programs = 1;
 
 # A test that dies must not leave workers behind.  %running maps each worker's pid to its parent's pid.
 my %running;
@@ -90,10 +94,23 @@ sub must
 	return $out;
 }
 
-# Start ruststream with the given environment variables.
+# Return the options of "work" that allow these programs, and all that the test has subscribed so far.
+sub allowed
+{
+	$subscribed{$_} = 1 for @_;
+	return map { ('--allow-exec', $_) } sort keys %subscribed;
+}
+
+# Start ruststream with the given environment variables.  "work" also gets the options of allowed().
 sub start
 {
 	my ($environment, @arguments) = @_;
+	my $command = $arguments[0] // '';
+
+	allowed(map { $arguments[ $_ + 1 ] } grep { $arguments[$_] eq '--exec' } 0 .. $#arguments - 1)
+	  if $command eq 'subscribe';
+	splice(@arguments, 1, 0, allowed()) if $command eq 'work' && $allows_programs;
+
 	my $files = "$directory/" . time() . '-' . int(rand 1e9);
 	my $pid = fork() // die "fork: $!";
 

@@ -892,6 +892,12 @@ test_ignored_children(void)
 
 	must(db, ruststream_subscribe(db, &subscription));
 	(void) sql("INSERT INTO leased (payload) VALUES ('x')");
+	must(db, ruststream_allow_exec(db, "echo discard"));
+	ok(ruststream_worker_open(db, "s", NULL, NULL, &worker) == RUSTSTREAM_REFUSED &&
+		   strstr(ruststream_hint(db), "ruststream_allow_exec") != NULL,
+	   "no program is run unless its whole text is allowed");
+	ok(ruststream_allow_exec(db, NULL) == RUSTSTREAM_MISUSE, "NULL allows nothing");
+	must(db, ruststream_allow_exec(db, subscription.program));
 	ok(ruststream_worker_open(db, "s", NULL, NULL, &worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "SIG_DFL") != NULL,
 	   "no program is run if SIGCHLD is ignored");

@@ -171,6 +171,8 @@ work(void)
 		   went_well(db, ruststream_subscribe(db, &by_sql)) &&
 		   went_well(db, ruststream_subscribe(db, &by_program)) &&
 		   went_well(db, ruststream_subscribe(db, &by_batch)) &&
+		   went_well(db, ruststream_allow_exec(db, by_program.program)) &&
+		   went_well(db, ruststream_allow_exec(db, by_batch.program)) &&
 		   went_well(db, ruststream_publish(db, &task, NULL, 0)) &&
 		   went_well(db, ruststream_publish(db, &task, NULL, 0)) &&
 		   went_well(db, ruststream_cancel(db, "leased", "3", "why", NULL)) &&

@@ -90,7 +90,7 @@ subtest 'a program on row locks' => sub {
 	must('unsubscribe', $url, 'report');
 	sql("ALTER TABLE report ADD $column");
 	must('create-queue', $url, qw(report --form lease));
-	is($subscribe->(qw(--exec true)), 0, '.. until the user has followed the advice');
+	like($subscribe->(qw(--exec true)), qr/\A0.*--allow-exec true\n\z/, '.. until the user has followed the advice');
 };
 
 subtest 'Galera' => sub {

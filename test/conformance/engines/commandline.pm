@@ -80,6 +80,7 @@ sub subscribe
 	my @options = ('--handler', $self->handler($scenario));
 	@options = ('--exec', "'$self->{home}/batch_handler'") if $settings{batch_size};
 	@options = ('--exec', $apart) if ($scenario->{handler} // '') eq 'apart';
+	$self->{allowed} = [ '--allow-exec', $options[1] ] if $options[0] eq '--exec';
 
 	push @options, '--coalescing', '--create-index' if delete $settings{coalescing};
 	$settings{dead_letter} = 'graveyard' if $settings{dead_letter};
@@ -133,7 +134,8 @@ sub start
 	open(STDERR, '>&', \*STDOUT) or die "dup: $!\n";
 	$ENV{RUSTSTREAM_FAILPOINT} = "$point:1:stop" if $point;
 	alarm $PATIENCE;
-	exec $self->{program}, 'work', $self->url, '--drain', '--trace' or die "$self->{program}: $!\n";
+	exec $self->{program}, 'work', $self->url, '--drain', '--trace', @{ $self->{allowed} // [] }
+	  or die "$self->{program}: $!\n";
 }
 
 sub wait_until_stopped
@@ -185,7 +187,7 @@ sub drain
 sub other_drain
 {
 	my ($self) = @_;
-	my ($text, $well) = $self->run($self->{program}, 'work', $self->url, '--drain');
+	my ($text, $well) = $self->run($self->{program}, 'work', $self->url, '--drain', @{ $self->{allowed} // [] });
 	return $well ? '' : $text;
 }
 

@@ -15,6 +15,8 @@
 #include "cli/serve/sqlite_mysql/locks.h"
 #include "cli/serve/sqlite_mysql/query.h"
 #include "cli/serve/sqlite_mysql/why.h"
+#include "client/catalog/allow.h"
+#include "client/handler/handler.h"
 #include "core/template.h"
 
 #include <string.h>
@@ -412,10 +414,15 @@ static const char *
 drain_command(inquiry *why)
 {
 	const ruststream_subscription *subscription = &why->plan->subscription;
+	const char *verb = "work --drain";
 
 	if (subscription->handler == NULL && subscription->program == NULL)
 		return NULL;
-	return sqlite_mysql_command(why->me, "work --drain", why->name, NULL);
+	if (subscription->program != NULL && !rs_is_http(subscription->program))
+		verb = PRINT("%s %s", verb, rs_allow_option(&why->me->arena, subscription->program));
+	if (verb == NULL)
+		return NULL;
+	return sqlite_mysql_command(why->me, verb, why->name, NULL);
 }
 
 static bool
