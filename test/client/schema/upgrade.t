@@ -11,9 +11,9 @@ use Releases qw(releases unpack_release);
 use Test::More;
 
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
-my $VERSION = 2;
+my $VERSION = 3;
 my %DIGEST =
-  (sqlite => '89c6cfdafd51417c43a636bd75a5b0a59d69b6df', mysql => 'c1803b86257dee978f390b770a09f42bc27a2c6c');
+  (sqlite => '26b505a625e7de6021938c815cb07aedf00eb62b', mysql => '24598903fcdf6998b3fb4ea3243b9e4a3af6c39b');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 
