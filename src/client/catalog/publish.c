@@ -103,6 +103,41 @@ insert_once(rs_binding *with, rs_rows *id)
 	return false;
 }
 
+/* Return true if a text in UTF-16 begins like an object or an array of JSON. */
+static bool
+begins_like_json(const char *text, size_t length)
+{
+	for (size_t i = 0; i < length; i++)
+	{
+		if (text[i] != '\0' && strchr("\xFF\xFE" RS_SPACES, text[i]) == NULL)
+			return text[i] == '{' || text[i] == '[';
+	}
+	return false;
+}
+
+/*
+ * Trim a payload of JSON for a column of text, because parsers refuse a byte order mark.  In any
+ * other payload, each byte is data.  That includes binary data, which SQLite accepts as text.
+ */
+static bool
+trim_json(rs_session *session, rs_value *payload)
+{
+	const char *text = payload->text;
+	size_t length = payload->length;
+	size_t ignored;
+
+	if (payload->kind != RS_TEXT)
+		return true;
+	if (!rs_trim(&text, &length, "the payload", session->error))
+		return !begins_like_json(text, length);
+	if (length < payload->length && rs_is_json(text, length, &ignored))
+	{
+		payload->text = text;
+		payload->length = length;
+	}
+	return true;
+}
+
 static bool
 bind_due_time(rs_binding *with, const ruststream_task *task)
 {
@@ -143,6 +178,8 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 			(rs_value){.kind = plan->payload_is_bytes ? RS_BYTES : RS_TEXT,
 					   .text = task->payload,
 					   .length = task->payload_length};
+	if (!trim_json(session, &with.value[RS_PARAM_PAYLOAD]))
+		return false;
 	/* Reserve the memory for the id, because the call must not fail after the row is inserted. */
 	(void) rs_alloc(id->arena, 1);
 	if (!rs_check_memory(session, id->arena))
