@@ -1,0 +1,127 @@
+# A claim that has not committed releases nothing.  Tokens have whole seconds, so the claim of another worker can write
+# the same one.  Here a proxy makes a COMMIT fail, and writes that other claim before the worker recovers.
+use strict;
+use warnings;
+use FindBin;
+use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
+use ClientTest qw(run must);
+use CountingProxy;
+use File::Temp qw(tempdir);
+use IO::Socket::INET;
+use MysqlTest;
+use Test::More;
+
+my $directory = tempdir(CLEANUP => 1);
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_' . 'c2VjcmV0' x 4;
+my $ROWS = 'SELECT id, attempt, locked_until, retry_after FROM jobs ORDER BY id';
+
+# The procedure lets the other claim write exactly what the worker's claim has written.  Then it fails in place of the
+# worker's COMMIT: like the loser of a conflict on Galera, with an ordinary error, or by closing the connection.
+sql(<<'SQL');
+DELIMITER //
+CREATE PROCEDURE lose (IN how TEXT) BEGIN
+	COMMIT;
+	DELETE FROM won;
+	INSERT INTO won SELECT id, attempt, locked_until, retry_after FROM jobs;
+	UPDATE ruststream_subscription SET paused = 1;
+	IF how = 'a conflict' THEN SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213; END IF;
+	IF how = 'an error' THEN SIGNAL SQLSTATE '45000'; END IF;
+	KILL CONNECTION_ID();
+END//
+SQL
+
+# Create the queue, and a table for its rows as the other claim has left them.
+sub make_queue
+{
+	my ($form, @options) = @_;
+
+	new_queue($form, qw(--retry-after retry_after), @options);
+	sql('CREATE TABLE won (id BIGINT PRIMARY KEY, attempt INT, locked_until DATETIME, retry_after DATETIME(6))');
+	return;
+}
+
+# Drain the queue, but replace the first commit after a command that matches the pattern.  Return true if there was one.
+sub drain_with
+{
+	my ($pattern, $replacement) = @_;
+	my $hit = File::Temp->new;
+	my $has_matched;
+	my $proxy = CountingProxy->new(
+		$server,
+		change => sub {
+			$has_matched ||= $_[0] =~ $pattern;
+			return if !$has_matched || -s "$hit" || $_[0] !~ /^query (COMMIT|SET SESSION autocommit = 1)$/;
+			syswrite $hit, $_[0];
+			return $replacement;
+		});
+
+	run('work', $proxy->url, '--drain');
+	return -s "$hit";
+}
+
+my @program = ('--exec', "echo \$RUSTSTREAM_ID >>$directory/starts");
+my @key = qw(--partition-key account);
+my $receiver = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 5, Blocking => 0) or die "socket: $!\n";
+
+for my $case (
+	[ 'a program', [], \@program ],
+	[
+		'a program that starts only once',
+		[qw(--group group_name)],
+		[ @program, qw(--max-attempts 1 --dead-letter dead) ]
+	],
+	[ 'a transactional handler', [], [ '--handler', $EFFECT ] ],
+	[ 'a batch', [], [ @program, qw(--batch-size 2) ] ],
+	[ 'a partition key', \@key, \@program ],
+	[ 'a FIFO group', [qw(--group group_name --fifo)], [ @program, qw(--on-error retry) ] ],
+	[ 'coalescing', \@key, [ @program, qw(--coalescing --create-index) ] ],
+	[ 'a URL', [], [ qw(--timeout 1s --url), 'http://127.0.0.1:' . $receiver->sockport ] ])
+{
+	my ($name, $queue, $subscription) = @$case;
+
+	make_queue('lease', @$queue);
+	must('subscribe', $url, qw(s jobs --lease 1h), @$subscription);
+	for my $how ('a conflict', 'an error', 'a lost connection')
+	{
+		sql('DELETE FROM jobs; UPDATE ruststream_subscription SET paused = 0');
+		sql("INSERT INTO jobs (account, payload) SELECT 'a', '{}' FROM seq_1_to_"
+			  . ($name =~ /batch|coalescing/ ? 2 : 1));
+		ok(drain_with(qr/SET `locked_until`/, "CALL lose('$how')"), "$name: the claim's commit meets $how");
+		is(sql($ROWS), sql('SELECT * FROM won ORDER BY id'), '.. and the other claim keeps its leases');
+	}
+	ok(!-e "$directory/starts" && !$receiver->accept && sql('SELECT COUNT(*) FROM effect') == 0,
+		'.. and no handler has started');
+	unlink "$directory/starts";
+}
+
+# The other worker has started the task and has crashed, so the key is free again.
+make_queue('advisory_lock', qw(--group group_name));
+must('subscribe', $url, qw(s jobs --max-attempts 1 --dead-letter dead), @program);
+sql("INSERT INTO jobs (payload) VALUES ('{}')");
+ok(drain_with(qr/SET `attempt` = LEAST/, "CALL lose('a lost connection')"),
+	"advisory locks: the claim's commit is in doubt");
+is(sql('SELECT attempt FROM jobs'), 2, '.. and the worker does not take back the attempt of the other claim');
+
+# A retry has committed although its answer is lost, and the other worker claims the row in the same second.
+sql(<<'SQL');
+DELIMITER //
+CREATE PROCEDURE lose_settlement () BEGIN
+	SET @token = (SELECT locked_until FROM won);
+	UPDATE jobs SET locked_until = @token, attempt = attempt + 1;
+	CALL lose('a lost connection');
+END//
+SQL
+for my $case ([ 'a program', qw(--exec false) ], [ 'a handler', '--handler', "SIGNAL SQLSTATE '45000'" ])
+{
+	my ($name, @handler) = @$case;
+
+	make_queue('lease');
+	sql(    'CREATE TRIGGER note AFTER UPDATE ON jobs FOR EACH ROW'
+		  . ' INSERT IGNORE INTO won (id, locked_until) VALUES (NEW.id, NEW.locked_until);'
+		  . "INSERT INTO jobs (payload) VALUES ('{}')");
+	must('subscribe', $url, qw(s jobs --lease 1h --on-error retry), @handler);
+	ok(drain_with(qr/INSERT INTO ruststream_failure/, 'CALL lose_settlement()'), "$name: a retry's commit is in doubt");
+	is(sql($ROWS), sql('SELECT * FROM won'), '.. and the next claim keeps its lease');
+}
+
+done_testing();
