@@ -50,8 +50,17 @@ rs_session_open(const ruststream *handle, bool is_brief, rs_error *error)
 	assert(driver->session_size >= sizeof(rs_session));
 	for (int i = 0; i < url->parameter_count; i++)
 	{
-		if (!check_parameter(driver, url->parameter_names[i], url->parameter_values[i], error))
+		const char *name = url->parameter_names[i];
+
+		if (!check_parameter(driver, name, url->parameter_values[i], error))
 			return NULL;
+		/* Otherwise tls=off&tls=verify would silently connect without encryption. */
+		if (strcmp(rs_url_parameter(url, name, ""), url->parameter_values[i]) != 0)
+		{
+			rs_error_set(error, RUSTSTREAM_MISUSE, "", "Remove one of them.",
+						 "the URL has two different values for the parameter \"%s\"", name);
+			return NULL;
+		}
 	}
 	session = calloc(1, driver->session_size);
 	if (session == NULL)

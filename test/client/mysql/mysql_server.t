@@ -370,7 +370,7 @@ SKIP:
 	# Clear the server's cache of authenticated accounts, so that each login is a full one.
 	for my $case (
 		[ "$socket&tls=on", 'by socket, encrypted' ],
-		[ $tcp, 'by TCP' ],
+		[ "$tcp?tls=off", 'by TCP' ],
 		[ "$tcp?tls=on", 'by TCP, encrypted' ],
 		[ "$tcp?tls=verify&tls_ca=$certificate", '.. with a verified certificate' ])
 	{
