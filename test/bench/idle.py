@@ -20,7 +20,7 @@ import psycopg
 KINDS = ["SQL handler", "`--exec`", "`--url`", "Python"]
 PROGRAM = os.environ["PROGRAM"]
 GUIDE = Path(__file__).parents[2] / "docs/editions/plain-sql.md"
-ENVIRONMENT = {"no_proxy": "*", "RUSTSTREAM_HTTP_SECRET": "secret"}
+ENVIRONMENT = {"no_proxy": "*", "RUSTSTREAM_HTTP_SECRET": "whsec_c2VjcmV0"}
 SETTLING = 15
 DURATION = 60
 

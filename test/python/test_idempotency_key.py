@@ -39,7 +39,11 @@ def keys_of_command_line(url):
         command = [os.environ["RUSTSTREAM"], "work", url, "outbox", "--drain"]
         command += ["--url", f"http://127.0.0.1:{server.server_port}/"]
         command += ["--concurrency", "1"]
-        variables = {**os.environ, "RUSTSTREAM_HTTP_SECRET": "secret", "no_proxy": "*"}
+        variables = {
+            **os.environ,
+            "RUSTSTREAM_HTTP_SECRET": "whsec_c2VjcmV0",
+            "no_proxy": "*",
+        }
         subprocess.run(command, env=variables, check=True, timeout=PATIENCE)
         server.shutdown()
     return keys

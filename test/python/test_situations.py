@@ -99,7 +99,11 @@ def stage_sql(edition, stack, receiver):
     arguments = [["hooks", "--url", receiver]]
     if edition == "plain":
         arguments.append(["all_fail", "poison", "payments", "hanging", "nightly"])
-    environment = {**os.environ, "RUSTSTREAM_HTTP_SECRET": "secret", "no_proxy": "*"}
+    environment = {
+        **os.environ,
+        "RUSTSTREAM_HTTP_SECRET": "whsec_c2VjcmV0",
+        "no_proxy": "*",
+    }
     for words in arguments:
         command = [os.environ["RUSTSTREAM"], "work", scene.url, *words]
         stack.callback(subprocess.Popen(command, env=environment).kill)

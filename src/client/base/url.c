@@ -200,7 +200,8 @@ rs_read_url(const char *text, rs_arena *arena, rs_url *url, rs_error *error)
 {
 	if (!rs_url_parse(text, arena, url, error))
 		return false;
-	if (url->password == NULL && url->dialect != RS_DIALECT_SQLITE)
-		url->password = rs_copy(arena, getenv("RUSTSTREAM_PASSWORD"));
-	return !arena->is_exhausted || rs_out_of_memory(error);
+	if (url->password != NULL || url->dialect == RS_DIALECT_SQLITE)
+		return true;
+	return rs_copy_trimmed(arena, getenv("RUSTSTREAM_PASSWORD"), "RUSTSTREAM_PASSWORD",
+						   &url->password, error);
 }

@@ -77,6 +77,11 @@ extern bool rs_http_read_headers(const char *list, bool sends, rs_arena *arena,
 								 rs_http_header **first, rs_error *error);
 extern bool rs_http_check_headers(const char *list, bool sends, rs_error *error);
 
+/* signature.c */
+extern bool rs_check_secrets(rs_error *error);
+extern const char *rs_sign(rs_arena *arena, const char *id, const char *now, const char *body,
+						   size_t length);
+
 /* http.c */
 #define RS_HTTP_NEEDS_LEASES "an HTTP handler needs a queue with leases"
 #define RS_HTTP_NEEDS_DELAY "an HTTP handler needs a queue that can delay a row to obey Retry-After"

@@ -63,11 +63,15 @@ parse_item(char *item, rs_http_header *header, rs_error *error)
 }
 
 static bool
-read_value(rs_http_header *header, rs_error *error)
+read_value(rs_http_header *header, rs_arena *arena, rs_error *error)
 {
-	header->value = getenv(header->variable);
+	char *value;
+
+	if (!rs_copy_trimmed(arena, getenv(header->variable), header->variable, &value, error))
+		return false;
+	header->value = value;
 	/* libcurl would omit a header with a blank value. */
-	if (header->value == NULL || consists_of(header->value, " "))
+	if (value == NULL || value[0] == '\0')
 		return rs_error_set(error, RUSTSTREAM_REFUSED, "", "Set it in the worker's environment.",
 							"header \"%s\" has no value, because %s is missing or empty",
 							header->name, header->variable);
@@ -98,7 +102,8 @@ rs_http_read_headers(const char *list, bool sends, rs_arena *arena, rs_http_head
 
 		if (header == NULL)
 			return rs_out_of_memory(error);
-		if (!parse_item(strsep(&rest, ","), header, error) || (sends && !read_value(header, error)))
+		if (!parse_item(strsep(&rest, ","), header, error) ||
+			(sends && !read_value(header, arena, error)))
 			return false;
 		*link = header;
 		link = &header->next;

@@ -125,7 +125,7 @@ rs_program_delay(char *text, rs_answer *answer)
 	return end + strspn(end, " \t");
 }
 
-/* Read the beginning of the next line, without trailing spaces.  Return false at the end. */
+/* Read the beginning of the next line.  Return false at the end. */
 static bool
 read_line(FILE *in, char line[MAX_LINE])
 {
@@ -140,8 +140,6 @@ read_line(FILE *in, char line[MAX_LINE])
 		if (length < MAX_LINE - 1)
 			line[length++] = byte != '\0' ? (char) byte : '?';
 	}
-	while (length > 0 && strchr(" \t\r", line[length - 1]) != NULL)
-		length--;
 	line[length] = '\0';
 	return true;
 }
@@ -230,13 +228,19 @@ read_outcomes(FILE *in, const rs_call *call, bool was_terminated, rs_error *erro
 		(void) ungetc(first, in);
 	for (; read_line(in, line); count++)
 	{
+		const char *outcome = line;
+		size_t length = strlen(line);
+
+		if (!rs_trim(&outcome, &length, "RUSTSTREAM_OUTCOME", error))
+			return false;
+		line[(size_t) (outcome - line) + length] = '\0';
 		if (count == call->count)
 			return rs_error_set(error, RUSTSTREAM_DATABASE, "", outcome_hint,
 								"RUSTSTREAM_OUTCOME has more than one line per row");
-		if (!parse_line(line, call->answers[count]))
+		if (!parse_line(outcome, call->answers[count]))
 			return rs_error_set(error, RUSTSTREAM_DATABASE, "", outcome_hint,
 								"line %d of RUSTSTREAM_OUTCOME is not an outcome: \"%.80s\"",
-								count + 1, line);
+								count + 1, outcome);
 	}
 	if (ferror(in))
 		return cannot_read(error);

@@ -10,7 +10,7 @@ use Test::More;
 
 my $listener = IO::Socket::INET->new(Listen => 20, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
 local $ENV{no_proxy} = '*';
-local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_c2VjcmV0';
 
 # Answer the next request with an HTTP status.
 sub answer

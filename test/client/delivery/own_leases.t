@@ -117,7 +117,7 @@ on_each_engine
 		: "$trigger SET NEW.priority = IF($renews, NULL, 0)");
 	must('publish', $url, qw(hooks {}));
 	my $worker =
-	  start({ no_proxy => '127.0.0.1', RUSTSTREAM_HTTP_SECRET => 'secret' }, 'work', $url, qw(hooks --trace));
+	  start({ no_proxy => '127.0.0.1', RUSTSTREAM_HTTP_SECRET => 'whsec_c2VjcmV0' }, 'work', $url, qw(hooks --trace));
 	await_claim($worker, $sql, 'hooks');
 	is($sql->('SELECT attempt FROM hooks'), 2, "a worker does not claim another worker's request");
 	kill 'KILL', $worker->{pid};

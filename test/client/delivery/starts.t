@@ -15,7 +15,7 @@ use Test::More;
 my $directory = tempdir(CLEANUP => 1);
 my $listener = IO::Socket::INET->new(Listen => 20, LocalAddr => '127.0.0.1', Timeout => deadline() - time)
   or die "listen: $!";
-local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_c2VjcmV0';
 local $ENV{no_proxy} = '*';
 
 # The program notes its start, and runs as long as its worker.  Like many programs, it exits with 0 on SIGTERM.

@@ -124,13 +124,18 @@ sub requests
 
 	kill 'KILL', $worker->{pid};
 	finish($worker);
-	$worker = start({ RUSTSTREAM_HTTP_SECRET => 'plain' },
+	# Each secret comes from a file with a byte order mark and CRLF.  Their base64 has no padding, and two characters of it.
+	my @keys = ('new', 'k' x 64);
+	$worker =
+	  start({ RUSTSTREAM_HTTP_SECRET => join ' ', map { "\xEF\xBB\xBFwhsec_" . encode_base64($_, '') . "\r\n" } @keys },
 		'work', $engine->{url}, 's', $name eq 'postgres' ? ('--url', $target) : ());
 	$request = receive();
 	is( "@$request{qw(Idempotency-Key Ruststream-Attempt)}",
 		'b%0AEvil%3A%201 2',
 		'after a kill, the next attempt has the same key');
-	is($request->{'Webhook-Signature'}, signature($request, 'plain'), 'a secret may be plain text');
+	is( $request->{'Webhook-Signature'},
+		join(' ', map { signature($request, $_) } @keys),
+		'two secrets give two signatures');
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
 	answer($request, 200);
@@ -692,7 +697,7 @@ sub policies
 
 sub custom_headers
 {
-	local @ENV{qw(RUSTSTREAM_HEADER_A RUSTSTREAM_HEADER_B)} = ('Bearer hush', 'b=1, c');
+	local @ENV{qw(RUSTSTREAM_HEADER_A RUSTSTREAM_HEADER_B)} = ("\xEF\xBB\xBFBearer hush\r\n", 'b=1, c');
 	my @headers = ('--http-headers', 'Authorization=RUSTSTREAM_HEADER_A, X-Key=RUSTSTREAM_HEADER_B');
 	my $worker = work([qw(echo1 echo2)], 60, @headers);
 	my $request = receive();
@@ -763,13 +768,20 @@ sub examples
 
 sub refusals
 {
-	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
-	like(
-		(finish(work(['a'], 1)))[2],
-		qr/RUSTSTREAM_HTTP_SECRET is missing or invalid/,
-		"$name: a worker needs a secret");
-	is(ask('SELECT COUNT(attempt) FROM jobs'), 0, '.. and claims nothing without one');
-	$ENV{RUSTSTREAM_HTTP_SECRET} = 'plain';
+	for my $case (
+		[ " \r\n", 'is missing or empty' ],
+		[ 'hush', 'does not begin with whsec_' ],
+		[ 'whsec_hush hush', 'does not begin with whsec_' ],
+		(map { [ "whsec_$_", 'is not base64' ] } '', qw(hush! hush1 hush=abc hushA===)),
+		[ 'whsec_hush ' x 3, 'more than two secrets' ])
+	{
+		local $ENV{RUSTSTREAM_HTTP_SECRET} = $case->[0];
+		like(
+			(finish(work(['a'], 1)))[2],
+			qr/\A(?!.*hush).*RUSTSTREAM_HTTP_SECRET .*$case->[1].*whsec_\$\(openssl rand -base64 32\)/s,
+			"$name: a worker refuses a secret, and does not print it: $case->[1]");
+		is(ask('SELECT COUNT(attempt) FROM jobs'), 0, '.. and claims nothing');
+	}
 
 	my @command =
 	  $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));

@@ -173,7 +173,7 @@ subtest 'a URL' => sub {
 	  or die "socket: $!\n";
 
 	fresh('lease', 'NULL');
-	my $worker = start({ no_proxy => '127.0.0.1', RUSTSTREAM_HTTP_SECRET => 'secret' },
+	my $worker = start({ no_proxy => '127.0.0.1', RUSTSTREAM_HTTP_SECRET => 'whsec_c2VjcmV0' },
 		'work', $url, 's', '--url', 'http://127.0.0.1:' . $listener->sockport);
 
 	publish('{}');

@@ -321,7 +321,7 @@ for my $name (has_extension() ? 'postgres' : (), 'fresh')
 	for my $arguments ([qw(outside --exec true)], [qw(outside --url http://127.0.0.1:1/)], $name eq 'fresh' ? [] : ())
 	{
 		set_version($version);
-		my $running = start({ RUSTSTREAM_HTTP_SECRET => 'secret' }, 'work', $url, '--trace', @$arguments);
+		my $running = start({ RUSTSTREAM_HTTP_SECRET => 'whsec_c2VjcmV0' }, 'work', $url, '--trace', @$arguments);
 		eventually { `cat $running->{files}.out` =~ /ruststream\.claim|due_handlers/ };
 		set_version('0.100');
 

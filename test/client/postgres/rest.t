@@ -16,7 +16,7 @@ my $url = server()->url =~ s/postgres@/app@/r;
 my $listener = IO::Socket::INET->new(Listen => 10, LocalAddr => '127.0.0.1', Timeout => 120) or die "listen: $!";
 my $target = 'http://127.0.0.1:' . $listener->sockport;
 local $ENV{no_proxy} = '*';
-local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_c2VjcmV0';
 
 # Each queue is named after its kind of handler.  A task with the payload 1 fails at its first attempt.
 my %OPTIONS = (

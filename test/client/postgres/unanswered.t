@@ -16,7 +16,7 @@ my $url = server()->url =~ s/postgres@/app@/r;
 my $place = tempdir(CLEANUP => 1);
 my ($worker, @frozen);
 local $ENV{RUSTSTREAM_ANSWER_SECONDS} = 1;
-local $ENV{RUSTSTREAM_HTTP_SECRET} = 'secret';
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_c2VjcmV0';
 local $ENV{no_proxy} = '*';
 END { kill 'CONT', @frozen; }
 
