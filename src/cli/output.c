@@ -106,7 +106,7 @@ show_allow_option(const char *program)
 {
 	rs_arena arena = {0};
 
-	fprintf(stderr, "ruststream: to run this program, start work with %s\n",
+	fprintf(stderr, "ruststream: to serve this subscription, start work with %s\n",
 			rs_allow_option(&arena, program));
 	rs_arena_free(&arena);
 }

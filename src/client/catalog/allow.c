@@ -7,6 +7,9 @@
  * process must name each program too.  The whole text must match, because a shell reads it: after
  * an allowed prefix, a semicolon could start any other command.
  *
+ * SQLite runs in our process, so a handler with ATTACH or VACUUM INTO can write any file of our
+ * user, such as an allowed script.  Such a handler therefore counts as a program.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/allow.h"
@@ -109,22 +112,73 @@ rs_allow_option(rs_arena *arena, const char *program)
 	return option != NULL ? option : "";
 }
 
+/* Return true if the rest of an ATTACH statement names a database that has no lasting file. */
+static bool
+attaches_memory(const char *cursor)
+{
+	rs_token name = rs_scan(RS_DIALECT_SQLITE, &cursor);
+
+	if (rs_is_keyword(name, "database"))
+		name = rs_scan(RS_DIALECT_SQLITE, &cursor);
+	if (!rs_is_keyword(rs_scan(RS_DIALECT_SQLITE, &cursor), "as"))
+		return false;
+	return strncmp(name.start, "':memory:'", name.length) == 0 ||
+		   strncmp(name.start, "''", name.length) == 0;
+}
+
+/*
+ * Return true if a handler for SQLite opens a file.  This lets its tasks wait without an attempt.
+ * The driver's authorizer enforces the rule, also for a statement that this scan misses.
+ */
+static bool
+opens_file(const char *cursor)
+{
+	bool is_first = true;
+	bool is_vacuum = false;
+	rs_token token;
+
+	while ((token = rs_scan(RS_DIALECT_SQLITE, &cursor)).kind != RS_TOKEN_END)
+	{
+		if (is_first)
+			is_vacuum = rs_is_keyword(token, "vacuum");
+		if (is_first && rs_is_keyword(token, "attach") && !attaches_memory(cursor))
+			return true;
+		if (is_vacuum && rs_is_keyword(token, "into"))
+			return true;
+		is_first = *token.start == ';';
+	}
+	return false;
+}
+
+const char *
+rs_text_to_allow(const ruststream *handle, const char *handler, const char *program)
+{
+	if (program != NULL)
+		return rs_is_http(program) ? NULL : program;
+	if (handler != NULL && handle->driver->dialect == RS_DIALECT_SQLITE && opens_file(handler))
+		return handler;
+	return NULL;
+}
+
 bool
-rs_check_allowed(ruststream *handle, const char *program)
+rs_check_allowed(ruststream *handle, const ruststream_subscription *subscription)
 {
 	/* The state keeps 240 bytes of the message, and a part of the option would be useless. */
-	const size_t longest_option = 180;
+	const size_t longest_option = 160;
+	const char *text = rs_text_to_allow(handle, subscription->handler, subscription->program);
 	rs_arena arena = {0};
 	const char *option;
 
-	if (program == NULL || rs_is_http(program) || rs_is_allowed(handle, program))
+	if (text == NULL || rs_is_allowed(handle, text))
 		return true;
-	option = rs_allow_option(&arena, program);
+	option = rs_allow_option(&arena, text);
 	if (option[0] == '\0' || strlen(option) > longest_option)
 		option = "the option --allow-exec that it then prints";
 	rs_error_set(&handle->error, RUSTSTREAM_REFUSED, "",
 				 "Allow only a program that you trust. In C, call ruststream_allow_exec.",
-				 "the program is not allowed (restart work with %s)", option);
+				 "%s is not allowed (restart work with %s)",
+				 subscription->program != NULL ? "the program" : "the handler opens a file, and",
+				 option);
 	rs_arena_free(&arena);
 	return false;
 }

@@ -16,7 +16,6 @@
 #include "cli/serve/sqlite_mysql/query.h"
 #include "cli/serve/sqlite_mysql/why.h"
 #include "client/catalog/allow.h"
-#include "client/handler/handler.h"
 #include "core/template.h"
 
 #include <string.h>
@@ -414,12 +413,14 @@ static const char *
 drain_command(inquiry *why)
 {
 	const ruststream_subscription *subscription = &why->plan->subscription;
+	const char *to_allow =
+		rs_text_to_allow(why->me->db, subscription->handler, subscription->program);
 	const char *verb = "work --drain";
 
 	if (subscription->handler == NULL && subscription->program == NULL)
 		return NULL;
-	if (subscription->program != NULL && !rs_is_http(subscription->program))
-		verb = PRINT("%s %s", verb, rs_allow_option(&why->me->arena, subscription->program));
+	if (to_allow != NULL)
+		verb = PRINT("%s %s", verb, rs_allow_option(&why->me->arena, to_allow));
 	if (verb == NULL)
 		return NULL;
 	return sqlite_mysql_command(why->me, verb, why->name, NULL);
