@@ -36,9 +36,12 @@ set_option(request *asked, int n, const char *value)
 	/* The last value of an option counts, but a request must not lose a header that way. */
 	if (asked->values[n] != NULL && strcmp(asked->command->options[n].name, "http-headers") == 0)
 		complain(asked, "give --http-headers only once, with commas between the headers");
-	if (strcmp(asked->command->options[n].name, "allow-exec") == 0)
-		add_allowed(asked, value);
-	asked->values[n] = value;
+	asked->values[n] = trim_option(asked, asked->command->options[n].name, value);
+	if (strcmp(asked->command->options[n].name, "allow-exec") != 0)
+		return;
+	/* subscribe stores the trimmed text, but the library and SQL store a text as it is given. */
+	add_allowed(asked, asked->values[n]);
+	add_allowed(asked, value);
 }
 
 const char *

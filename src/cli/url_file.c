@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * url_file.c
- *	  Read the credentials in @FILE again for each new connection.
+ *	  Read the URL in @FILE, and read its credentials again for each new connection.
  *
  * Only the user and the password may change.  Otherwise the connections of one process could lead
  * to different databases, and a worker could settle a task in a database that it did not come from.
@@ -11,6 +11,7 @@
 #include "cli/cli.h"
 #include "client/driver/driver.h"
 
+#include <errno.h>
 #include <sys/stat.h>
 
 /* Guards the two URLs. */
@@ -18,26 +19,69 @@ static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 static char accepted[URL_SIZE]; /* empty while the first URL applies */
 static char refused[URL_SIZE];  /* the last one that was reported */
 
-/* Read the first line of a regular file.  Return false if there is none, or if it is blank. */
+/* Read up to the first line that is not blank.  A pipe may stay open after that line. */
+static bool
+read_first_line(FILE *file, char *url, rs_error *error)
+{
+	size_t length = 0;
+	int byte;
+
+	do
+	{
+		const char *line = url;
+
+		byte = getc(file);
+		if (ferror(file))
+			return rs_error_set(error, RUSTSTREAM_SYSTEM, "", NULL, "%s", strerror(errno));
+		if (length == URL_SIZE)
+			return rs_error_set(error, RUSTSTREAM_MISUSE, "", NULL, "it is too long");
+		if (byte != EOF && byte != '\r' && byte != '\n')
+		{
+			url[length++] = (char) byte;
+			continue;
+		}
+		if (!rs_trim(&line, &length, "it", error))
+			return false;
+		memmove(url, line, length);
+		url[length] = '\0';
+		if (length > 0)
+			return true;
+	} while (byte != EOF);
+	return rs_error_set(error, RUSTSTREAM_MISUSE, "", NULL, "it is empty");
+}
+
+static bool
+read_file(const char *path, char *url, rs_error *error)
+{
+	FILE *file = fopen(path, "re");
+	bool is_read;
+
+	if (file == NULL)
+		return rs_error_set(error, RUSTSTREAM_SYSTEM, "", NULL, "%s", strerror(errno));
+	is_read = read_first_line(file, url, error);
+	(void) fclose(file);
+	return is_read;
+}
+
+void
+read_url_file(const request *asked, const char *path, char *url)
+{
+	rs_error error;
+
+	if (!read_file(path, url, &error))
+		complain(asked, "cannot read a URL from \"%s\": %s", path, rs_format_error(&error).text);
+}
+
+/* Read the URL again.  Return false if the file has none, for example while it is being replaced.
+ */
 static bool
 read_url(const char *path, char *url)
 {
 	struct stat status;
-	FILE *file;
-	bool is_read;
+	rs_error ignored;
 
 	/* A pipe has given its line already, and opening it could block. */
-	if (stat(path, &status) != 0 || !S_ISREG(status.st_mode))
-		return false;
-	file = fopen(path, "re");
-	if (file == NULL)
-		return false;
-	is_read = fgets(url, URL_SIZE, file) != NULL;
-	(void) fclose(file);
-	if (!is_read)
-		return false;
-	url[strcspn(url, "\r\n")] = '\0';
-	return url[0] != '\0';
+	return stat(path, &status) == 0 && S_ISREG(status.st_mode) && read_file(path, url, &ignored);
 }
 
 /* Return true if a URL is valid, and differs from the first one only in its credentials. */
