@@ -28,6 +28,7 @@
 	usleep(10000)
 
 static bool is_sqlite;
+static bool has_temporary_table;
 static atomic_int calls;
 static int rollbacks;
 static atomic_bool refuses;
@@ -83,6 +84,8 @@ prepare(void *arg, void *connection)
 	}
 	if (!is_sqlite)
 		return execute(connection, "SET @tenant = 7") == 0;
+	if (has_temporary_table && execute(connection, "CREATE TEMP TABLE rate AS SELECT 5 AS n") != 0)
+		return false;
 	return sqlite3_create_function(connection, "tenant", 0, SQLITE_UTF8, NULL, tenant, NULL,
 								   NULL) == SQLITE_OK;
 }
@@ -237,6 +240,34 @@ test_rollback(void)
 	}
 }
 
+/* Deliver three tasks with an SQL handler.  Return how many have found the callback's only row. */
+static long long
+deliver_with_rate(const char *statement)
+{
+	char text[300];
+
+	snprintf(text, sizeof(text),
+			 "UPDATE ruststream_subscription SET handler = '"
+			 "INSERT INTO effect SELECT 100 * :id + sum(n) FROM rate; %s'",
+			 statement);
+	observe(text);
+	calls = 0;
+	deliver(3, NULL, NULL);
+	return observe("SELECT sum(n % 100 = 5) FROM effect");
+}
+
+static void
+test_temporary_table(void)
+{
+	has_temporary_table = true;
+	ok(deliver_with_rate("SELECT 1") == 3 && calls < 3,
+	   "tasks read the callback's temporary table without a new connection");
+	ok(deliver_with_rate("CREATE TEMP TABLE own (n)") == 3, ".. also if they create their own");
+	ok(deliver_with_rate("INSERT INTO rate VALUES (1)") == 3, ".. but not an earlier task's rows");
+	ok(deliver_with_rate("ALTER TABLE rate RENAME TO other") == 3, ".. or its new name");
+	ok(deliver_with_rate("DROP TABLE rate") == 3, ".. and a DROP lasts only for its task");
+}
+
 int
 main(int argc, char **argv)
 {
@@ -255,7 +286,10 @@ main(int argc, char **argv)
 	deliver(1, refuse_extension, NULL);
 	ok(is_extension_reported, "a failed extension is reported");
 	if (is_sqlite)
+	{
 		test_rollback();
+		test_temporary_table();
+	}
 	else
 		ok(deliver(1, lose_connection, &runs) == 1 && runs == 2,
 		   "a connection is prepared after a reconnect");

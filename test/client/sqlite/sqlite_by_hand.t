@@ -1,5 +1,5 @@
-# On SQLite, a handler has the effects and the errors that its SQL has in a new session of the shell.  The session's own
-# state, such as temporary tables and changes(), stays between tasks, so no case reads what it has not written.
+# On SQLite, a handler has the effects and the errors that its SQL has in a new session of the shell.  changes() also counts
+# the worker's statements, so no case reads it before a write.
 use strict;
 use warnings;
 use FindBin;
