@@ -3,6 +3,8 @@
  * shares_rows that it takes rows from the first.
  *
  * The column shares_rows is NULL only in a row of version 0.3, until mark_shared_rows has seen it.
+ *
+ * Twin: src/client/catalog/shared_rows.c
  */
 
 /*

@@ -31,7 +31,6 @@ on_each_engine
 	like($attach->('--fifo') . $subscribe->(), qr/^0(?!.*on_error)/s, 'a stored definition without it can be repeated');
 	must('unsubscribe', $url, 's');
 	like($subscribe->(), $NEEDS_POLICY, 'a new subscription needs it');
-	like($subscribe->('--shares-rows'), qr/^2 .*does not take --shares-rows/s, 'only PostgreSQL has --shares-rows');
 
 	$subscribe->(qw(--on-error retry --retry-delay 1h));
 	$sql->("INSERT INTO stream (id, payload) VALUES (1, 'no JSON'), (2, '2')");

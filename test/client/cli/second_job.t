@@ -49,8 +49,8 @@ on_each_engine
 	is($subscribe->(qw(more orders invoice)), 0, 'subscriptions can share a handler');
 	like(
 		$subscribe->(qw(more orders parcel)),
-		qr/^0.*warning: subscription "bill" reads the same rows/,
-		'two handlers for the same rows get a warning');
+		qr/^4.*"bill" and "more" would share the rows/,
+		'two handlers for the same rows are refused');
 	must('unsubscribe', $url, 'more');
 
 	my $recipe = documented('editions/client-reference.md', qr/^(CREATE TABLE to_ship .*?END)$/ms);
@@ -66,8 +66,8 @@ on_each_engine
 	must('unsubscribe', $url, 'bill');
 	$attach->(qw(--processed-at invoiced --group kind));
 	$subscribe->(qw(bill orders invoice));
-	is($subscribe->(qw(more orders parcel)), 0, 'handlers of different groups get no warning');
-	like($subscribe->(qw(more orders parcel --group bill)), qr/reads the same rows/, '.. but those of one group do');
+	is($subscribe->(qw(more orders parcel)), 0, 'handlers of different groups are accepted');
+	like($subscribe->(qw(more orders parcel --group bill)), qr/would share the rows/, '.. but not those of one');
 	$sql->('ALTER TABLE orders RENAME COLUMN kind TO job; ALTER TABLE orders ADD region VARCHAR(9)');
 	like(
 		$attach->(qw(--processed-at invoiced --group region)),

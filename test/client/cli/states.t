@@ -28,6 +28,7 @@ on_each_engine
 {
 	my ($url, $sql, $server) = @_;
 	my $now = $server ? 'UTC_TIMESTAMP(6)' : q{strftime('%Y-%m-%d %H:%M:%f', 'now')};
+	my $id = $server ? 'INTEGER PRIMARY KEY' : 'INTEGER PRIMARY KEY AUTOINCREMENT';
 	my $subscribe = sub { must('subscribe', $url, @_, qw(--poll-interval 50ms)) };
 	my $add = sub {
 		my ($kind, @ids) = @_;
@@ -44,7 +45,8 @@ on_each_engine
 		);
 	};
 
-	$sql->( q{CREATE TABLE jobs (id INTEGER PRIMARY KEY, kind VARCHAR(9), payload VARCHAR(9) DEFAULT '{}',}
+	$sql->( "CREATE TABLE jobs (id $id, "
+		  . q{kind VARCHAR(9), payload VARCHAR(9) DEFAULT '{}',}
 		  . "attempt INT DEFAULT 1, due DATETIME(6) NOT NULL DEFAULT ($now), lease DATETIME, ran DATETIME(6))");
 	must(
 		'attach', $url,

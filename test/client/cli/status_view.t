@@ -56,6 +56,7 @@ on_each_engine
 		'attach', $url,
 		qw(slow --id id --retry-after due --delete-finished --create-index),
 		$server ? () : qw(--lock-key {id}));
+	store_program($sql, qw(slow slow), $HANG) if $server;
 	must('subscribe', $url, qw(slow slow --exec), $HANG);
 
 	my $worker = start({}, 'work', $url, @served, 'slow');

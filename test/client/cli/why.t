@@ -48,8 +48,9 @@ sub make
 		qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --outcome outcome --create-index),
 		split ' ',
 		$queue);
-	command('subscribe', $name, $name, '--exec', "$place/handler", qw(--poll-interval 100ms --retry-delay 1h),
-		split ' ', $subscription // '');
+	my @options = split ' ', $subscription // '';
+	unshift @options, '--exec', "$place/handler" unless grep { $_ eq '--handler' } @options;
+	command('subscribe', $name, $name, qw(--poll-interval 100ms --retry-delay 1h), @options);
 	return;
 }
 
@@ -298,7 +299,7 @@ SKIP:
 	}
 
 	sql('CREATE TABLE stock (id INT PRIMARY KEY, n INT); INSERT INTO stock VALUES (1, 0)');
-	make('stuck', '--retry-after due');
+	make('stuck', '--retry-after due', '--handler DO(0)');
 	command(qw(subscribe stuck stuck --handler), 'UPDATE stock SET n = n + 1');
 	$session = $server->session;
 	$session->do('BEGIN; UPDATE stock SET n = 0');

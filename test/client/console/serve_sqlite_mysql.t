@@ -81,7 +81,7 @@ sub check
 		"$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
 
-	run('create-queue', $url, qw(shared --groups));
+	run('create-queue', $url, qw(shared --groups --form lease));
 	run('subscribe', $url, $_, qw(shared --dead-letter grave --exec true)) for qw(left right);
 	run('publish', $url, qw(shared 1 --group grave));
 	my $redriven = $http->post("${place}api/redrive?name=left", { headers => { 'X-Ruststream' => 'page' } });

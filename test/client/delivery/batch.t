@@ -39,6 +39,7 @@ sub fresh
 	run('attach', $engine->url,
 		qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index))
 	  unless @$how;
+	store_program(sub { $engine->sql(@_) }, qw(jobs jobs), $how->[1]) if $form eq 'row_lock' && "@$how" =~ /^--exec/;
 	my ($code, undef, $err) = run(
 		'subscribe',
 		$engine->url,

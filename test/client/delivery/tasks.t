@@ -293,6 +293,7 @@ sub renamed_columns
 	for my $column (qw(payload headers outcome))
 	{
 		queue($form, @KEEPS);
+		store_program($sql, qw(s jobs true)) if $form eq 'row_lock';
 		subscribe('--exec', 'true', qw(--retry-delay 1ms));
 		my $worker = warm_worker();
 		ask("ALTER TABLE jobs RENAME COLUMN $column TO other; INSERT INTO jobs (id) VALUES (2), (3)");
@@ -375,7 +376,9 @@ sub publishing
 		join('', sort @results),
 		qr/\A0 \{"id":"\d"\}\n(0 \{"id":null\}\n){5}\z/,
 		'cancel frees the key for one of several publishers');
-	subscribe('--exec', program() . " publish '$url' jobs --unique-key a");
+	my $publisher = program() . " publish '$url' jobs --unique-key a";
+	store_program($sql, qw(s jobs), $publisher) if $server;
+	subscribe('--exec', $publisher);
 	like(drain(), qr/delivered 1, of which 0 failed/, 'a publisher does not wait for the worker');
 	like(must(@once), qr/null/, 'a completed task keeps its key');
 
@@ -595,6 +598,7 @@ sub coalesced
 		'-1 1', '.. which takes its priority, but not its attempt');
 
 	queue($form, @KEEPS, qw(--partition-key kind));
+	store_program($sql, qw(s jobs), $waits) if $form eq 'row_lock';
 	subscribe('--exec', $waits, '--coalescing');
 	add(1, 2);
 	my $worker = start({}, 'work', $url, '--drain');
@@ -605,6 +609,7 @@ sub coalesced
 	is(ends(), '1 discarded,2 cancelled', 'cancelling a running task brings back no row that it has replaced');
 
 	queue($form, qw(--delete-finished --partition-key kind));
+	store_program($sql, qw(s jobs), $waits) if $form eq 'row_lock';
 	subscribe('--exec', $waits, '--coalescing');
 	add(1, 2);
 	$worker = start({}, 'work', $url, '--drain');

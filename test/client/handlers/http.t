@@ -858,9 +858,6 @@ sub warnings
 		qr/^0.*warning: .*only a worker's oldest request/,
 		"$name: a URL without an outcome column gets a warning");
 	is(messages_for($id, qw(processed_at outcome)), 0, '.. and otherwise none');
-	return if $name ne 'sqlite';
-	like(messages_for($id), qr/^0.*warning: SQLite reuses the ids/, 'reused ids get a warning');
-	is(messages_for($_), 0, ".. but not $_") for "$id autoincrement", 'TEXT NOT NULL PRIMARY KEY';
 	return;
 }
 

@@ -15,7 +15,7 @@ use Poll;
 use Sqlite;
 
 our @EXPORT =
-  qw(new_database run must start allowed finish has_ended deadline eventually patiently said appears sql refuses wait_for url program documented long_run overview on_each_engine);
+  qw(new_database run must start allowed finish has_ended deadline eventually patiently said appears sql refuses wait_for url program documented long_run overview on_each_engine store_program);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../../src/client/build/ruststream';
@@ -77,6 +77,17 @@ sub on_each_engine(&)
 				$test->($server ? ($server->url, sub { $server->sql(@_) }, $server) : (url(), \&sql));
 			});
 	}
+	return;
+}
+
+# Store a program on MySQL as an earlier version did, so that subscribe accepts it on a queue with row locks.
+sub store_program
+{
+	my ($sql, $name, $queue, $command) = @_;
+	my $text = "CONVERT(X'" . unpack('H*', $command) . "' USING utf8mb4)";
+
+	$sql->( "INSERT INTO ruststream_subscription (name, queue, program) VALUES ('$name', '$queue', $text)"
+		  . " ON DUPLICATE KEY UPDATE handler = NULL, transactional = NULL, program = $text");
 	return;
 }
 

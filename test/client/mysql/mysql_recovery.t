@@ -159,8 +159,9 @@ sub start_program
 	new_queue($form);
 	unlink map { "$place/$_" } qw(begun go ended);
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
-	must('subscribe', $url, 's', 'jobs', '--poll-interval', '20ms', @options, '--exec',
-		"echo x >>$place/begun; until [ -e $place/go ]; do sleep 0.02; done; : >$place/ended");
+	my $command = "echo x >>$place/begun; until [ -e $place/go ]; do sleep 0.02; done; : >$place/ended";
+	ClientTest::store_program(\&sql, qw(s jobs), $command) if $form eq 'row_lock';
+	must('subscribe', $url, 's', 'jobs', '--poll-interval', '20ms', @options, '--exec', $command);
 	my $started = start_worker();
 	appears("$place/begun");
 	return $started;

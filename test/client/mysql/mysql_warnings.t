@@ -78,21 +78,6 @@ subtest 'pruning with hidden foreign keys' => sub {
 	stop_worker($worker);
 };
 
-subtest 'a program on row locks' => sub {
-	my $subscribe = sub { join '', run('subscribe', $url, qw(report report), @_) };
-
-	must('create-queue', $url, 'report');
-	is($subscribe->('--handler', 'DO 1'), 0, 'an SQL handler causes no warning');
-	my $warning = $subscribe->(qw(--exec true));
-	like($warning, qr/^0.*warning: .*a dump or a migration .* blocks the application/, 'a program does');
-	like($warning, qr/cannot write its own row/, '.. which also names the locked row');
-	my ($column) = $warning =~ /unsubscribe, add the column (.*?), .*--form lease/;
-	must('unsubscribe', $url, 'report');
-	sql("ALTER TABLE report ADD $column");
-	must('create-queue', $url, qw(report --form lease));
-	like($subscribe->(qw(--exec true)), qr/\A0.*--allow-exec true\n\z/, '.. until the user has followed the advice');
-};
-
 subtest 'Galera' => sub {
 	my $provider = '/usr/lib/galera/libgalera_smm.so';
 

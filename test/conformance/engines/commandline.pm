@@ -82,6 +82,13 @@ sub subscribe
 	@options = ('--exec', $apart) if ($scenario->{handler} // '') eq 'apart';
 	$self->{allowed} = [ '--allow-exec', $options[1] ] if $options[0] eq '--exec';
 
+	# subscribe accepts a program on row locks only if an earlier version has stored it.
+	if ($options[0] eq '--exec' && $scenario->{form} eq 'row_lock')
+	{
+		my $command = "CONVERT(X'" . unpack('H*', $options[1]) . "' USING utf8mb4)";
+		$self->sql(
+			"INSERT IGNORE INTO ruststream_subscription (name, queue, program) VALUES ('jobs', 'jobs', $command)");
+	}
 	push @options, '--coalescing', '--create-index' if delete $settings{coalescing};
 	$settings{dead_letter} = 'graveyard' if $settings{dead_letter};
 	push @options, '--' . tr/_/-/r, $settings{$_} for sort keys %settings;

@@ -302,6 +302,9 @@ subscribe(inquiry *why, const char *group)
 	const char *name = stem;
 	const char *verb = "subscribe --exec ./handler";
 
+	/* subscribe refuses a program on row locks. */
+	if (why->plan->form == RS_FORM_ROW_LOCK)
+		verb = "subscribe --handler 'CALL handle(:id)'";
 	for (int i = 2; first_row(sqlite_mysql_query(why->me, "", is_used, name, NULL)) != NULL; i++)
 		name = PRINT("%s_%d", stem, i);
 	if (group != NULL && name != stem)
@@ -319,6 +322,7 @@ has_no_subscription(inquiry *why)
 	const char *group = text_of(why->task, "group");
 	const char *known = text_of(first_row(why->subscriptions), "group");
 	const char *unread = why->queue;
+	const char *placeholder = "program in place of \"./handler\"";
 
 	if (why->subscription != NULL)
 		return false;
@@ -327,10 +331,10 @@ has_no_subscription(inquiry *why)
 					  set_column(why, "{group}", literal(why, known)));
 	if (group != NULL)
 		unread = PRINT("group %s", group);
-	return answer(
-		why,
-		PRINT("No subscription reads %s. Write your program in place of \"./handler\".", unread),
-		subscribe(why, group));
+	if (why->plan->form == RS_FORM_ROW_LOCK)
+		placeholder = "procedure in place of \"handle\"";
+	return answer(why, PRINT("No subscription reads %s. Write your %s.", unread, placeholder),
+				  subscribe(why, group));
 }
 
 /*
