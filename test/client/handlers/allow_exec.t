@@ -140,6 +140,18 @@ sub files
 		unlink $file;
 	}
 
+	# SQLite skips a byte order mark between statements, but the scan for the option does not.
+	for my $handler ("SELECT 1; \xef\xbb\xbfVACUUM INTO '$file'", q{SELECT fts3_tokenizer('simple')})
+	{
+		must(@subscribe, $handler);
+		must('publish', $url, 'plain', '{}');
+		like(
+			(run('work', $url, qw(plain --drain)))[2],
+			qr/--allow-exec|not authorized|no such function/,
+			'the worker refuses other ways out of the database');
+		ok(!-e $file, '.. without a write');
+	}
+
 	must(@subscribe, q{ATTACH ':memory:' AS scratch; DETACH scratch; VACUUM; SELECT 'attach' AS attach});
 	must('publish', $url, 'plain', '{}');
 	is(decode_json(must('work', $url, qw(plain --drain --json)))->{failed}, 0, 'other SQL needs no option');

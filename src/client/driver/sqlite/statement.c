@@ -30,6 +30,10 @@ rs_sqlite_fail(rs_session *base)
 	const char *name = names[code] != NULL ? names[code] : "SQLITE_ERROR";
 	const char *message = sqlite3_errmsg(base->native);
 
+	if (code == SQLITE_AUTH && rs_sqlite_of(base)->denied_file)
+		return rs_raise(base, RUSTSTREAM_DATABASE, name,
+						"If you trust the handler, pass its whole SQL to work with --allow-exec.",
+						"the handler is not allowed to open a file");
 	if (code == SQLITE_AUTH && rs_sqlite_of(base)->denied_setting)
 		return rs_raise(base, RUSTSTREAM_DATABASE, name,
 						"Set foreign_keys and busy_timeout in the URL, and other settings through "
