@@ -205,7 +205,11 @@ announce_and_end(rs_session *session, cancelling *work)
 	if (session->forbids_commit || driver->left_open(session) != NULL)
 		done = end_task(session, work);
 	else
+	{
 		done = rs_transact(session, RS_TRIES, end_task, work);
+		if (done)
+			(void) rs_sweep_marks(session, work->plan.table.name, work->id_text);
+	}
 	if (has_key)
 		driver->unlock_key(session, key);
 	return done;

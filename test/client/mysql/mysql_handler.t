@@ -3,8 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
-use ClientTest qw(run must eventually documented);
-use JSON::PP;
+use ClientTest qw(run must eventually);
 use MysqlTest;
 use Test::More;
 
@@ -46,7 +45,7 @@ sub works_until
 
 sub task_dies { return works_until("SELECT COUNT(*) FROM jobs WHERE group_name = 'dead'", @_); }
 sub paused { return sql('SELECT paused FROM ruststream_subscription'); }
-sub shown_state { return sql(q{SELECT CONCAT_WS(' ', state, explanation) FROM ruststream_status}); }
+sub marks { return sql('SELECT COUNT(*) FROM ruststream_mark'); }
 sub messages { return sql('SELECT message FROM ruststream_failure'); }
 sub global_count { return (split ' ', sql("SHOW GLOBAL STATUS LIKE '$_[0]'"))[1]; }
 
@@ -124,7 +123,8 @@ for my $form (sort keys %FORM)
 		[ 'COMMIT before a timeout', 'COMMIT; DO SLEEP(600)', qw(--timeout 300ms) ],
 		[
 			'COMMIT before a deadlock',
-			'COMMIT; START TRANSACTION; UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2'
+			'COMMIT; START TRANSACTION READ WRITE;'
+			  . ' UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2'
 		])
 	{
 		my ($name, $rest, @options) = @$case;
@@ -135,16 +135,15 @@ for my $form (sort keys %FORM)
 		$session->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1') if $has_deadlock;
 		ok(task_dies($has_deadlock ? \&deadlock : ()), "$form: after $name, the task is dead");
 		is(sql('SELECT COUNT(*) FROM effect'), 1, '.. and has paid once');
-		is(paused(), $form eq 'row_lock' ? 1 : 0, '.. and only row locks need a pause');
+		is(paused() . marks(), '00', '.. and leaves neither a pause nor a mark');
 	}
 
 	prepare($form, "$PAY; COMMIT");
 	subscribe($CALL, qw(--retry-delay 1ms));
-	ok( works_until('SELECT paused FROM ruststream_subscription'),
-		"$form: without a destination, COMMIT pauses the subscription");
-	is(left(), '11', '.. the task stays, and has paid once');
-	like(messages(), qr/paused/, '.. and the failure says why');
-	like(shown_state(), qr/^failing a worker has paused it/, '.. as does the view');
+	ok( works_until('SELECT COUNT(*) > 2 FROM ruststream_failure'),
+		"$form: without a destination, each attempt after a COMMIT fails");
+	is(left() . paused(), '110', '.. the task stays, and has paid once');
+	like(messages(), qr/in an earlier start/, '.. and the failure says why');
 
 	next if $form eq 'row_lock';
 	prepare($form, "START TRANSACTION; $PAY; COMMIT; IF try = 1 THEN SIGNAL SQLSTATE '45000'; END IF");
@@ -157,25 +156,9 @@ prepare('row_lock', "START TRANSACTION; $PAY; COMMIT");
 sql("INSERT INTO jobs (payload) SELECT 'x' FROM seq_1_to_40");
 subscribe($CALL, @DEAD, qw(--workers 4));
 like((work())[2], qr/--form lease.*--transactional off/, 'the hint for a commit with row locks names both options');
-cmp_ok(sql('SELECT COUNT(*) FROM effect'), '<=', 4, '.. and each of four workers pays at most once');
+is(sql(q{SELECT COUNT(*) FROM jobs WHERE group_name = 'dead'}), 41, '.. and four workers make all tasks dead');
+is(sql('SELECT COUNT(*) FROM effect') . marks(), '00', '.. without a write after the commit, and without a mark');
 
-my $ALERT = documented('editions/mysql.md', qr/^(SELECT subscription.*?)^```/ms);
-my $status = decode_json(must('status', $url, qw(s --json)))->[0];
-like(sql($ALERT), qr/^s failing/, "after a worker's pause, the guide's alert fires");
-is("$status->{state} $status->{explanation}", shown_state(), '.. status agrees with the view');
-like(
-	(run('why', $url, 'jobs'))[1],
-	qr/a worker has paused it.*remedy: ruststream resume/s,
-	'.. and why gives the reason');
-must('pause', $url, 's');
-is(shown_state() . sql($ALERT), 'paused', "a user's pause raises no alert");
-must('resume', $url, 's');
-work();
-like(shown_state(), qr/^failing/, 'the next commit raises it again');
-must('resume', $url, 's');
-is(sql('SELECT paused, pause_reason IS NULL FROM ruststream_subscription'), '0 1', '.. and resume deletes the reason');
-
-# The server counts a failed statement as a rollback.
 my $DUPLICATE = 'INSERT INTO other (id, n) VALUES (1, 0)';
 my $IGNORED = "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; $DUPLICATE; $DUPLICATE; END";
 my $SWITCH = 'SET autocommit = 1; SET autocommit = 0';
@@ -191,8 +174,9 @@ for my $case (
 	prepare($form, "$PAY; $rest");
 	subscribe($CALL, $form eq 'row_lock' ? @DEAD : qw(--retry-delay 1h));
 	work();
-	is(paused() . sql('SELECT COUNT(*) FROM effect'), '11',
-		"$form: a failed statement does not hide a commit by $name");
+	sql(q{UPDATE jobs SET retry_after = '2020-01-01'});
+	work();
+	is(sql('SELECT COUNT(*) FROM effect'), 1, "$form: a failed statement does not hide a commit by $name");
 }
 
 # The worker reads the end of a handler's last statement in another way than that of an earlier one.
@@ -204,21 +188,21 @@ for my $handler ($CALL, "$CALL; DO 0")
 		[ "SET time_zone = '+00:00'; SELECT 1; ROLLBACK", 0 ],
 		[ "$SWITCH; ROLLBACK; $DUPLICATE", 1 ])
 	{
-		my ($rest, $pauses) = @$case;
+		my ($rest, $marks) = @$case;
 
 		prepare('lease', "$PAY; $rest");
 		subscribe($handler, qw(--retry-delay 1h));
 		work();
-		is(paused(), $pauses, "only the handler's own SET autocommit makes a rollback doubtful: $rest");
+		is(marks(), $marks, "only a commit leaves a mark: $rest");
 	}
 }
 
-# After SET NAMES, the worker's USE of this name fails, and so cannot bring the server's report of autocommit.
+# After SET NAMES, the worker's USE of this name fails at first.
 my $ACCENTED = "caf\xC3\xA9";
 my $accented_url = $url =~ s{/app\?}{/caf%C3%A9?}r;
 for my $handler ('SET NAMES latin1; CALL pay()', 'SET NAMES latin1; CALL pay(); DO 0')
 {
-	# The digits are "paused" and the number of tasks that are left.
+	# The digits are the numbers of marks and of tasks that are left.
 	for my $case ([ 'fail a task', $DUPLICATE, '00' ], [ 'hide a commit', "$DUPLICATE; $SWITCH; $DUPLICATE", '11' ])
 	{
 		my ($harm, $body, $expected) = @$case;
@@ -239,7 +223,7 @@ SQL
 		run('work', $accented_url, '--drain');
 		is(sql(<<"SQL"), $expected, "SET NAMES does not $harm if the database's name is not ASCII");
 SET NAMES utf8mb4; USE `$ACCENTED`;
-SELECT CONCAT(paused, (SELECT COUNT(*) FROM jobs)) FROM ruststream_subscription; DROP DATABASE `$ACCENTED`
+SELECT CONCAT(COUNT(*), (SELECT COUNT(*) FROM jobs)) FROM ruststream_mark; DROP DATABASE `$ACCENTED`
 SQL
 	}
 }
@@ -254,31 +238,29 @@ task_dies(
 		eventually { global_count('Com_rollback') > $rollbacks + 1 };
 		sql("INSERT INTO jobs (payload) VALUES ('x')");
 	});
-is(paused(), 1, "the worker's own ROLLBACK does not hide a commit");
+is(sql('SELECT COUNT(*) FROM effect'), 1, "the worker's own ROLLBACK does not hide a commit");
 
-# Only MariaDB's counters tell a temporary table from another one.
 my $DEADLOCK = 'UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2';
 my $ROLLS_BACK = 'DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END';
 for my $case (
-	[ 'ROLLBACK', 'ROLLBACK', 0 ],
-	[ 'a temporary table and ROLLBACK', "$ROLLS_BACK; CREATE TEMPORARY TABLE scratch (n INT); $DUPLICATE", 0 ],
-	[ 'SET autocommit = 0 and ROLLBACK', "$ROLLS_BACK; SET autocommit = 0; $DUPLICATE", 0 ],
-	[ 'an ignored deadlock', "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET \@seen = 1; $DEADLOCK", 0, \&deadlock ],
+	[ 'ROLLBACK', 'ROLLBACK' ],
+	[ 'a temporary table and ROLLBACK', "$ROLLS_BACK; CREATE TEMPORARY TABLE scratch (n INT); $DUPLICATE" ],
+	[ 'SET autocommit = 0 and ROLLBACK', "$ROLLS_BACK; SET autocommit = 0; $DUPLICATE" ],
+	[ 'an ignored deadlock', "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION SET \@seen = 1; $DEADLOCK", \&deadlock ],
 	[
 		'a temporary table and an ignored deadlock',
 		'DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; CREATE TEMPORARY TABLE scratch (n INT);'
 		  . " DROP TEMPORARY TABLE scratch; $DEADLOCK",
-		$server->is_mariadb ? 0 : 1,
 		\&deadlock
 	])
 {
-	my ($name, $body, $pauses, $deadlock) = @$case;
+	my ($name, $body, $deadlock) = @$case;
 
 	prepare('row_lock', "$body; $PAY");
 	subscribe($CALL, @DEAD);
 	$session->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1') if $deadlock;
 	ok(task_dies($deadlock), "after $name, the task is dead");
-	is(paused(), $pauses, $pauses ? '.. and the worker pauses in doubt' : '.. but the subscription continues');
+	is(paused() . sql('SELECT COUNT(*) FROM effect'), '00', '.. without a write, and the subscription continues');
 }
 
 prepare('row_lock', "INSERT INTO scrap VALUES (try); SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'declined'");

@@ -14,14 +14,14 @@ my $HANDLER = 'INSERT INTO effect (id) VALUES (IF(@@sql_mode = @@GLOBAL.sql_mode
 my @SOON = qw(--retry-delay 1ms --max-retry-delay 1ms --lease 1s);
 my $KILLED = "SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1317, MESSAGE_TEXT = 'killed on purpose'";
 
-# Make a queue whose ack is an UPDATE, or with a retention of 0 a DELETE.
+# Make a queue whose ack is an UPDATE, or with a retention of 0 a DELETE.  The handler may have a further statement.
 sub make_queue
 {
-	my ($form, $retention) = @_;
+	my ($form, $retention, @further) = @_;
 
 	$server->reset(qw(effect other));
 	must('create-queue', $url, 'jobs', '--form', $form, '--retention', $retention);
-	subscribe($HANDLER, @SOON);
+	subscribe(join(';', $HANDLER, @further), @SOON);
 	return;
 }
 
@@ -78,7 +78,9 @@ sub disturb
 }
 
 new_queue('row_lock');
-for my $queue ([qw(row_lock 1h)], [qw(lease 0)])
+# A handler with a CALL has further commands for the task's mark.
+sql('CREATE PROCEDURE nothing () DO 0');
+for my $queue ([qw(row_lock 1h)], [qw(lease 0)], [ 'lease', '1h', 'CALL nothing()' ])
 {
 	my ($form) = @$queue;
 

@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
-use ClientTest qw(run must program);
+use ClientTest qw(run must program start finish);
 use CountingProxy;
 use File::Temp;
 use MysqlTest;
@@ -152,6 +152,28 @@ subtest "the proxy lends a connection with another client's variables" => sub {
 		sql('INSERT INTO jobs (id) VALUES (1), (2), (3)');
 		run('work', $relay->url, '--drain');
 		is(left(), '03', "$form: no task inherits an answer");
+	}
+};
+
+# The application's commits are in the counters of such a connection, so those say nothing about a handler.
+subtest "the proxy lends a connection on which the application has committed" => sub {
+	my $relay = ProxySqlRelay->new($server, leftover => 'COMMIT');
+	my $application = $server->session;
+
+	sql(    "DELIMITER //\nCREATE PROCEDURE transfers () BEGIN $WRITE;"
+		  . ' UPDATE other SET n = 1 WHERE id = 1; UPDATE other SET n = 1 WHERE id = 2; END//');
+	for my $form (sort keys %FORM)
+	{
+		prepare($form, '--handler', 'CALL transfers()');
+		$application->do('START TRANSACTION; UPDATE other SET n = n + 1 WHERE id > 1');
+		my $worker = start({}, 'work', $relay->url, '--drain');
+		wait_for(q{SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'UPDATE other%id = 2'}, 1);
+		# InnoDB rolls back the transaction that has written less.
+		$application->do('UPDATE other SET n = n + 1 WHERE id = 1');
+		$application->do('ROLLBACK');
+		finish($worker);
+		is(left() . ' ' . sql('SELECT transient, failed FROM ruststream_counter'),
+			'01 1 0', "$form: a deadlock only repeats the task");
 	}
 };
 

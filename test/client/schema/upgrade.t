@@ -13,7 +13,7 @@ use Test::More;
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
 my $VERSION = 3;
 my %DIGEST =
-  (sqlite => '26b505a625e7de6021938c815cb07aedf00eb62b', mysql => '24598903fcdf6998b3fb4ea3243b9e4a3af6c39b');
+  (sqlite => '8652d08b20d17921ebb9c118c6c2eb120b677c52', mysql => '5d93d7567ddf2c57e0e0ae98e72ae374308eb038');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 
@@ -146,6 +146,22 @@ sub upgrades
 	return;
 }
 
+# No release has version 2, so imitate its tables.  A broken view must not stop SQLite's DROP COLUMN.
+sub upgrades_version_2
+{
+	my ($db) = @_;
+
+	fill($db, program());
+	$db->{sql}->('UPDATE ruststream_version SET version = 2; DROP TABLE IF EXISTS ruststream_mark;'
+		  . 'ALTER TABLE ruststream_subscription ADD pause_reason TEXT;'
+		  . 'CREATE TABLE gone (n INT); CREATE VIEW broken AS SELECT n FROM gone; DROP TABLE gone');
+	must('install', $db->{url});
+	$db->{sql}->('DROP VIEW broken');
+	is_deeply(definitions($db), $db->{wanted}, 'version 2 gets the definitions of a new installation');
+	must('work', $db->{url}, '--drain');
+	return;
+}
+
 sub refuses_newer_tables
 {
 	my ($db) = @_;
@@ -203,6 +219,7 @@ sub test_engine
 	$db->{interrupt}->();
 	upgrades($db, 'an interrupted upgrade');
 
+	upgrades_version_2($db);
 	refuses_newer_tables($db);
 	return;
 }

@@ -373,17 +373,11 @@ is_running(inquiry *why)
 static bool
 is_paused(inquiry *why)
 {
-	const char *reason = text_of(why->subscription, "pause_reason");
-	const char *sentence;
-
 	assert(why->subscription != NULL); /* has_no_subscription comes earlier in causes[] */
 	if (json_integer_value(json_object_get(why->subscription, "paused")) == 0)
 		return false;
-	if (reason != NULL)
-		sentence = PRINT("Subscription %s cannot deliver: %s.", why->name, reason);
-	else
-		sentence = PRINT("Subscription %s is paused.", why->name);
-	return answer(why, sentence, sqlite_mysql_command(why->me, "resume", why->name, NULL));
+	return answer(why, PRINT("Subscription %s is paused.", why->name),
+				  sqlite_mysql_command(why->me, "resume", why->name, NULL));
 }
 
 static bool
@@ -839,11 +833,11 @@ sqlite_mysql_why(sqlite_mysql *me, const char *queue, const char *id)
 		return answer_json("Another session has locked the table, or is altering it. Run the "
 						   "remedy in that session.",
 						   "table_locked", "UNLOCK TABLES");
-	why.subscriptions = sqlite_mysql_query(
-		me, "name,group,dead_letter,paused,pause_reason",
-		"SELECT name, COALESCE(group_name, name), dead_letter, paused, pause_reason "
-		"FROM ruststream_subscription WHERE queue = ? ORDER BY name",
-		queue, NULL);
+	why.subscriptions =
+		sqlite_mysql_query(me, "name,group,dead_letter,paused",
+						   "SELECT name, COALESCE(group_name, name), dead_letter, paused "
+						   "FROM ruststream_subscription WHERE queue = ? ORDER BY name",
+						   queue, NULL);
 	why.workers = sqlite_mysql_workers(me, queue);
 	if (id == NULL && (oldest = oldest_due_task(&why)) == NULL)
 		return answer_json(rs_print(&me->arena, "No task of %s is due.", queue), "none_due", NULL);

@@ -63,7 +63,7 @@ rs_mysql_watch_isolation(rs_session *base, rs_arena *arena)
 	/* Since 11.1, MariaDB has both names for the variable, and reports each separately. */
 	return rs_print(arena,
 					"%s, %s_isolation = '%s', @ruststream_level = NULL,"
-					" session_track_system_variables = 'autocommit,%s_isolation'"
+					" session_track_system_variables = '%s_isolation'"
 					" /*M!110100 ',transaction_isolation' */",
 					session->handler_settings, prefix, level_names[session->level], prefix);
 }

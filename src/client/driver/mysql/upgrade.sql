@@ -34,3 +34,8 @@ WHERE c.TABLE_SCHEMA = DATABASE() AND t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TY
 	AND CAST(c.COLUMN_NAME AS BINARY) IN (CAST(q.retry_after_column AS BINARY), CAST(q.published_at_column AS BINARY))
 	AND LOWER(CONVERT(c.COLUMN_DEFAULT USING utf8mb4))
 		LIKE '%utc_timestamp(6) + interval timestampdiff(microsecond,%(6),sysdate(6)) microsecond)';
+
+-- Since version 3, no worker pauses a subscription.
+SELECT 'ALTER TABLE ruststream_subscription DROP COLUMN pause_reason'
+FROM information_schema.COLUMNS
+WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'ruststream_subscription' AND COLUMN_NAME = 'pause_reason';

@@ -54,3 +54,9 @@ FROM (
 	WHERE type = 'table'
 		AND sql GLOB '*ruststream_retry_after_must_be_iso_8601_text*''-'' AND julianday(retry_after) IS NOT NULL*')
 WHERE names IS NOT NULL;
+
+-- Since version 3, no worker pauses a subscription.  With writable_schema, a broken view or trigger of the application
+-- does not fail the ALTER TABLE.
+SELECT 'PRAGMA writable_schema = on; ALTER TABLE ruststream_subscription DROP COLUMN pause_reason'
+FROM pragma_table_info('ruststream_subscription')
+WHERE name = 'pause_reason';
