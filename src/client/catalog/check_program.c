@@ -106,10 +106,10 @@ check_program(rs_session *session, rs_plan *plan, const char *name, const char *
 bool
 rs_check_new_program(ruststream *handle, rs_plan *plan)
 {
-	static const char is_stored[] =
-		"SELECT 1 FROM ruststream_subscription WHERE name = ? AND program = ?";
+	static const char query[] = "SELECT program FROM ruststream_subscription WHERE name = ?";
 	const ruststream_subscription *given = &plan->subscription;
 	rs_session *session = handle->session;
+	rs_rows stored = {.arena = &plan->arena};
 	rs_error earlier = handle->error;
 	rs_error refusal;
 
@@ -117,10 +117,9 @@ rs_check_new_program(ruststream *handle, rs_plan *plan)
 		return true;
 	refusal = handle->error;
 	if (refusal.code != RUSTSTREAM_REFUSED ||
-		!rs_query(session, NULL, is_stored,
-				  RS_VALUES(rs_text(given->name), rs_text(given->program))))
+		!rs_query(session, &stored, query, RS_VALUES(rs_text(given->name))))
 		return false;
-	if (session->found == 0)
+	if (stored.count == 0 || !rs_is_same_handler(stored.row[0][0].text, given->program))
 		return false;
 	rs_notice(&handle->notices, "warning: %s", rs_format_error(&refusal).text);
 	handle->error = earlier;

@@ -25,13 +25,25 @@ enum
 	READER_SHARES_ROWS
 };
 
+bool
+rs_is_same_handler(const char *a, const char *b)
+{
+	size_t a_length = rs_text(a).length;
+	size_t b_length = rs_text(b).length;
+	rs_error ignored;
+
+	if (a == NULL || b == NULL || !rs_trim(&a, &a_length, "", &ignored) ||
+		!rs_trim(&b, &b_length, "", &ignored))
+		return false;
+	return a_length == b_length && memcmp(a, b, a_length) == 0;
+}
+
 /* Two callbacks count as different, because the workers of one program need one subscription. */
 static bool
 have_same_handler(const rs_value *a, const rs_value *b)
 {
-	return (a[READER_HANDLER].text != NULL || a[READER_PROGRAM].text != NULL) &&
-		   rs_value_equal(&a[READER_HANDLER], &b[READER_HANDLER]) &&
-		   rs_value_equal(&a[READER_PROGRAM], &b[READER_PROGRAM]);
+	return rs_is_same_handler(a[READER_HANDLER].text, b[READER_HANDLER].text) ||
+		   rs_is_same_handler(a[READER_PROGRAM].text, b[READER_PROGRAM].text);
 }
 
 /* Set *shares if two subscriptions can get the same row, but have different handlers. */

@@ -44,6 +44,9 @@ sub shared_rows
 	call(qw(publish orders 1));
 	like(call(qw(work b --drain)), qr/^0 .*delivered 1,/s, '.. and runs');
 
+	$sql->(q{UPDATE ruststream_subscription SET handler = ' SELECT 1' WHERE queue = 'orders'});
+	like($read->('a', 1), qr/^0 +$/, 'spaces around a stored handler do not make it another one');
+
 	call('unsubscribe', $_) for qw(a b);
 	call(qw(subscribe a orders));
 	like(call(qw(subscribe b orders)), $refused, 'two callbacks count as different handlers');
@@ -77,7 +80,7 @@ sub row_locks
 	like(call(qw(subscribe report report --handler), 'DO 1'), qr/^0 +$/, 'an SQL handler is accepted');
 	like(call(qw(subscribe report report --exec true)), $refused, '.. but cannot become a program');
 
-	store_program($sql, qw(report report true));
+	store_program($sql, qw(report report), "true\n");
 	like(call(qw(subscribe report report --exec true)), qr/^0 .*warning: .*row locks/, 'a stored one can be repeated');
 	like(call(qw(create-queue report)), qr/^0 +$/, '.. and so can its queue');
 	call(qw(publish report 1));

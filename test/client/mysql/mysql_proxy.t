@@ -23,6 +23,7 @@ sub prepare
 	my ($form, @subscription) = @_;
 
 	new_queue($form, qw(--priority priority --retry-after retry_after));
+	ClientTest::store_program(\&sql, qw(s jobs), $subscription[1]) if @subscription && $subscription[0] eq '--exec';
 	must('subscribe', $url, qw(s jobs --retry-delay 1h --max-retry-delay 1h), @subscription);
 	sql('INSERT INTO jobs (id) VALUES (1)');
 	return;
