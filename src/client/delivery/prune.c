@@ -56,6 +56,28 @@ check_cascade(rs_session *session, ruststream_worker *worker)
 	return true;
 }
 
+/* Decide how to delete the locked rows, because check_cascade cannot see each foreign key. */
+static bool
+plan_deletion(ruststream_worker *worker, rs_binding *with, const rs_rows *expired, rs_deletion *how)
+{
+	const rs_driver *driver = with->session->driver;
+
+	if (expired->count == 0 || driver->plan_deletion == NULL || worker->plan.queue.cascade ||
+		worker->plan.table.deletes_ended)
+		return true;
+	with->value[RS_PARAM_ID] = expired->row[0][0];
+	return driver->plan_deletion(with, &worker->arena, how);
+}
+
+static bool
+delete_row(rs_binding *with, const rs_deletion *how, rs_value id)
+{
+	if (how->is_careful)
+		return with->session->driver->delete_carefully(with->session, how, &id);
+	with->value[RS_PARAM_ID] = id;
+	return rs_run_one(with, RS_OP_PRUNE_OUTCOME, 1, NULL);
+}
+
 /* Find the expired rows of the next step.  The binding can then delete them. */
 static bool
 find_expired(const ruststream_worker *worker, rs_binding *with, rs_rows *expired)
@@ -85,6 +107,7 @@ delete_expired(rs_session *session, void *arg)
 	ruststream_worker *worker = step->worker;
 	rs_binding with = rs_binding_of(session, &worker->plan);
 	rs_rows expired = {.arena = &worker->arena};
+	rs_deletion how = {0};
 	int64_t until;
 
 	if (!find_expired(worker, &with, &expired))
@@ -93,6 +116,8 @@ delete_expired(rs_session *session, void *arg)
 		!check_outcome_column(session, &worker->plan.queue))
 		return false;
 	if (expired.count > 0 && !check_cascade(session, worker))
+		return false;
+	if (!plan_deletion(worker, &with, &expired, &how))
 		return false;
 	step->result.found = expired.count;
 	until = rs_monotonic() + RS_PRUNE_EACH_TIME;
@@ -104,8 +129,7 @@ delete_expired(rs_session *session, void *arg)
 			step->result.is_cut = true;
 			break;
 		}
-		with.value[RS_PARAM_ID] = expired.row[i][0];
-		if (rs_run_one(&with, RS_OP_PRUNE_OUTCOME, 1, NULL))
+		if (delete_row(&with, &how, expired.row[i][0]))
 			step->result.deleted += session->found > 0;
 		else if (session->error->kind == RS_FAILED && session->driver->left_open(session) != NULL)
 			step->result.has_failed = true;
