@@ -140,7 +140,7 @@ sub attach
 	my ($db, $table) = @_;
 
 	return must('attach', $db->{url}, $table,
-		qw(--id id --retry-after due --locked-until locked_until --processed-at done_at --create-index));
+		qw(--id id --retry-after due --locked-until locked_until --processed-at done_at --guard --create-index));
 }
 
 # Create the application's table "invoices", and attach it.  check_migration then also compares that table.

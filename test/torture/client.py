@@ -77,7 +77,7 @@ class Client(Subject):
 				attempt INT, retry_after {self.time_type} NOT NULL DEFAULT {default}, locked_until {self.time_type},
 				processed_at {self.time_type}, outcome VARCHAR(20))""")
 			self.call('attach', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
-				'--processed-at', 'processed_at', '--outcome', 'outcome', '--retention', '0s' if 'keys' in name else '1s', '--create-index', *roles)
+				'--processed-at', 'processed_at', '--outcome', 'outcome', '--guard', '--retention', '0s' if 'keys' in name else '1s', '--create-index', *roles)
 			# A snoozed task would lose its place in a FIFO group.
 			handler = (HANDLER + self.handler_end).format(queue=name, snoozes='0' if 'fifo' in name else ':id % 50 = 1')
 			# Only the policy "retry" keeps a row's place in its FIFO group.

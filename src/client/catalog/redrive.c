@@ -135,6 +135,12 @@ move_back(rs_session *session, void *arg)
 }
 
 static bool
+move_back_unguarded(rs_session *session, void *arg)
+{
+	return rs_run_unguarded(session, &((redriving *) arg)->plan, move_back, arg);
+}
+
+static bool
 redrive(rs_session *session, redriving *work, const char *table)
 {
 	if (table == NULL)
@@ -143,7 +149,7 @@ redrive(rs_session *session, redriving *work, const char *table)
 		return false;
 	if (work->group != NULL && work->plan.queue.group_column == NULL)
 		return rs_refuse(session, "Omit the group.", "queue \"%s\" has no groups", table);
-	return rs_transact(session, RS_TRIES, move_back, work);
+	return rs_transact(session, RS_TRIES, move_back_unguarded, work);
 }
 
 ruststream_code

@@ -24,7 +24,7 @@ on_each_engine
 		qr/^0 .*existing rows of "orders" become tasks, and are deleted.*must not write .* "orders": lease;/s,
 		"attach says that old rows become tasks, and names the queue's columns");
 	unlike(
-		$attach->(qw(--processed-at shipped)),
+		$attach->(qw(--processed-at shipped --guard)),
 		qr/become tasks|must not write/,
 		'.. unless they are finished, and only once');
 	like(
@@ -95,7 +95,7 @@ on_each_engine
 	}
 
 	$sql->('ALTER TABLE to_ship ADD done DATETIME; INSERT INTO to_ship (id) VALUES (7)');
-	must('attach', $url, qw(to_ship --id id --locked-until locked_until --processed-at done --create-index));
+	must('attach', $url, qw(to_ship --id id --locked-until locked_until --processed-at done --guard --create-index));
 	must('work', $url, qw(ship --drain));
 	is($sql->('SELECT id FROM to_ship WHERE done IS NOT NULL'),
 		7, 'a queue with subscriptions can begin to keep its finished rows');

@@ -46,6 +46,7 @@ sub make
 		'attach',
 		$name,
 		qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --outcome outcome --create-index),
+		'--guard',
 		split ' ',
 		$queue);
 	my @options = split ' ', $subscription // '';

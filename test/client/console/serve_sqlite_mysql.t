@@ -31,7 +31,7 @@ sub check
 		[
 			'attach', $url, 'task',
 			qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
-			  --headers headers --processed-at done --outcome outcome --create-index)
+			  --headers headers --processed-at done --outcome outcome --guard --create-index)
 		],
 		[ 'subscribe', $url, 'mailer', 'task', qw(--max-attempts 1 --handler), 'INSERT INTO note VALUES (:payload)' ],
 		map({ [ 'publish', $url, 'task', $_ ] } '"<b>too long</b>"', '1', '"<b>too long</b>"'),

@@ -59,6 +59,7 @@ for my $name (sort keys %ENGINE)
 				$url,
 				'jobs',
 				qw(--id id --payload payload --attempt attempt --locked-until lease --processed-at done --create-index),
+				'--guard',
 				@$roles);
 			must('subscribe', $url, 's', 'jobs', '--handler', 'INSERT INTO seen VALUES (:id, :payload)',
 				'--create-index', @settings);

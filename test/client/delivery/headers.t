@@ -113,7 +113,7 @@ for my $name (sort keys %ENGINE)
 				must(
 					'attach', $url, 'jobs',
 					qw(--id id --headers headers --payload payload --locked-until locked_until --create-index),
-					qw(--group kind --processed-at ended --outcome outcome --retention 0));
+					qw(--group kind --processed-at ended --outcome outcome --guard --retention 0));
 				must(
 					'subscribe', $url, 's', 'jobs',
 					'--group', 'jobs', '--handler', $engine->{handler},

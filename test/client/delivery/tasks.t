@@ -9,7 +9,7 @@ use Test::More;
 use Time::HiRes ();
 
 my %FORM = (row_lock => [], lease => [qw(--locked-until lease)], advisory_lock => [qw(--lock-key key-{id})]);
-my @KEEPS = qw(--processed-at ended --outcome outcome);
+my @KEEPS = qw(--processed-at ended --outcome outcome --guard);
 my $EFFECT = 'INSERT INTO effect VALUES (:id);';
 my $place = tempdir(CLEANUP => 1);
 my ($url, $sql, $server);
@@ -459,7 +459,10 @@ sub reused_ids
 	for my $form (qw(advisory_lock lease))
 	{
 		reuses_id($form, $insert, '--delete-finished');
-		reuses_id($form, q{UPDATE jobs SET ended = NULL, outcome = NULL, payload = 'fresh' WHERE id = 1}, @KEEPS);
+		reuses_id(
+			$form,
+			q{UPDATE jobs SET ended = NULL, outcome = NULL, payload = 'fresh' WHERE id = 1},
+			qw(--processed-at ended --outcome outcome --no-guard));
 	}
 	# This row looks as if the holder of its own key had taken it.  "row_lock" adds no option.
 	reuses_id(
@@ -554,7 +557,7 @@ sub without_outcome
 		[
 			qr/^0 false\n.*the handler is interrupted; the task remains/,
 			qr/cancelled by a user/,
-			qw(--processed-at ended)
+			qw(--processed-at ended --guard)
 		],
 		[ qr/^0 true\n/, qr/row 1 was cancelled/, '--delete-finished' ])
 	{

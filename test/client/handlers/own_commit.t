@@ -124,7 +124,8 @@ sub check_kinds_of_queues
 	my $invoice = statement('orders', '$RUSTSTREAM_ID') =~ s/, outcome = \S+//r =~ s/processed_at/invoiced_at/gr;
 	ask(    'CREATE TABLE orders (id INTEGER PRIMARY KEY, locked_until DATETIME, invoiced_at DATETIME);'
 		  . 'INSERT INTO orders (id) VALUES (1), (2)');
-	must('attach', $url, qw(orders --id id --locked-until locked_until --processed-at invoiced_at --create-index));
+	must('attach', $url,
+		qw(orders --id id --locked-until locked_until --processed-at invoiced_at --guard --create-index));
 	must('subscribe', $url, qw(orders orders --exec), command($invoice) . '; [ $RUSTSTREAM_ID = 1 ]');
 	run('work', $url, qw(orders --drain));
 	is(ask('SELECT COUNT(invoiced_at), COUNT(locked_until) FROM orders'), '2 0', 'an attached table needs no outcome');

@@ -48,7 +48,7 @@ sub attach_orders
 {
 	my ($url) = @_;
 	return must('attach', $url,
-		qw(orders --id id --retry-after due --locked-until locked_until --processed-at done_at --create-index));
+		qw(orders --id id --retry-after due --locked-until locked_until --processed-at done_at --guard --create-index));
 }
 
 # Return true if a plain INSERT into the guide's queue reaches the handler.

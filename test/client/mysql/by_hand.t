@@ -136,8 +136,10 @@ my %engine = (
 			  . " done DATETIME(6), outcome VARCHAR(20));"
 			  . "INSERT INTO jobs (id, payload) VALUES $rows");
 		must(
-			'attach', $url,
+			'attach',
+			$url,
 			qw(jobs --id id --payload payload --attempt attempt --processed-at done --outcome outcome --create-index),
+			'--guard',
 			@{ $FORM{$form} });
 	},
 	reset => sub {

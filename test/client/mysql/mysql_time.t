@@ -36,7 +36,7 @@ for my $zone ('+09:00', changing_zone(9001, 7200, 3600, 1200), changing_zone(900
 			  . ' created DATETIME DEFAULT CURRENT_TIMESTAMP, updated DATETIME ON UPDATE CURRENT_TIMESTAMP);'
 			  . 'CREATE TABLE invoice (number SERIAL, id INT, zone TEXT, created DATETIME DEFAULT CURRENT_TIMESTAMP)');
 		must('attach', $url,
-			qw(jobs --id id --retry-after due --locked-until lease --processed-at done --create-index));
+			qw(jobs --id id --retry-after due --locked-until lease --processed-at done --guard --create-index));
 		subscribe(
 			q{INSERT INTO invoice (id, zone) VALUES (:id, @@time_zone); SET time_zone = '-01:00', timestamp = 1,
 			@ruststream_outcome = IF(:id = 3, 'retry_after', NULL), @ruststream_delay = 1800});

@@ -143,10 +143,10 @@ for (qw(django sqlalchemy))
 		my $status = status();
 		like(
 			"$status->{state}: $status->{explanation}",
-			qr/^degraded: .*CREATE INDEX/s,
-			'.. a new worker delivers without the index, which status names');
+			qr/^degraded: .*lost its trigger.*CREATE INDEX/s,
+			'.. a new worker delivers without the trigger and the index, which status names');
 		attach();
-		ok(eventually { status()->{state} eq 'ok' }, '.. and attach restores it');
+		ok(eventually { status()->{state} eq 'ok' }, '.. and attach restores both');
 		finish_all($worker);
 	}
 }

@@ -50,8 +50,9 @@ RUBY
 	if (!$server || $server->is_mariadb)
 	{
 		my $dump = $reload->();
-		is(scalar(() = $dump =~ /create_table "ruststream_/g),
-			8, 'without a filter, ActiveRecord dumps and loads our tables');
+		is( scalar(() = $dump =~ /create_table "ruststream_/g),
+			$server ? 9 : 8,
+			'without a filter, ActiveRecord dumps and loads our tables');
 		is_deeply([ grep { !/^ruststream_\w+$/ } $dump =~ /\bname: "(.*?)"/g ], [], '.. whose names are plain');
 		deploy($url);
 		ok(delivers($url, $sql), '.. and after the script, a task runs');

@@ -13,7 +13,7 @@ use Test::More;
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
 my $VERSION = 3;
 my %DIGEST =
-  (sqlite => '8652d08b20d17921ebb9c118c6c2eb120b677c52', mysql => '5d93d7567ddf2c57e0e0ae98e72ae374308eb038');
+  (sqlite => '840698339dd8d4a7ef43eababcf1979f81be8862', mysql => '664018dc7ca3950a114ebac9753e05852ff20028');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 
@@ -66,6 +66,11 @@ sub fill
 	}
 	$db->{sql}->($db->{own_table});
 	$command->(qw(attach own --id id --retry-after due --locked-until locked_until --delete-finished --create-index));
+	if ($db->{guarded_table})
+	{
+		$db->{sql}->($db->{guarded_table});
+		$command->(qw(attach guarded --id id --locked-until locked_until --processed-at done));
+	}
 	$command->(qw(subscribe own own --handler), q{INSERT INTO effect VALUES ('own', :id)});
 	$command->(qw(subscribe yearly --schedule), '0 0 1 1 *', '--handler', q{INSERT INTO effect VALUES ('yearly', 0)});
 	$db->{sql}->($MAKE_RUN_DUE);
@@ -268,6 +273,7 @@ subtest sqlite => sub {
 			sql => \&sql,
 			forms => [qw(lease advisory_lock)],
 			own_table => 'CREATE TABLE own (id INTEGER PRIMARY KEY, due TEXT, locked_until TEXT)',
+			guarded_table => 'CREATE TABLE guarded (id INTEGER PRIMARY KEY, locked_until TEXT, done TEXT)',
 			refuse_effects => q{CREATE TRIGGER refuse BEFORE INSERT ON effect BEGIN SELECT RAISE(ABORT, 'no'); END},
 			columns => q{SELECT name FROM pragma_table_info('%s')},
 			schema => \&sqlite_schema,

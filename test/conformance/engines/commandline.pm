@@ -62,7 +62,7 @@ sub attach
 	my @options = ('--id', 'id', '--payload', 'payload', '--create-index');
 
 	push @options, '--' . tr/_/-/r, $_ eq 'group' ? 'group_name' : $_ for @{ $scenario->{roles} };
-	push @options, '--delete-finished' unless grep { $_ eq 'processed_at' } @{ $scenario->{roles} };
+	push @options, (grep { $_ eq 'processed_at' } @{ $scenario->{roles} }) ? '--guard' : '--delete-finished';
 	push @options, '--locked-until', 'locked_until' if $scenario->{form} eq 'lease';
 	push @options, '--lock-key', $scenario->{lock_key} // 'key-{id}' if $scenario->{form} eq 'advisory_lock';
 	push @options, '--fifo' if $scenario->{fifo};

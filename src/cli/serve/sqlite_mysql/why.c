@@ -263,14 +263,26 @@ is_dead_letter(inquiry *why)
 	return answer_dead(why, PRINT("moved to the dead-letter group %s", group));
 }
 
-static bool
-answer_finished(inquiry *why, const char *state)
+/* Return statements that reopen the task.  If the table has a guard, they announce the intent. */
+static const char *
+reopen(inquiry *why)
 {
 	const char *values = sqlite_mysql_render(
 		why->me, why->plan, "NULL[outcome:, {outcome} = NULL][attempt:, {attempt} = 1]");
+	const char *update = set_column(why, "{processed_at}", values);
 
+	if (!rs_has_guard(&why->plan->queue))
+		return update;
+	if (why->me->db->driver->dialect == RS_DIALECT_SQLITE)
+		return PRINT("%s; %s", set_column(why, "{processed_at}", "'reopen'"), update);
+	return PRINT("SET @ruststream_reopen = 1; %s; SET @ruststream_reopen = NULL", update);
+}
+
+static bool
+answer_finished(inquiry *why, const char *state)
+{
 	return answer_ended(why, state, PRINT("was %s", state), " The remedy runs it again.",
-						set_column(why, "{processed_at}", values));
+						reopen(why));
 }
 
 static bool

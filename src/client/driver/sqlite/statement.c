@@ -185,14 +185,18 @@ rs_sqlite_execute(rs_session *base, void **prepared, rs_sql sql, const rs_value 
 				  rs_rows *rows)
 {
 	sqlite3_stmt *statement = *prepared;
-	bool done = true;
+	bool done;
 
-	if (statement == NULL && !rs_sqlite_prepare(base, &sql.text, &statement))
-		return false;
+	/* A step can prepare the statement again, so the authorizer needs this until the end. */
+	rs_sqlite_of(base)->runs_own_statement = true;
+	done = statement != NULL || rs_sqlite_prepare(base, &sql.text, &statement);
 	*prepared = statement;
 	for (int i = 0; i < count && done; i++)
 		done = rs_sqlite_bind(base, statement, i + 1, &values[i]);
 	done = done && step_through(base, statement, rows);
+	rs_sqlite_of(base)->runs_own_statement = false;
+	if (statement == NULL)
+		return false;
 	(void) sqlite3_reset(statement);
 	(void) sqlite3_clear_bindings(statement);
 	return done;
