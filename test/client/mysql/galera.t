@@ -7,38 +7,10 @@ use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
 use ClientTest qw(run must start finish has_ended eventually);
 use CountingProxy;
 use File::Temp;
-use MysqlServer;
+use Galera;
 use Test::More;
 
-# MariaDB finds wsrep_sst_local there.
-$ENV{PATH} .= ":$FindBin::Bin/../../bin";
-
-# Start a node that listens for the other one on this port.
-sub start_node
-{
-	my ($port, $peer) = @_;
-	my $transfers = MysqlServer::free_port();
-
-	return MysqlServer->new(
-		kind => 'mariadb',
-		binlog_format => 'ROW',
-		innodb_autoinc_lock_mode => 2,
-		wsrep_on => 'ON',
-		wsrep_provider => '/usr/lib/galera/libgalera_smm.so',
-		wsrep_cluster_address => "gcomm://$peer",
-		wsrep_node_address => "127.0.0.1:$port",
-		wsrep_sst_method => 'local',
-		# Otherwise the server would hide a conflict of a renewal or a heartbeat, by running it again.
-		wsrep_retry_autocommit => 0,
-		wsrep_provider_options => join ';',
-		'gcache.size=16M', "gmcast.listen_addr=tcp://127.0.0.1:$port", "ist.recv_addr=127.0.0.1:$transfers",
-		# A node that is short of CPU must stay in the cluster.
-		'evs.suspect_timeout=PT1M', 'evs.inactive_timeout=PT2M', 'evs.install_timeout=PT1M');
-}
-
-my $port = MysqlServer::free_port();
-my $home = start_node($port, '');    # the workers' node
-my $other = start_node(MysqlServer::free_port(), "127.0.0.1:$port");
+my ($home, $other) = Galera::start_cluster();    # the workers use the first node
 my $url = $home->url;
 
 # Run statements on a node, after it has applied all commits of the other node.

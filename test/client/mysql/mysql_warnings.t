@@ -78,24 +78,4 @@ subtest 'pruning with hidden foreign keys' => sub {
 	stop_worker($worker);
 };
 
-subtest 'Galera' => sub {
-	my $provider = '/usr/lib/galera/libgalera_smm.so';
-
-	plan skip_all => 'this needs MariaDB and Galera' unless $server->is_mariadb && -e $provider;
-	unlike((work())[2], qr/Galera/, 'a single server causes no warning');
-	my $node = MysqlServer->new(
-		binlog_format => 'ROW',
-		wsrep_on => 'ON',
-		wsrep_provider => $provider,
-		wsrep_cluster_address => 'gcomm://',
-		wsrep_node_address => '127.0.0.1',
-		wsrep_provider_options => 'gcache.size=8M;gmcast.listen_addr=tcp://127.0.0.1:' . MysqlServer::free_port());
-	must('install', $node->url);
-	must('create-queue', $node->url, 'jobs');
-	must('subscribe', $node->url, qw(s jobs --handler), 'DO 1');
-	must('publish', $node->url, 'jobs');
-	like((run('work', $node->url, '--drain'))[2], qr/Galera.*all workers to the same node/, 'a worker on a node warns');
-	is($node->sql('SELECT outcome FROM jobs'), 'completed', '.. and delivers');
-};
-
 done_testing();

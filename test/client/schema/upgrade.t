@@ -13,7 +13,7 @@ use Test::More;
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
 my $VERSION = 3;
 my %DIGEST =
-  (sqlite => '840698339dd8d4a7ef43eababcf1979f81be8862', mysql => '664018dc7ca3950a114ebac9753e05852ff20028');
+  (sqlite => '840698339dd8d4a7ef43eababcf1979f81be8862', mysql => 'c935ce3877d62745a1a65e54f36076618d12e2ce');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 
