@@ -68,7 +68,7 @@ rs_mysql_watch_isolation(rs_session *base, rs_arena *arena)
 					session->handler_settings, prefix, level_names[session->level], prefix);
 }
 
-/* Remember the level that the server's last answer reports, if any. */
+/* Remember the level in the report of the server's last answer, which must have a report. */
 void
 rs_mysql_note_isolation(rs_session *base)
 {
@@ -78,8 +78,6 @@ rs_mysql_note_isolation(rs_session *base)
 	const char *text;
 	size_t length;
 
-	if (!rs_mysql_has_status(base, SERVER_SESSION_STATE_CHANGED))
-		return;
 	/* Names and values alternate. */
 	for (int status = mysql_session_track_get_first(session->db, type, &text, &length); status == 0;
 		 status = mysql_session_track_get_next(session->db, type, &text, &length))
