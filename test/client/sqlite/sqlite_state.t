@@ -56,6 +56,7 @@ for my $case (
 	[ 'a PRAGMA that only reads', q{SELECT * FROM pragma_table_info('effect')}, 3 ],
 	[ 'AUTOINCREMENT', 'CREATE TEMP TABLE counted (n INTEGER PRIMARY KEY AUTOINCREMENT)', 1 ],
 	[ 'ATTACH', q{ATTACH ':memory:' AS scratch; CREATE TABLE scratch.item (n)}, 1 ],
+	[ 'ATTACH and DETACH', q{ATTACH ':memory:' AS scratch; DETACH scratch}, 3 ],
 	[ 'a setting', 'PRAGMA case_sensitive_like = on', 1 ])
 {
 	my ($name, $statements, $sharing) = @$case;

@@ -49,11 +49,11 @@ my %CHANGES = (
 	unleased => q{locked_until = NULL},
 	steal => q{locked_until = '9999-12-31T00:00:00+00:00'});
 
-# ATTACH fails with SQLITE_BUSY if another connection has locked the database.  last_insert_rowid() counts the attempts,
-# because a rollback does not undo it.
+# ATTACH fails with SQLITE_BUSY if another connection has locked the database.  Each try adds 1000 to total_changes(),
+# which a rollback does not undo.
 my $TRANSIENT = <<'SQL';
-INSERT INTO tries VALUES (last_insert_rowid() + 1);
-ATTACH CASE WHEN :payload = 'transient' OR last_insert_rowid() = 1 THEN '%s' ELSE ':memory:' END AS elsewhere;
+WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) INSERT INTO tries SELECT NULL FROM n;
+ATTACH CASE WHEN :payload = 'transient' OR total_changes() < 2000 THEN '%s' ELSE ':memory:' END AS elsewhere;
 SQL
 
 my $COMMITS = <<'SQL';

@@ -40,7 +40,7 @@ is_setting(const char *pragma)
 
 /*
  * Record what a statement of a running SQL handler can change.  The arguments are those of the
- * authorizer.  SQLite calls that only when it prepares a statement, so writes_temp stays set as
+ * authorizer.  SQLite calls that only when it prepares a statement, so our notes stay set as
  * long as we keep the handler's statements.
  */
 void
@@ -51,14 +51,24 @@ rs_sqlite_note_action(rs_session *base, int action, const char *first, const cha
 	bool is_temp = database != NULL && sqlite3_stricmp(database, "temp") == 0;
 
 	if (action == SQLITE_ATTACH || action == SQLITE_DETACH)
-		base->has_handler_state = true;
+		session->attaches = true;
 	else if (action == SQLITE_PRAGMA)
 		base->has_handler_state |= second != NULL && (is_temp || is_setting(first));
 	else if (action != SQLITE_READ)
 		session->writes_temp |= is_temp;
 }
 
-/* Find out whether the callback of ruststream_on_connect has created temporary objects. */
+/* Return true if the connection has an attached database, or if we cannot tell. */
+static bool
+has_attached_database(rs_session *base)
+{
+	/* The first two are main and temp. */
+	static const char query[] = "SELECT count(*) FROM pragma_database_list WHERE seq > 1";
+
+	return !rs_query(base, NULL, query, NULL, 0) || base->number > 0;
+}
+
+/* Record whether ruststream_on_connect has left temporary objects or attached databases. */
 bool
 rs_sqlite_note_first_state(rs_session *base)
 {
@@ -67,6 +77,7 @@ rs_sqlite_note_first_state(rs_session *base)
 	if (!rs_query(base, NULL, "SELECT count(*) FROM temp.sqlite_master", NULL, 0))
 		return false;
 	rs_sqlite_of(base)->has_prepared_temp = base->number > 0;
+	rs_sqlite_of(base)->has_prepared_database = has_attached_database(base);
 	return true;
 }
 
@@ -104,9 +115,9 @@ drop_temporary_objects(rs_session *base)
 }
 
 /*
- * Remove the temporary objects of a handler that has returned, or else set has_handler_state.  Keep
- * the session's error.  If a failure here rolls our transaction back, rs_sqlite_check_writes fails
- * the task.
+ * Remove the temporary objects of a handler that has returned, and set has_handler_state if other
+ * state remains.  Keep the session's error.  If a failure here rolls our transaction back,
+ * rs_sqlite_check_writes fails the task.
  */
 void
 rs_sqlite_clean_up(rs_session *base)
@@ -116,10 +127,13 @@ rs_sqlite_clean_up(rs_session *base)
 	bool has_own_transaction = !base->forbids_commit && sqlite3_get_autocommit(base->native) == 0;
 	rs_error error;
 
-	if (!session->writes_temp)
+	if (!session->writes_temp && !session->attaches)
 		return;
 	error = *base->error;
-	if (session->has_prepared_temp || has_own_transaction || !drop_temporary_objects(base))
+	if (session->writes_temp &&
+		(session->has_prepared_temp || has_own_transaction || !drop_temporary_objects(base)))
+		base->has_handler_state = true;
+	if (session->attaches && (session->has_prepared_database || has_attached_database(base)))
 		base->has_handler_state = true;
 	*base->error = error;
 }
