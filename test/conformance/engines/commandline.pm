@@ -80,7 +80,7 @@ sub subscribe
 	my @options = ('--handler', $self->handler($scenario));
 	@options = ('--exec', "'$self->{home}/batch_handler'") if $settings{batch_size};
 	@options = ('--exec', $apart) if ($scenario->{handler} // '') eq 'apart';
-	$self->{allowed} = [ '--allow-exec', $options[1] ] if $options[0] eq '--exec';
+	$self->{allowed} = [ '--allow-exec', $options[1] ] if $options[0] eq '--exec' || $options[1] =~ /^ATTACH /m;
 
 	# subscribe accepts a program on row locks only if an earlier version has stored it.
 	if ($options[0] eq '--exec' && $scenario->{form} eq 'row_lock')
