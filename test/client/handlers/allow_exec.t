@@ -3,9 +3,11 @@ use strict;
 use warnings;
 
 use File::Temp qw(tempdir);
+use FindBin;
 use JSON::PP qw(decode_json);
 use Test::More;
 
+use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
 use ClientTest;
 
 $ClientTest::allows_programs = 0;
