@@ -53,8 +53,10 @@ sub is_refused
 
 subtest 'a server without TLS' => sub {
 	start_server();
+	# MySQL needs the password itself at an account's first login, and rejects it in clear text.
 	connects(url('lax'), 'by default, the client connects without TLS');
 	connects(url('lax') . '?tls=off', '.. as with tls=off');
+	$server->sql('FLUSH PRIVILEGES');
 	is_refused(url('lax') . "?$_", qr/^5 .*(not encrypted|SSL is required)/, '.. but not if the URL requires TLS')
 	  for 'tls=on', 'tls=verify', "tls_ca=$place/own.pem";
 
