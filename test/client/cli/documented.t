@@ -216,7 +216,7 @@ SHELL
 	};
 	my $batch = documented($REFERENCE, $server ? qr/^(INSERT .* JSON_TABLE.*)/m : qr/^(INSERT .* json_each.*)/m);
 	my @options = split ' ', documented($REFERENCE, qr/`(--batch-size 100 --transactional .*?)`/);
-	must('create-queue', $url, qw(bytes --payload-type), $server ? 'LONGBLOB' : 'BLOB');
+	must('create-queue', $url, qw(bytes --form lease --payload-type), $server ? 'LONGBLOB' : 'BLOB');
 	must('subscribe', $url, qw(batch bytes --handler), $batch, @options);
 	$sql->("INSERT INTO bytes (payload) VALUES (x'37'), (x'FF'), (x'C3A9225C')");
 	must('work', $url, qw(batch --drain));

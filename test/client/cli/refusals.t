@@ -62,8 +62,7 @@ sub shared_groups
 	my ($collation) = @_;
 
 	$sql->("CREATE TABLE post (id INT NOT NULL PRIMARY KEY, kind VARCHAR(9) COLLATE $collation, lease DATETIME)");
-	call(qw(attach post --id id --group kind --locked-until lease --delete-finished --create-index),
-		must(qw(attach --help)) =~ /(--no-guard)/);
+	call(qw(attach post --id id --group kind --locked-until lease --delete-finished --create-index));
 	call(qw(subscribe mail post --exec true));
 	like(call(qw(subscribe parcel post --exec false)), qr/^0 +$/, 'groups separate the rows');
 	like(call(qw(subscribe parcel post --exec false --group), $_), qr/^4 .*would share/, ".. but not the group $_")

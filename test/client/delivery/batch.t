@@ -5,7 +5,7 @@ use warnings;
 use Cwd qw(abs_path);
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
-use ClientTest qw(run start finish eventually program documented long_run);
+use ClientTest qw(run start finish eventually program documented long_run store_program);
 use CountingProxy;
 use File::Temp qw(tempdir);
 use IO::Handle;
