@@ -246,6 +246,14 @@ SQL
 		'DROP TRIGGER ' . $sql->(q{SELECT TRIGGER_NAME FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA = 'app'}));
 	like(status($server->url('plain')), $LOST, '.. but reports a lost one');
 
+	# Such an account tests for hidden foreign keys with statements that a trigger can disturb.
+	finished_order();
+	must('attach', $url, @ROLES, qw(done --retention 1ms));
+	my $worker = start({}, 'work', $server->url('plain'));
+	ok(eventually { $sql->('SELECT COUNT(*) FROM orders') == 0 }, 'an account without TRIGGER prunes a guarded table');
+	kill 'TERM', $worker->{pid};
+	finish($worker);
+
 	new_orders('TIMESTAMP(6)');
 	must('attach', $url, @ROLES, qw(done --guard --retry-after due));
 	for my $zone ('+09:00', '-08:00')
