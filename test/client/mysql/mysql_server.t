@@ -231,7 +231,7 @@ sql('ALTER TABLE unfit DROP c, ADD g VARCHAR(767) CHARACTER SET utf8mb4');
 is((run('attach', $url, qw(unfit --id id --delete-finished --group g --create-index)))[0],
 	0, 'the longest possible key is accepted');
 sql('ALTER TABLE unfit MODIFY g VARCHAR(766) CHARACTER SET utf8mb4, ADD done DATETIME(6), ADD o TEXT');
-my @unfit = ('attach', $url, qw(unfit --id id --processed-at done));
+my @unfit = ('attach', $url, qw(unfit --id id --processed-at done --no-guard));
 like((run(@unfit, qw(--group g)))[2], qr/"g" of type varchar\(766\) is too long/, 'a time counts in full');
 like((run(@unfit, qw(--outcome o)))[2], qr/Use a column of type VARCHAR\./, 'an outcome cannot be TEXT');
 
