@@ -52,7 +52,7 @@ sub at_the_start
 		is($code, 4, "work @$mode exits");
 		like($err, qr/ --allow-exec '\Q$program{$_}\E'/, ".. and prints the option for $_") for sort keys %program;
 	}
-	for my $text ('echo', "$program{single} ", uc $program{single}, '', '*')
+	for my $text ('echo', "$program{single}; true", uc $program{single}, '', '*')
 	{
 		is((run('work', $url, qw(single --drain --allow-exec), $text))[0], 4, 'only the whole text counts');
 	}
