@@ -132,9 +132,12 @@ sub conflict_at_each_command
 	return;
 }
 
+# This handler needs a mark, and its temporary table must be dropped before the ack.
+$home->sql("DELIMITER //\nCREATE PROCEDURE hides () BEGIN CREATE TEMPORARY TABLE jobs (id INT); $COUNT; END//");
 for my $form (qw(row_lock lease))
 {
 	for my $case (
+		[ 'a procedure', '', 1, '--handler', 'CALL hides()' ],
 		[ 'a handler', '', 1, '--handler', $COUNT ],
 		[ 'a handler without pipelining', '&pipeline=off', 1, '--handler', $COUNT ],
 		# A drain would not wait for a retry with a backoff, however short.

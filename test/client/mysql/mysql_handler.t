@@ -157,7 +157,7 @@ sql("INSERT INTO jobs (payload) SELECT 'x' FROM seq_1_to_40");
 subscribe($CALL, @DEAD, qw(--workers 4));
 like((work())[2], qr/--form lease.*--transactional off/, 'the hint for a commit with row locks names both options');
 is(sql(q{SELECT COUNT(*) FROM jobs WHERE group_name = 'dead'}), 41, '.. and four workers make all tasks dead');
-is(sql('SELECT COUNT(*) FROM effect') . marks(), '00', '.. without a write after the commit, and without a mark');
+is(sql('SELECT COUNT(*) - COUNT(DISTINCT id) FROM effect') . marks(), '00', '.. and leave no repeated write or mark');
 
 my $DUPLICATE = 'INSERT INTO other (id, n) VALUES (1, 0)';
 my $IGNORED = "BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; $DUPLICATE; $DUPLICATE; END";

@@ -73,7 +73,6 @@ BEGIN
 END//
 CREATE PROCEDURE commits (IN id BIGINT, IN payload LONGTEXT, IN attempt BIGINT, OUT outcome VARCHAR(20), OUT delay INT)
 BEGIN
-	START TRANSACTION;
 	INSERT INTO effect (payload, attempt) VALUES ('first', attempt);
 	COMMIT;
 	START TRANSACTION;
