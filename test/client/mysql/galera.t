@@ -38,9 +38,11 @@ sub new_queue
 	on($home,
 			'CREATE TABLE jobs (id BIGINT PRIMARY KEY, attempt INT, retry_after DATETIME(6) NOT NULL DEFAULT 20000101,'
 		  . ' locked_until DATETIME, processed_at DATETIME(6), outcome VARCHAR(20), touched INT NOT NULL DEFAULT 0)');
-	must('attach', $url,
+	must(
+		'attach', $url,
 		qw(jobs --id id --attempt attempt --retry-after retry_after --processed-at processed_at --outcome outcome),
-		'--create-index', $form eq 'lease' ? qw(--locked-until locked_until) : ());
+		qw(--create-index --no-guard),
+		$form eq 'lease' ? qw(--locked-until locked_until) : ());
 	must('subscribe', $url, qw(s jobs --retry-delay 1ms --poll-interval 20ms), @options);
 	return;
 }
