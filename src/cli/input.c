@@ -4,8 +4,8 @@
  *	  Read text that may come from a file, as in --handler "$(cat FILE)".
  *
  * Editors add a byte order mark, CRLF and blank lines, which the user does not see.  rs_trim
- *removes those around a text.  Only the main thread calls these functions, before it starts other
- *threads.
+ * removes those around a text.  Only the main thread calls these functions, before it starts
+ * other threads.
  *
  *-------------------------------------------------------------------------
  */
@@ -34,7 +34,8 @@ read_variable(const request *asked, const char *name)
 
 /*
  * Replace CRLF by LF in a command for the shell, which would take the CR for a part of the line's
- * last word.  Between quotes, the CR is data and stays.
+ * last word.  Between quotes, the CR is data and stays.  A here-document can contain a lone quote,
+ * so quotes do not count after a here-document has begun.
  */
 static void
 convert_line_ends(char *script)
@@ -43,6 +44,7 @@ convert_line_ends(char *script)
 	char closing = '\0'; /* the character that ends the current string or comment */
 	char previous = '\n';
 	bool is_escaped = false;
+	bool counts_quotes = true;
 
 	for (const char *at = script; *at != '\0'; at++)
 	{
@@ -54,7 +56,9 @@ convert_line_ends(char *script)
 			is_escaped = true;
 		else if (*at == closing)
 			closing = '\0';
-		else if (closing == '\0' && (*at == '\'' || *at == '"'))
+		else if (closing == '\0' && at[0] == '<' && at[1] == '<')
+			counts_quotes = false;
+		else if (closing == '\0' && counts_quotes && (*at == '\'' || *at == '"'))
 			closing = *at;
 		else if (closing == '\0' && *at == '#' && strchr(" \t\n;&|(", previous) != NULL)
 			closing = '\n';
