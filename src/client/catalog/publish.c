@@ -116,8 +116,9 @@ begins_like_json(const char *text, size_t length)
 }
 
 /*
- * Trim a payload of JSON for a column of text, because parsers refuse a byte order mark.  In any
- * other payload, each byte is data.  That includes binary data, which SQLite accepts as text.
+ * Trim JSON with a byte order mark for a column of text, because parsers refuse that mark.  In any
+ * other payload, each byte is data.  That includes the newline after JSON, which a program or a
+ * signature may need, and binary data, which SQLite accepts as text.
  */
 static bool
 trim_json(rs_session *session, rs_value *payload)
@@ -130,7 +131,8 @@ trim_json(rs_session *session, rs_value *payload)
 		return true;
 	if (!rs_trim(&text, &length, "the payload", session->error))
 		return !begins_like_json(text, length);
-	if (length < payload->length && rs_is_json(text, length, &ignored))
+	/* Of the bytes that rs_trim skips, only the mark begins with this one. */
+	if (text > payload->text && payload->text[0] == '\xEF' && rs_is_json(text, length, &ignored))
 	{
 		payload->text = text;
 		payload->length = length;

@@ -91,6 +91,7 @@ on_each_engine
 
 	must('create-queue', $url, $_, '--payload-type', $_ eq 'texts' ? 'TEXT' : 'BLOB') for qw(texts bytes);
 	is(publish($url, 'texts', saved(qq({"a":\r\n" b "}))) . $take->('texts'), qq({"a":\r\n" b "}), 'a JSON payload');
+	is(publish($url, 'texts', " {}\n") . $take->('texts'), " {}\n", '.. keeps its spaces if it has no mark');
 	is(publish($url, 'texts', saved('words')) . $take->('texts'), saved('words'), 'other text stays unchanged');
 	is(publish($url, 'bytes', $_) . $take->('bytes'), $_, 'so do bytes') for saved('{}'), in_utf16('{}');
 	like(publish($url, 'texts', $_), $UTF16, 'JSON in UTF-16 is refused') for in_utf16("\r\n{}");
@@ -108,7 +109,7 @@ on_each_engine
 	is(pack('H*', $sql->('SELECT HEX(word) FROM effect')), "a\r\nb", 'a handler keeps CRLF in its string constant');
 	like(outcome({}, 'subscribe', $url, qw(s jobs --handler), substituted_utf16('SELECT 1')),
 		$UTF16, '.. and must not be UTF-16');
-	my $script = saved("true\r\necho ran >>$place/ran");
+	my $script = saved("true <<END\r\nIt's a lone quote.\r\nEND\r\necho ran >>$place/ran");
 	unlink "$place/ran";
 	must('subscribe', $url, qw(s jobs --exec), $script);
 	for my $stored ('as subscribe stores it', 'as SQL stores it')
