@@ -86,10 +86,35 @@ for my $type ('BIGINT UNSIGNED', 'CHAR(8) CHARACTER SET ascii')
 }
 
 queue();
-sql('CREATE TABLE note (id BIGINT); CREATE TRIGGER keep AFTER DELETE ON jobs FOR EACH ROW INSERT INTO note VALUES (OLD.id)'
+sql('CREATE TABLE note (id BIGINT) ENGINE = MyISAM; CREATE TRIGGER keep AFTER DELETE ON jobs FOR EACH ROW INSERT INTO note VALUES (OLD.id)'
 );
 drain();
 is(ids('jobs') . q{ } . ids('note'), 'NULL 1,2,3', 'a trigger writes once for each deleted task');
+
+# Without the privilege TRIGGER, MySQL hides the trigger.
+queue('--unique-key');
+sql(    'CREATE TABLE file (id BIGINT PRIMARY KEY); INSERT INTO file VALUES (1), (9);'
+	  . 'CREATE TABLE note (id BIGINT, FOREIGN KEY (id) REFERENCES file (id) ON DELETE CASCADE);'
+	  . 'INSERT INTO note VALUES (1), (9);'
+	  . 'CREATE TRIGGER tidy AFTER DELETE ON jobs FOR EACH ROW DELETE FROM file WHERE id = OLD.id;'
+	  . 'REVOKE TRIGGER ON app.* FROM pruner@localhost');
+refer('hidden.audit', 2, 'ON DELETE CASCADE');
+drain();
+is(ids('file') . q{ } . ids('note'), '9 9', 'the statements of a trigger still cascade');
+is(ids('jobs') . q{ } . ids('hidden.audit'), '2 2', '.. and a hidden row still keeps its task');
+sql('GRANT TRIGGER ON app.* TO pruner@localhost');
+
+queue();
+refer('note', 1, 'ON DELETE SET NULL');
+sql(q{ALTER TABLE note ADD changed DATETIME DEFAULT '2002-01-01' ON UPDATE CURRENT_TIMESTAMP});
+refer('hidden.audit', 2, 'ON DELETE CASCADE ON UPDATE CASCADE');
+drain();
+is(sql('SELECT YEAR(changed) FROM note WHERE id IS NULL'), 2002, 'SET NULL keeps the time of the last change');
+is(ids('hidden.audit'), 2, '.. and does not bring the hidden cascade back');
+
+queue();
+refer('note', 2, 'ON DELETE RESTRICT');
+like(drain(), qr/foreign key constraint fails/, 'a visible key that forbids the deletion is not called hidden');
 
 for my $scope ('hidden.*', '*.*')
 {

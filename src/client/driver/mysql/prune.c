@@ -9,6 +9,7 @@
  * - If the account sees all databases, or if no key refers to the queue, a plain DELETE is safe.
  * - If only a hidden key can explain what we have found, the step fails and names the grant.
  * - Otherwise, we test each row for references, and then delete it without any action of a key.
+ *   But a trigger on DELETE may rely on the actions of other keys, so with one, they stay on.
  *
  * The tests are statements that we roll back to a savepoint.  The caller has locked the rows, so
  * no reference can be added afterwards.
@@ -16,6 +17,8 @@
  *-------------------------------------------------------------------------
  */
 #include "client/driver/mysql/internal.h"
+
+#include <stdlib.h>
 
 #define SAVEPOINT "SAVEPOINT ruststream_pruning"
 #define GRANT_HINT "Grant it REFERENCES on the database of that table, or on *.*."
@@ -173,7 +176,59 @@ test_table(const rs_binding *with, rs_arena *arena, bool *is_unreferenced)
 					 "refers to the queue, or a trigger of the queue");
 }
 
-/* Append the statements that apply the visible keys with ON DELETE SET NULL to one row. */
+/* Set *count to the number of times that this session has locked or unlocked a table. */
+static bool
+count_table_locks(rs_session *base, rs_arena *arena, long long *count)
+{
+	rs_rows status = {.arena = arena};
+
+	if (!rs_mysql_read(base, "SHOW SESSION STATUS LIKE 'Handler_external_lock'", &status))
+		return false;
+	*count = status.count > 0 ? strtoll(status.row[0][1].text, NULL, 10) : 0;
+	return true;
+}
+
+/*
+ * Set *has_trigger if a trigger on DELETE may write other tables.
+ *
+ * MySQL hides triggers from an account without the privilege TRIGGER.  But a DELETE locks the
+ * tables of its triggers even if it finds no row, and the server counts those locks.
+ */
+static bool
+find_delete_trigger(const rs_binding *with, rs_arena *arena, bool *has_trigger)
+{
+	/* clang-format off */
+	static const char query[] =
+		"SELECT 1 FROM information_schema.TRIGGERS"
+		OF_QUEUE("EVENT_OBJECT_SCHEMA", "EVENT_OBJECT_TABLE") " AND EVENT_MANIPULATION = 'DELETE'";
+	/* clang-format on */
+	const int of_queue = 2; /* one lock and one unlock */
+	rs_session *base = with->session;
+	const char *delete_nothing;
+	long long before;
+	long long after;
+
+	if (rs_mysql_of(base)->is_mariadb)
+	{
+		if (!rs_query(base, NULL, query, RS_VALUES(rs_text(with->plan->table.name))))
+			return false;
+		*has_trigger = base->found > 0;
+		return true;
+	}
+	/* The first DELETE can also lock the data dictionary, so count only the second one. */
+	delete_nothing = render(with->plan, arena, "DELETE FROM {table} WHERE FALSE LIMIT 0");
+	if (!rs_check_memory(base, arena) || !rs_mysql_run(base, delete_nothing) ||
+		!count_table_locks(base, arena, &before) || !rs_mysql_run(base, delete_nothing) ||
+		!count_table_locks(base, arena, &after))
+		return false;
+	*has_trigger = after - before > of_queue;
+	return true;
+}
+
+/*
+ * Append the statements that apply the visible keys with ON DELETE SET NULL to one row.  Like such
+ * a key, they keep the columns that have ON UPDATE CURRENT_TIMESTAMP.
+ */
 static bool
 write_set_null(const rs_binding *with, rs_rows *statements)
 {
@@ -183,7 +238,12 @@ write_set_null(const rs_binding *with, rs_rows *statements)
 		" ' AS c JOIN ', " QUOTED("MIN(k.REFERENCED_TABLE_NAME)") ", ' AS q ON ',"
 		" GROUP_CONCAT('c.', " QUOTED("k.COLUMN_NAME") ", ' = q.',"
 		QUOTED("k.REFERENCED_COLUMN_NAME") " SEPARATOR ' AND '),"
-		" ' SET ', GROUP_CONCAT('c.', " QUOTED("k.COLUMN_NAME") ", ' = NULL'))"
+		" ' SET ', GROUP_CONCAT('c.', " QUOTED("k.COLUMN_NAME") ", ' = NULL'),"
+		" IFNULL((SELECT GROUP_CONCAT(', c.', " QUOTED("t.COLUMN_NAME") ", ' = c.',"
+		QUOTED("t.COLUMN_NAME") " SEPARATOR '') FROM information_schema.COLUMNS AS t"
+		" WHERE t.TABLE_SCHEMA = k.TABLE_SCHEMA AND t.TABLE_NAME = k.TABLE_NAME"
+		" AND CAST(t.TABLE_NAME AS BINARY) = CAST(k.TABLE_NAME AS BINARY)"
+		" AND t.EXTRA LIKE '%on update%'), ''))"
 		" FROM information_schema.KEY_COLUMN_USAGE AS k"
 		" JOIN information_schema.REFERENTIAL_CONSTRAINTS AS r"
 		" USING (CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME)"
@@ -216,6 +276,7 @@ bool
 rs_mysql_plan_deletion(const rs_binding *with, rs_arena *arena, rs_deletion *into)
 {
 	bool is_safe;
+	bool has_trigger;
 
 	*into = (rs_deletion){.set_null.arena = arena};
 	if (!sees_all_databases(with->session, &is_safe))
@@ -227,11 +288,14 @@ rs_mysql_plan_deletion(const rs_binding *with, rs_arena *arena, rs_deletion *int
 	into->is_careful = true;
 	into->plain = render(with->plan, arena, "DELETE FROM {table} WHERE {id} = ?");
 	into->change_id = render(with->plan, arena, change_of_id(with));
+	if (!find_delete_trigger(with, arena, &has_trigger))
+		return false;
 	/* Each product ignores the other's comment. */
-	into->without_keys = rs_print(arena,
-								  "/*M! SET STATEMENT foreign_key_checks = 0 FOR */ DELETE"
-								  " /*+ SET_VAR(foreign_key_checks = OFF) */%s",
-								  into->plain != NULL ? into->plain + strlen("DELETE") : "");
+	if (!has_trigger)
+		into->without_keys = rs_print(arena,
+									  "/*M! SET STATEMENT foreign_key_checks = 0 FOR */ DELETE"
+									  " /*+ SET_VAR(foreign_key_checks = OFF) */%s",
+									  into->plain != NULL ? into->plain + strlen("DELETE") : "");
 	return write_set_null(with, &into->set_null);
 }
 
@@ -257,20 +321,33 @@ test_row(rs_session *base, const rs_deletion *how, const rs_value *id)
 {
 	unsigned code;
 
-	/* This finds the keys that forbid the deletion. */
-	if (!try_and_undo(base, how->plain, id, &code) || code != 0)
-		return false;
 	if (!set_null(base, how, id) || !try_and_undo(base, how->change_id, id, &code))
 		return false;
-	return !is_referenced(code) ||
-		   rs_refuse(base, GRANT_HINT,
+	if (!is_referenced(code))
+		return true;
+	/* If a key forbids the deletion, it need not be hidden, so report the server's error. */
+	if (!try_and_undo(base, how->plain, id, &code) || code != 0)
+		return false;
+	return rs_refuse(base, GRANT_HINT,
 					 "ended tasks stay, because rows of a table that this account cannot see "
 					 "refer to them");
 }
 
+/* Delete a row without the actions of any key, and apply the visible ones ourselves. */
+static bool
+delete_without_keys(rs_session *base, const rs_deletion *how, const rs_value *id)
+{
+	unsigned code;
+
+	/* This finds the keys that forbid the deletion. */
+	if (!try_and_undo(base, how->plain, id, &code) || code != 0)
+		return false;
+	return set_null(base, how, id) && rs_execute(base, NULL, how->without_keys, id, 1);
+}
+
 /*
  * Delete a row unless test_row finds a reference.  A hidden key can pass that test, so turn off the
- * actions of all keys, and apply the visible ones ourselves.
+ * actions of all keys if no trigger may need them.
  */
 bool
 rs_mysql_delete_carefully(rs_session *base, const rs_deletion *how, const rs_value *id)
@@ -279,8 +356,9 @@ rs_mysql_delete_carefully(rs_session *base, const rs_deletion *how, const rs_val
 
 	if (!rs_mysql_run(base, SAVEPOINT))
 		return false;
-	if (test_row(base, how, id) && set_null(base, how, id) &&
-		rs_execute(base, NULL, how->without_keys, id, 1))
+	if (test_row(base, how, id) &&
+		(how->without_keys != NULL ? delete_without_keys(base, how, id)
+								   : rs_execute(base, NULL, how->plain, id, 1)))
 		return true;
 	error = *base->error;
 	if (error.kind == RS_FAILED && !rs_mysql_run(base, "ROLLBACK TO " SAVEPOINT))
