@@ -586,11 +586,14 @@ run('subscribe',
 $worker = start({}, 'work', $url);
 sql("INSERT INTO leased (payload) VALUES ('a')");
 ok(wait_for('SELECT count(*) FROM effect', 1), 'a handler that hides our tables from its connection works');
-ok(said($worker, qr/no such column/), '.. until they are needed');
 sql("INSERT INTO leased (payload) VALUES ('b')");
-ok(wait_for('SELECT count(*) FROM effect', 2), '.. then the worker continues on a new connection');
+ok(wait_for('SELECT count(*) FROM effect', 2), '.. also for the next task');
 kill 'TERM', $worker->{pid};
-is((finish($worker))[0], 0, '.. and exits cleanly');
+{
+	my ($status, undef, $log) = finish($worker);
+	is($status, 0, '.. and the worker exits cleanly');
+	unlike($log, qr/no such column/, '.. and has never read the temporary table');
+}
 
 # ------------------------------------------------ changes while a worker runs
 

@@ -664,7 +664,7 @@ sub policies
 	}
 	else
 	{
-		run('attach', $engine->{url}, qw(ordered --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
+		must('attach', $engine->{url}, qw(ordered --guard --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
 	}
 
 	my $worker = work_in_order('retry');
