@@ -88,8 +88,13 @@ for my $type ('BIGINT UNSIGNED', 'CHAR(8) CHARACTER SET ascii')
 queue();
 sql('CREATE TABLE note (id BIGINT) ENGINE = MyISAM; CREATE TRIGGER keep AFTER DELETE ON jobs FOR EACH ROW INSERT INTO note VALUES (OLD.id)'
 );
+refer('hidden.audit', 2, 'ON DELETE CASCADE ON UPDATE CASCADE');
+like(drain(), $ADVICE, 'with a trigger on DELETE, the worker advises a grant');
+is(join(q{ }, map { ids($_) } qw(jobs note hidden.audit)), '1,2,3 NULL 2', '.. and deletes nothing');
+sql('DROP TABLE hidden.audit; GRANT REFERENCES ON *.* TO pruner@localhost');
 drain();
-is(ids('jobs') . q{ } . ids('note'), 'NULL 1,2,3', 'a trigger writes once for each deleted task');
+is(ids('jobs') . q{ } . ids('note'), 'NULL 1,2,3', '.. and after that grant, the trigger writes once for each task');
+sql('REVOKE REFERENCES ON *.* FROM pruner@localhost');
 
 # Without the privilege TRIGGER, MySQL hides the trigger.
 queue('--unique-key');
@@ -98,10 +103,8 @@ sql(    'CREATE TABLE file (id BIGINT PRIMARY KEY); INSERT INTO file VALUES (1),
 	  . 'INSERT INTO note VALUES (1), (9);'
 	  . 'CREATE TRIGGER tidy AFTER DELETE ON jobs FOR EACH ROW DELETE FROM file WHERE id = OLD.id;'
 	  . 'REVOKE TRIGGER ON app.* FROM pruner@localhost');
-refer('hidden.audit', 2, 'ON DELETE CASCADE');
-drain();
-is(ids('file') . q{ } . ids('note'), '9 9', 'the statements of a trigger still cascade');
-is(ids('jobs') . q{ } . ids('hidden.audit'), '2 2', '.. and a hidden row still keeps its task');
+like(drain(), $ADVICE, 'a hidden trigger on DELETE also stops pruning');
+is(ids('file') . q{ } . ids('note'), '1,9 1,9', '.. because its statements would not cascade');
 sql('GRANT TRIGGER ON app.* TO pruner@localhost');
 
 queue();

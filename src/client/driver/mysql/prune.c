@@ -9,7 +9,7 @@
  * - If the account sees all databases, or if no key refers to the queue, a plain DELETE is safe.
  * - If only a hidden key can explain what we have found, the step fails and names the grant.
  * - Otherwise, we test each row for references, and then delete it without any action of a key.
- *   But a trigger on DELETE may rely on the actions of other keys, so with one, they stay on.
+ *   A trigger on DELETE may rely on the actions of other keys, so with one, the step fails too.
  *
  * The tests are statements that we roll back to a savepoint.  The caller has locked the rows, so
  * no reference can be added afterwards.
@@ -285,17 +285,21 @@ rs_mysql_plan_deletion(const rs_binding *with, rs_arena *arena, rs_deletion *int
 		return false;
 	if (is_safe)
 		return true;
+	if (!find_delete_trigger(with, arena, &has_trigger))
+		return false;
+	if (has_trigger)
+		return rs_refuse(with->session,
+						 "Grant it REFERENCES on *.*, or attach the queue with --cascade.",
+						 "ended tasks stay, because this account cannot see the foreign keys of "
+						 "other databases, and a trigger on DELETE prevents a test for them");
 	into->is_careful = true;
 	into->plain = render(with->plan, arena, "DELETE FROM {table} WHERE {id} = ?");
 	into->change_id = render(with->plan, arena, change_of_id(with));
-	if (!find_delete_trigger(with, arena, &has_trigger))
-		return false;
 	/* Each product ignores the other's comment. */
-	if (!has_trigger)
-		into->without_keys = rs_print(arena,
-									  "/*M! SET STATEMENT foreign_key_checks = 0 FOR */ DELETE"
-									  " /*+ SET_VAR(foreign_key_checks = OFF) */%s",
-									  into->plain != NULL ? into->plain + strlen("DELETE") : "");
+	into->without_keys = rs_print(arena,
+								  "/*M! SET STATEMENT foreign_key_checks = 0 FOR */ DELETE"
+								  " /*+ SET_VAR(foreign_key_checks = OFF) */%s",
+								  into->plain != NULL ? into->plain + strlen("DELETE") : "");
 	return write_set_null(with, &into->set_null);
 }
 
@@ -333,7 +337,10 @@ test_row(rs_session *base, const rs_deletion *how, const rs_value *id)
 					 "refer to them");
 }
 
-/* Delete a row without the actions of any key, and apply the visible ones ourselves. */
+/*
+ * Delete a row that has passed test_row.  A hidden key can pass that test, so turn off the actions
+ * of all keys, and apply the visible ones ourselves.
+ */
 static bool
 delete_without_keys(rs_session *base, const rs_deletion *how, const rs_value *id)
 {
@@ -345,10 +352,6 @@ delete_without_keys(rs_session *base, const rs_deletion *how, const rs_value *id
 	return set_null(base, how, id) && rs_execute(base, NULL, how->without_keys, id, 1);
 }
 
-/*
- * Delete a row unless test_row finds a reference.  A hidden key can pass that test, so turn off the
- * actions of all keys if no trigger may need them.
- */
 bool
 rs_mysql_delete_carefully(rs_session *base, const rs_deletion *how, const rs_value *id)
 {
@@ -356,9 +359,7 @@ rs_mysql_delete_carefully(rs_session *base, const rs_deletion *how, const rs_val
 
 	if (!rs_mysql_run(base, SAVEPOINT))
 		return false;
-	if (test_row(base, how, id) &&
-		(how->without_keys != NULL ? delete_without_keys(base, how, id)
-								   : rs_execute(base, NULL, how->plain, id, 1)))
+	if (test_row(base, how, id) && delete_without_keys(base, how, id))
 		return true;
 	error = *base->error;
 	if (error.kind == RS_FAILED && !rs_mysql_run(base, "ROLLBACK TO " SAVEPOINT))
