@@ -4,7 +4,7 @@
  *	  The guard: a trigger that keeps an application from running a finished task again by accident.
  *
  * An ORM that saves a whole object writes back the NULL that processed_at had when the object was
- * loaded.  The trigger refuses that, by the rule of src/sql/shared/reopening.sql.  It uses none of
+ * loaded.  The trigger refuses that, like the one of src/sql/shared/reopening.sql.  It uses none of
  * our tables, so the application's writes keep working if a schema tool drops them.
  *
  * The trigger's name ends with a hash of the names of its table and its columns.  So a new trigger
@@ -35,10 +35,18 @@ static const char sqlite_trigger[] =
 	" Save only the changed columns. To repeat the task,"
 	" set its column for processed_at to ''reopen'', and then to NULL'); END";
 
-/* The server limits the message to 128 characters. */
-#define MYSQL_REFUSAL                                                                              \
-	"SIGNAL SQLSTATE '23000' SET MESSAGE_TEXT = 'this update would run a finished task again."     \
-	" Save only the changed columns, or SET @ruststream_reopen = 1 to repeat the task'"
+/*
+ * On MySQL, a current due time shows no intent.  An INSERT does not return the column's default, so
+ * Django writes that default again when it saves the same object.
+ *
+ * The server limits the message to 128 characters.
+ */
+static const char mysql_trigger[] =
+	" AFTER UPDATE ON {bare} FOR EACH ROW"
+	" IF NEW.{processed_at} IS NULL AND OLD.{processed_at} IS NOT NULL"
+	" AND (@ruststream_reopen = 1) IS NOT TRUE THEN"
+	" SIGNAL SQLSTATE '23000' SET MESSAGE_TEXT = 'this update would run a finished task again."
+	" Save only the changed columns, or SET @ruststream_reopen = 1 to repeat the task'; END IF";
 
 #define PRIVILEGES_HINT                                                                            \
 	"Use an account with the privilege TRIGGER. With a binary log, it also needs SUPER, unless "   \
@@ -55,9 +63,11 @@ rs_has_guard(const ruststream_queue *queue)
 
 /* Return the name of a description's trigger.  The caller checks the arena for failure. */
 static const char *
-name_of(rs_arena *arena, const char *table, const char *processed_at, const char *retry_after)
+name_of(const rs_session *session, rs_arena *arena, const char *table, const char *processed_at,
+		const char *retry_after)
 {
-	const char *const names[] = {table, processed_at, retry_after != NULL ? retry_after : ""};
+	bool reads_due = session->driver->dialect == RS_DIALECT_SQLITE && retry_after != NULL;
+	const char *const names[] = {table, processed_at, reads_due ? retry_after : ""};
 	uint32_t hash = 2166136261u; /* FNV-1a, over the names with their terminators */
 
 	for (int i = 0; i < RS_COUNT_OF(names); i++)
@@ -71,48 +81,10 @@ name_of(rs_arena *arena, const char *table, const char *processed_at, const char
 }
 
 static const char *
-name_in_plan(rs_plan *plan)
+name_in_plan(const rs_session *session, rs_plan *plan)
 {
-	return name_of(&plan->arena, plan->table.name, plan->queue.processed_at_column,
+	return name_of(session, &plan->arena, plan->table.name, plan->queue.processed_at_column,
 				   plan->queue.retry_after_column);
-}
-
-/* MySQL: return an expression for a time in UTC.  A TIMESTAMP is read as a local time. */
-static const char *
-in_utc(rs_plan *plan, rs_role role, const char *column)
-{
-	if (!plan->table.is_zoned[role])
-		return column;
-	return rs_print(&plan->arena, "CONVERT_TZ(%s, @@time_zone, '+00:00')", column);
-}
-
-static const char *
-mysql_trigger(rs_plan *plan)
-{
-	const char *due = in_utc(plan, RS_ROLE_RETRY_AFTER,
-							 rs_render(RS_DIALECT_MYSQL, plan, "[retry_after:NEW.{retry_after}]"));
-	const char *ended =
-		in_utc(plan, RS_ROLE_PROCESSED_AT, rs_render(RS_DIALECT_MYSQL, plan, "OLD.{processed_at}"));
-	const char *is_due_again = "FALSE";
-
-	if (due == NULL || ended == NULL)
-		return NULL;
-	if (plan->queue.retry_after_column != NULL)
-		is_due_again =
-			rs_print(&plan->arena, "%s AND %s BETWEEN %s AND UTC_TIMESTAMP(6) + INTERVAL 1 SECOND",
-					 rs_render(RS_DIALECT_MYSQL, plan,
-							   "(NEW.{retry_after} > OLD.{retry_after}"
-							   " OR NEW.{retry_after} + INTERVAL 1 SECOND <= OLD.{retry_after})"),
-					 due, ended);
-	if (is_due_again == NULL)
-		return NULL;
-	return rs_print(&plan->arena,
-					"%s THEN IF (@ruststream_reopen = 1 OR %s) IS NOT TRUE THEN " MYSQL_REFUSAL
-					"; END IF; END IF",
-					rs_render(RS_DIALECT_MYSQL, plan,
-							  " AFTER UPDATE ON {bare} FOR EACH ROW"
-							  " IF NEW.{processed_at} IS NULL AND OLD.{processed_at} IS NOT NULL"),
-					is_due_again);
 }
 
 /* The trigger that a description asks for, and what the database has of it. */
@@ -152,9 +124,9 @@ static bool
 find_guard(rs_session *session, rs_plan *plan, guard *found)
 {
 	bool is_sqlite = session->driver->dialect == RS_DIALECT_SQLITE;
-	const char *name = name_in_plan(plan);
+	const char *name = name_in_plan(session, plan);
 	const char *rest =
-		is_sqlite ? rs_render(RS_DIALECT_SQLITE, plan, sqlite_trigger) : mysql_trigger(plan);
+		rs_render(session->driver->dialect, plan, is_sqlite ? sqlite_trigger : mysql_trigger);
 	rs_rows rows = {.arena = &plan->arena};
 	bool is_hidden;
 
@@ -270,9 +242,9 @@ rs_choose_guard(rs_session *session, rs_plan *plan, bool is_users_table)
 		session,
 		"Give --guard for a trigger that refuses an UPDATE that would run a finished task again, "
 		"as an ORM's save() of a stale object does. The trigger can need an administrator, and "
-		"fails the table's updates if you rename a column that it reads, until you repeat attach. "
-		"Give --no-guard if the application never writes the queue's columns. In C, set guard to "
-		"\"on\" or \"off\".",
+		"fails the table's updates if you rename the column that it reads, until you repeat "
+		"attach. Give --no-guard if the application never writes the queue's columns. In C, set "
+		"guard to \"on\" or \"off\".",
 		"attaching table \"%s\" needs --guard or --no-guard", plan->table.name);
 }
 
@@ -322,7 +294,7 @@ void
 rs_undo_guard(rs_session *session, rs_plan *plan)
 {
 	rs_error kept = *session->error;
-	const char *name = name_in_plan(plan);
+	const char *name = name_in_plan(session, plan);
 
 	if (name != NULL)
 		(void) drop_trigger(session, plan->table.name, name);
@@ -357,7 +329,8 @@ drop_guards(rs_session *session, rs_arena *arena, const char *table, const char 
 		return false;
 	if (stored.count == 0)
 		return true;
-	name = name_of(arena, stored.row[0][0].text, stored.row[0][1].text, stored.row[0][2].text);
+	name = name_of(session, arena, stored.row[0][0].text, stored.row[0][1].text,
+				   stored.row[0][2].text);
 	if (!rs_check_memory(session, arena))
 		return false;
 	if (strcmp(name, except) == 0)
@@ -371,7 +344,7 @@ drop_guards(rs_session *session, rs_arena *arena, const char *table, const char 
 bool
 rs_drop_other_guards(rs_session *session, rs_plan *plan)
 {
-	const char *wanted = rs_has_guard(&plan->queue) ? name_in_plan(plan) : "";
+	const char *wanted = rs_has_guard(&plan->queue) ? name_in_plan(session, plan) : "";
 
 	return rs_check_memory(session, &plan->arena) &&
 		   drop_guards(session, &plan->arena, plan->table.name, wanted);

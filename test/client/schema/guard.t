@@ -41,20 +41,17 @@ sub from_now
 
 sub create_table
 {
-	my ($name, $type) = @_;
-	$type //= 'DATETIME(6)';
+	my ($name) = @_;
 	return $sql->("CREATE TABLE $name (id INT NOT NULL PRIMARY KEY, note TEXT, lease DATETIME, outcome VARCHAR(9),"
-		  . " due $type NOT NULL DEFAULT '2001-01-01 00:00:00', done DATETIME(6))");
+		  . " due DATETIME(6) NOT NULL DEFAULT '2001-01-01 00:00:00', done DATETIME(6))");
 }
 
 # Start again with one due order, in a table that is not attached.
 sub new_orders
 {
-	my ($type) = @_;
-
 	$sql->('DELETE FROM ruststream_subscription; DELETE FROM ruststream_queue; DELETE FROM invoice');
 	$sql->('DROP TABLE IF EXISTS orders; DROP TABLE IF EXISTS old');
-	create_table('orders', $type);
+	create_table('orders');
 	return $sql->('INSERT INTO orders (id) VALUES (1)');
 }
 
@@ -88,6 +85,12 @@ sub stale_saves
 	}
 
 	$sql->('UPDATE orders SET done = ' . from_now(-60) . ', due = ' . from_now(-120));
+	if ($server)
+	{
+		# Django saves a new object with the default of the due time, because MySQL's INSERT has not returned the value.
+		like(update('done = NULL, due = ' . from_now(0)), $REFUSED, 'the current time shows no intent');
+		return;
+	}
 	like(update('done = NULL, due = ' . from_now(-90)), $REFUSED, "a time before the task's end shows no intent");
 	like(update('done = NULL, due = ' . from_now(3600)), $REFUSED, '.. nor does a future one');
 	is(update('done = NULL, due = ' . from_now(0)), 'accepted', '.. but the current time does');
@@ -254,16 +257,10 @@ SQL
 	kill 'TERM', $worker->{pid};
 	finish($worker);
 
-	new_orders('TIMESTAMP(6)');
-	must('attach', $url, @ROLES, qw(done --guard --retry-after due));
-	for my $zone ('+09:00', '-08:00')
-	{
-		$sql->('UPDATE orders SET due = DEFAULT, done = ' . from_now(-60));
-		is( $sql->(
-				"SET time_zone = '$zone'; UPDATE orders SET done = NULL, due = NOW(6); SELECT COUNT(done) FROM orders"),
-			0,
-			"the current time reopens a row with a TIMESTAMP at $zone");
-	}
+	finished_order(qw(--retry-after due));
+	$sql->('ALTER TABLE orders RENAME COLUMN due TO later');
+	like(update('done = NULL'), $REFUSED, 'the trigger does not depend on the column for retry_after');
+	like($attach->('plain', qw(--retry-after later)), qr/^0 /, '.. so any account can attach its new name');
 	return;
 }
 
