@@ -190,6 +190,49 @@ subtest 'the handler commits, and the connection is lost' => sub {
 	is(sql($DEAD) . left() . marks(), '1110', 'the task is dead, and has paid once');
 };
 
+subtest 'a batch with row locks commits' => sub {
+	my $pay_all = q{INSERT INTO effect (id) SELECT id FROM JSON_TABLE(batch, '$[*]' COLUMNS (id INT PATH '$.id')) AS t};
+	my $prepare = sub {
+		my ($body, $count, @options) = @_;
+
+		new_queue('row_lock', qw(--group group_name --retry-after retry_after));
+		sql(    "DELIMITER //\nDROP PROCEDURE IF EXISTS pay_all//\n"
+			  . "CREATE PROCEDURE pay_all (batch LONGTEXT) BEGIN $pay_all; $body; END//");
+		subscribe('CALL pay_all(:payload)', qw(--batch-size 300 --transactional off), @LATER, @options);
+		sql("INSERT INTO jobs (id) SELECT seq FROM seq_1_to_$count");
+	};
+	my $commit = 'IF (SELECT COUNT(*) FROM effect) = 3 THEN COMMIT; END IF';
+
+	$prepare->('DO 0', 450);
+	work();
+	is(left() . marks(), '04500', 'batches that do not commit leave no mark');
+
+	$prepare->("IF JSON_LENGTH(batch) = 300 THEN $WAIT; END IF", 500);
+	my $first = start_until_gate();
+	my $second = start_worker('--drain');
+	wait_for('SELECT COUNT(*) FROM effect', 200);
+	open_gate();
+	finish($_) for $first, $second;
+	is(left() . marks(), '05000', 'a batch does not wait for the marks of another');
+
+	$prepare->("$commit; SIGNAL SQLSTATE '45000'", 2);
+	work();
+	is(left() . marks(), '200', 'a batch that fails leaves no mark');
+
+	$prepare->($commit, 3);
+	work();
+	sql('DELETE FROM jobs WHERE id = 1; INSERT INTO jobs (id) VALUES (4), (5)');
+	retry();
+	is(sql($PAID), '1,2,3,4,5', 'tasks that cannot become dead do not start again, and other tasks go on');
+
+	$prepare->("$commit; $WAIT", 3, @DEAD);
+	crash();
+	sql('INSERT INTO jobs (id) VALUES (-1), (4)');
+	retry();
+	is(sql($PAID), '-1,1,2,3,4', 'after a crash, no task pays again in another batch');
+	is(sql($DEAD) . ' ' . marks(), '1,2,3 0', '.. and only the tasks of the first batch are dead');
+};
+
 subtest 'a schedule commits' => sub {
 	new_queue('row_lock');
 	define("$PAY; COMMIT; $WAIT");
