@@ -13,7 +13,7 @@ use Test::More;
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
 my $VERSION = 3;
 my %DIGEST =
-  (sqlite => '840698339dd8d4a7ef43eababcf1979f81be8862', mysql => 'c935ce3877d62745a1a65e54f36076618d12e2ce');
+  (sqlite => '840698339dd8d4a7ef43eababcf1979f81be8862', mysql => 'be9e8def8cd069277cecbd65f9041357a973d55d');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 
@@ -314,6 +314,15 @@ subtest mysql => sub {
 	fill({ mysql_engine($mysql), empty => $empty }, $program_of{'56321bac'});
 	$sql->('RENAME TABLE lease TO renamed; CREATE VIEW lease AS SELECT * FROM renamed');
 	is(join('', (run('install', $mysql->url))[ 0, 2 ]), '0', 'a view in the place of a queue does not stop an upgrade');
+
+	fill({ mysql_engine($mysql), empty => $empty }, $program_of{'56321bac'});
+	$sql->( q{UPDATE ruststream_subscription SET paused = 1 WHERE name IN ('lease', 'own');}
+		  . q{UPDATE ruststream_subscription SET pause_reason = 'a commit' WHERE name = 'own'});
+	must('install', $mysql->url);
+	my $states = q{SELECT state FROM ruststream_status WHERE subscription IN ('lease', 'own') ORDER BY subscription};
+	is($sql->($states), "paused\nfailing", 'a subscription that a worker has paused stays unhealthy');
+	must($_, $mysql->url, 'own') for qw(resume pause);
+	is($sql->($states), "paused\npaused", '.. until it is resumed');
 
 	if ($mysql->is_mariadb)
 	{

@@ -35,7 +35,12 @@ WHERE c.TABLE_SCHEMA = DATABASE() AND t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TY
 	AND LOWER(CONVERT(c.COLUMN_DEFAULT USING utf8mb4))
 		LIKE '%utc_timestamp(6) + interval timestampdiff(microsecond,%(6),sysdate(6)) microsecond)';
 
--- Since version 3, no worker pauses a subscription.
+-- Since version 3, no worker pauses a subscription.  One that a worker has paused must stay "failing", because alerts
+-- ignore "paused", and its tasks have no marks.  The view recognizes it by a negative count, which resume raises to 0.
+SELECT 'UPDATE ruststream_subscription SET resumed = -1 WHERE paused <> 0 AND pause_reason IS NOT NULL'
+FROM information_schema.COLUMNS
+WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'ruststream_subscription' AND COLUMN_NAME = 'pause_reason';
+
 SELECT 'ALTER TABLE ruststream_subscription DROP COLUMN pause_reason'
 FROM information_schema.COLUMNS
 WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'ruststream_subscription' AND COLUMN_NAME = 'pause_reason';
