@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * isolation.c
- *	  The driver for MySQL and MariaDB: fail an SQL handler that asks for a stricter isolation
- *level.
+ *	  The driver for MySQL and MariaDB: fail an SQL handler that asks for stricter isolation.
  *
  * The delivery's transaction is open when the handler starts.  The server then refuses SET
  * TRANSACTION, but it accepts SET SESSION TRANSACTION, and applies that only to later transactions.
