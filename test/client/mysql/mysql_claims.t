@@ -102,6 +102,20 @@ ok(drain_with(qr/SET `attempt` = LEAST/, "CALL lose('a lost connection')"),
 	"advisory locks: the claim's commit is in doubt");
 is(sql('SELECT attempt FROM jobs'), 2, '.. and the worker does not take back the attempt of the other claim');
 
+# A transactional task must not die without a start.  The worker cannot tell whose claim has committed.
+for my $queue ([], \@key)
+{
+	make_queue('lease', qw(--group group_name), @$queue);
+	must('subscribe', $url, qw(s jobs --lease 1h --max-attempts 1 --dead-letter dead --handler), $EFFECT);
+	sql("INSERT INTO jobs (account, payload) VALUES ('a', '{}')");
+	ok(drain_with(qr/SET `locked_until`/, "CALL lose('a lost connection')"),
+		"the claim of a last attempt is in doubt (@$queue)");
+	is(sql('SELECT locked_until FROM jobs'), sql('SELECT locked_until FROM won'), '.. and the lease stays');
+	sql("UPDATE jobs SET locked_until = '2001-01-01'; UPDATE ruststream_subscription SET paused = 0");
+	must('work', $url, '--drain');
+	is(sql('SELECT attempt FROM effect'), 1, '.. but the task runs when the lease has expired');
+}
+
 # A retry has committed although its answer is lost, and the other worker claims the row in the same second.
 sql(<<'SQL');
 DELIMITER //
