@@ -361,11 +361,13 @@ static bool
 install_guard(ruststream *handle, rs_plan *plan, const char *name)
 {
 	rs_session *session = handle->session;
+	bool has_choice;
 	bool is_new;
 
 	if (!rs_load_queue(session, plan, name) || !rs_bind_queue(session, plan))
 		return session->error->code == RUSTSTREAM_REFUSED ||
 			   session->error->code == RUSTSTREAM_NOT_FOUND;
+	has_choice = plan->queue.guard != NULL;
 	if (!rs_choose_guard(session, plan, true) || !rs_create_guard(handle, plan, &is_new))
 		return false;
 	if (is_new)
@@ -373,7 +375,8 @@ install_guard(ruststream *handle, rs_plan *plan, const char *name)
 				  "created a trigger that keeps an UPDATE of \"%s\" from running a finished task "
 				  "again",
 				  name);
-	return !rs_has_guard(&plan->queue) ||
+	/* Write nothing needlessly, because install also checks a database that is read-only. */
+	return has_choice || !rs_has_guard(&plan->queue) ||
 		   rs_query(session, NULL,
 					"UPDATE ruststream_queue SET guard = 'on' WHERE name = ? AND guard IS NULL",
 					RS_VALUES(rs_text(name)));

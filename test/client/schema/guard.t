@@ -195,6 +195,9 @@ sub migrations
 
 sub sqlite_only
 {
+	finished_order();
+	is((run('install', "$url?mode=ro"))[0], 0, 'install accepts a guarded queue in a read-only database');
+
 	finished_order(qw(--retry-after due));
 	must('subscribe', $url, qw(s orders --handler), 'UPDATE orders SET done = NULL WHERE id = 1');
 	$sql->('INSERT INTO orders (id) VALUES (2)');
