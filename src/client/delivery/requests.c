@@ -170,7 +170,7 @@ extend_lease(rs_slot *slot, rs_time_text token, bool *is_busy)
 		strcmp(token.text, row->token.text) < 0)
 		token = row->announced;
 	with.value[RS_PARAM_UNTIL] = rs_text(token.text);
-	if (!rs_run(&with, RS_OP_EXTEND, NULL))
+	if (!rs_run_until_found(&with, RS_OP_EXTEND))
 		return false;
 	if (with.session->found > 0)
 	{
