@@ -4,7 +4,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
-use ClientTest qw(run must);
+use ClientTest qw(run must start finish);
 use CountingProxy;
 use File::Temp qw(tempdir);
 use IO::Socket::INET;
@@ -136,6 +136,50 @@ for my $case ([ 'a program', qw(--exec false) ], [ 'a handler', '--handler', "SI
 	must('subscribe', $url, qw(s jobs --lease 1h --on-error retry), @handler);
 	ok(drain_with(qr/INSERT INTO ruststream_failure/, 'CALL lose_settlement()'), "$name: a retry's commit is in doubt");
 	is(sql($ROWS), sql('SELECT * FROM won'), '.. and the next claim keeps its lease');
+}
+
+# A renewal has succeeded although its answer is lost, so its repetition changes no row.
+{
+	my $token = qr/\d{4}-\d\d-\d\d \d\d:\d\d:\d\d/;
+	my $session = $server->session;
+	my $is_lost;
+	my $proxy = CountingProxy->new(
+		$server,
+		change => sub {
+			# Only a renewal has three tokens, and the first is the new one.
+			return if $is_lost || $_[0] !~ /^execute .*?($token) +$token +$token$/;
+			$is_lost = 1;
+			$session->do("UPDATE jobs SET locked_until = '$1'; INSERT INTO won (id, locked_until) VALUES (1, '$1')");
+			return $CountingProxy::CUT;
+		});
+
+	make_queue('lease');
+	must('subscribe', $url, qw(s jobs --lease 2s --exec), "until test -e $directory/gate; do sleep 0.1; done");
+	sql("INSERT INTO jobs (payload) VALUES ('{}')");
+	my $worker = start({}, 'work', $proxy->url, '--drain');
+	ok(wait_for('SELECT COUNT(*) FROM jobs, won WHERE jobs.locked_until > won.locked_until', 1),
+		'renewals continue after one was in doubt');
+	mkdir "$directory/gate";
+	finish($worker);
+	is(left(), '00', '.. and the task finishes');
+}
+
+# After KILL QUERY, MariaDB can report success without a change.  The handler waits until a renewal needs a new token.
+sql(<<'SQL');
+DELIMITER //
+CREATE PROCEDURE conflict_once (IN try INT) BEGIN
+	IF try = 1 THEN DO SLEEP(1.1); SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213; END IF;
+END//
+SQL
+{
+	my $renewal = qr/UPDATE \S+ SET `locked_until` = _utf8mb4 \S+ WHERE/;
+	my $proxy = CountingProxy->new($server, change => sub { $_[0] =~ /^query $renewal/ ? 'DO 0' : undef });
+
+	make_queue('lease');
+	subscribe("CALL conflict_once(:attempt); $EFFECT", qw(--lease 1h));
+	sql("INSERT INTO jobs (payload) VALUES ('{}')");
+	run('work', $proxy->url, '--drain');
+	is(left(), '01', 'a renewal that has changed nothing leaves the worker its old token');
 }
 
 done_testing();
