@@ -28,7 +28,7 @@ def attach(connection: Any, visits: Visits) -> None:
     def around() -> Any:
         return visits.around(begin()) if is_direct() else nullcontext()
 
-    class Cursor(connection.cursor_factory):  # type: ignore[misc]
+    class Cursor(connection.cursor_factory):  # type: ignore[misc, unused-ignore]
         def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
             run = partial(super().execute, query, params, **options)
             return visits.execute(run, query, params, begin()) if is_direct() else run()
