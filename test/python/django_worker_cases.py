@@ -33,6 +33,7 @@ from shop.models import Message
 from shop.tasks import task
 
 import pg_ruststream
+from pg_ruststream.database.adapters import command
 from pg_ruststream.django import run_pending
 from pg_ruststream.django.adapter import Django
 from pg_ruststream.django.backend import find
@@ -308,11 +309,13 @@ class Worker(TransactionTestCase):
             own.execute_wrappers.append(lambda execute, *rest: execute(*rest))
 
         self.work()
-        with patch("pg_ruststream.django.pool.command") as check:
+        with patch("pg_ruststream.django.pool.command", wraps=command) as check:
             self.finish(self.start(look), self.start(look))
         self.assertEqual(seen[0], seen[1])
         self.assertIs(find(run.module_path), find(run.module_path))
-        check.assert_not_called()
+        # The first task may open a connection, and then looks for a pooler.
+        statements = [call.args[1] for call in check.call_args_list]
+        self.assertNotIn("SHOW transaction_read_only", statements)
 
     def test_no_alias_keeps_the_state_of_a_task(self):
         def mark():

@@ -67,7 +67,8 @@ sub test_locked
 	add($_, 'take', 1), add($_, 'ok', 1) for @names;
 	require_standby('lost');
 	make('commits');
-	# The first drain of the plain edition writes before it claims.
+	# The first drain of the plain edition that finds a task writes before it claims.
+	sql(q{INSERT INTO commits (id, payload) OVERRIDING SYSTEM VALUE VALUES (0, '"ok"')});
 	sql("CALL ruststream.drain('commits')");
 	add('commits', 'ok', 2);
 	sql("SELECT ruststream.schedule('count', '0 3 1 1 *', 'take')");
