@@ -135,12 +135,9 @@ my %engine = (
 			  . "; DROP TABLE IF EXISTS jobs; CREATE TABLE jobs (id $id PRIMARY KEY, payload $payload, attempt INT, locked_until DATETIME,"
 			  . " done DATETIME(6), outcome VARCHAR(20));"
 			  . "INSERT INTO jobs (id, payload) VALUES $rows");
-		must(
-			'attach',
-			$url,
+		must('attach', $url,
 			qw(jobs --id id --payload payload --attempt attempt --processed-at done --outcome outcome --create-index),
-			'--guard',
-			@{ $FORM{$form} });
+			'--guard', @{ $FORM{$form} });
 	},
 	reset => sub {
 		my %made = made_tables();

@@ -284,8 +284,7 @@ for my $form (long_run() ? sort keys %FORM : 'row_lock')
 {
 	new_queue($form, qw(--retry-after retry_after));
 	for my $statement (
-		'FLUSH STATUS',
-		'CHECK TABLE other',
+		'FLUSH STATUS', 'CHECK TABLE other',
 		"XA START 'x'",
 		'/* ; */ create table another (id INT)',
 		'RENAME TABLE other TO another',
