@@ -522,7 +522,7 @@ sub keys_with_times
 	my @attach = (
 		'attach', $engine->{url},
 		qw(keyed --id id --payload payload --retry-after retry_after --attempt attempt --locked-until locked_until
-		  --processed-at processed_at --outcome outcome --create-index --published-at));
+		  --processed-at processed_at --outcome outcome --guard --create-index --published-at));
 	if ($name eq 'sqlite')
 	{
 		must(@attach, 'published_at');
@@ -836,7 +836,7 @@ sub messages_for
 	must(
 		'attach', $engine->{url},
 		qw(hook --create-index),
-		$is_kept ? () : '--delete-finished',
+		$is_kept ? '--guard' : '--delete-finished',
 		map { ('--' . tr/_/-/r, $_) } @roles);
 	my $messages = join '', run('subscribe', $engine->{url}, qw(hook hook), @url);
 	must('unsubscribe', $engine->{url}, 'hook');
