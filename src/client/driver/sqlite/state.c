@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * state.c
- *	  The SQLite driver: keep the state that an SQL handler leaves on its connection from later
- *tasks.
+ *	  The SQLite driver: keep later tasks from seeing the state of an SQL handler.
  *
  * SQLite cannot reset a connection, and a new one has to read the whole schema.  So the authorizer
  * tells us what a handler's statements can change, and a handler without such statements costs
@@ -12,9 +11,9 @@
  * transaction, so these tasks can still share a commit.
  *
  * We cannot undo other changes: an attached database, a PRAGMA, or a write to the temporary objects
- * of ruststream_on_connect.  After those, we set rs_session.has_handler_state.  A shared
- *transaction then takes no further task, and driver.c replaces the connection before the next
- *transaction.
+ * of ruststream_on_connect.  After those, we set rs_session.has_handler_state.
+ * A shared transaction then takes no further task, and driver.c replaces the connection before the
+ * next transaction.
  *
  *-------------------------------------------------------------------------
  */
