@@ -288,7 +288,7 @@ SELECT ruststream.unschedule('twice');
 -- Other roles can neither see nor change the schedule.  The table needs no policy for that, which
 -- would make pg_dump fail.
 SELECT count(*) AS with_policies FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relrowsecurity
-	AND relname NOT IN ('external_worker', 'failure_history', 'schedule_run'); -- which the extension's dumps leave out
+	AND relname NOT IN ('external_worker', 'failure_history', 'refused_row', 'schedule_run'); -- which dumps leave out
 SELECT ruststream.run_now('paused');
 SELECT count(*) FROM ruststream.dead_letters('paused');
 UPDATE ruststream.schedule SET due = now();

@@ -87,7 +87,7 @@ BEGIN
 	IF answer.remedy IS NULL OR starts_with(answer.remedy, 'CALL ruststream.drain') THEN
 		RETURN; -- drain does not support a distributed queue
 	ELSIF cause IN ('dead', 'discarded', 'cancelled', 'dead_letter', 'gone', 'no_subscription', 'copied', 'paused',
-		'hidden', 'quarantined', 'not_due', 'failed', 'busy')
+		'hidden', 'quarantined', 'refused', 'not_due', 'failed', 'busy')
 	THEN
 		remedy := answer.remedy;
 	ELSE

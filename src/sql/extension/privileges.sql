@@ -8,6 +8,7 @@
  */
 ALTER TABLE ruststream_internal.failure_history ENABLE ROW LEVEL SECURITY;
 ALTER TABLE ruststream_internal.schedule_run ENABLE ROW LEVEL SECURITY;
+ALTER TABLE ruststream_internal.refused_row ENABLE ROW LEVEL SECURITY;
 -- Heartbeats have the ids of such rows.
 ALTER TABLE ruststream_internal.external_worker ENABLE ROW LEVEL SECURITY;
 

@@ -28,3 +28,15 @@ END $$;
 
 -- confirm_pairs.sql fills it.
 ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS shares_rows boolean;
+
+CREATE TABLE IF NOT EXISTS ruststream_internal.refused_row (
+	subscription_id integer,
+	row_id text,
+	failures integer NOT NULL,
+	until timestamptz NOT NULL,
+	subscription_version xid NOT NULL,
+	sqlstate text NOT NULL,
+	message text NOT NULL,
+	PRIMARY KEY (subscription_id, row_id)
+);
+COMMENT ON TABLE ruststream_internal.refused_row IS 'the tasks that cannot be claimed; ruststream.why explains them';
