@@ -228,6 +228,21 @@ sub responses
 	return;
 }
 
+# One slot, because libcurl would give the result of a later lookup to the request that hangs.
+sub hanging_lookup
+{
+	my $url = $target =~ s/127\.0\.0\.1/receiver.invalid/r;
+	local $ENV{LD_PRELOAD} = program('hanging_lookup');
+	my $worker = work([qw(hangs next)], 3600, qw(--concurrency 1 --timeout 2s --url), $url);
+	delete $ENV{LD_PRELOAD};
+	my $request = receive();
+	is($request->{'Idempotency-Key'}, 'next', "$name: a lookup that hangs stops only its own request");
+	answer($request, 200);
+	like(failure('hangs'), qr/timed out/, '.. until its timeout');
+	is((finish($worker))[0], 0, '.. and does not keep the worker from ending');
+	return;
+}
+
 sub null_payload
 {
 	my $worker = work(['first'], 3600, '--concurrency', 1);
@@ -885,6 +900,7 @@ for (sort keys %ENGINE)
 	responses();
 	snooze();
 	policies();
+	hanging_lookup();
 	null_payload();
 	parallel();
 	slots();
