@@ -166,6 +166,23 @@ sub setup
 	return;
 }
 
+# Let the queue refuse the claims of the payloads refused_check, refused_trigger and refused_commit.
+sub refuse_claims
+{
+	my ($self) = @_;
+	$self->sql(<<'SQL');
+ALTER TABLE jobs ADD CHECK (payload <> 'refused_check' OR attempt IS NULL);
+DELIMITER //
+CREATE TRIGGER refuse BEFORE UPDATE ON jobs FOR EACH ROW
+	CASE OLD.payload
+		WHEN 'refused_trigger' THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'refused';
+		WHEN 'refused_commit' THEN INSERT INTO effect (payload, attempt, anchor) VALUES (OLD.payload, 0, 1);
+		ELSE BEGIN END;
+	END CASE//
+SQL
+	return;
+}
+
 # The handler of a schedule.
 sub tick
 {

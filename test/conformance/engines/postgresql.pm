@@ -100,6 +100,22 @@ sub setup
 	return;
 }
 
+# Let the queue refuse the claims of the payloads refused_check, refused_trigger and refused_commit.
+sub refuse_claims
+{
+	my ($self) = @_;
+	$self->sql(
+		q{ALTER TABLE jobs ADD CHECK (payload <> 'refused_check' OR attempt IS NULL)},
+		q{CREATE OR REPLACE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
+			BEGIN
+				IF OLD.payload = 'refused_trigger' THEN RAISE 'refused' USING ERRCODE = 'XY123'; END IF;
+				INSERT INTO effect (payload, attempt, anchor) SELECT OLD.payload, 0, 1 WHERE OLD.payload = 'refused_commit';
+				RETURN NEW;
+			END$$},
+		'CREATE TRIGGER refuse BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION refuse()');
+	return;
+}
+
 # Set the database's default isolation level, or reset it.  Only new sessions get it.
 sub set_default_level
 {

@@ -121,6 +121,20 @@ sub setup
 	return;
 }
 
+# Let the queue refuse the claims of the payloads refused_check, refused_trigger and refused_commit.
+sub refuse_claims
+{
+	my ($self) = @_;
+	$self->sql(<<'SQL');
+ALTER TABLE jobs ADD checked INTEGER CHECK (payload <> 'refused_check' OR attempt IS NULL);
+CREATE TRIGGER refuse BEFORE UPDATE ON jobs BEGIN
+	SELECT RAISE(ABORT, 'refused') WHERE OLD.payload = 'refused_trigger';
+	INSERT INTO effect (payload, attempt, anchor) SELECT OLD.payload, 0, 1 WHERE OLD.payload = 'refused_commit';
+END
+SQL
+	return;
+}
+
 sub lock_elsewhere
 {
 	my ($self) = @_;
