@@ -35,6 +35,19 @@ BEGIN
 		subscription_version = excluded.subscription_version, sqlstate = excluded.sqlstate, message = excluded.message;
 END $$;
 
+/*
+ * Let rows that this transaction has recorded wait at least for "rest".  Recording thousands of rows can take longer
+ * than their backoff, and the next claim would then fail on the first of them again.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.prolong_refusals(subscription_id integer, row_ids text[], rest interval)
+RETURNS void
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+UPDATE ruststream_internal.refused_row AS r SET until = (SELECT clock_timestamp() + rest)
+WHERE r.subscription_id = $1 AND r.row_id = ANY ($2) AND r.until < (SELECT clock_timestamp() + rest);
+$$;
+
 -- Delete the entries of these rows, unless another session is changing them.
 CREATE OR REPLACE FUNCTION ruststream_internal.forget_refusals(subscription_id integer, row_ids text[])
 RETURNS void

@@ -645,7 +645,7 @@ SQL
 		'it makes the checks of drain');
 
 	$run->('lone', <<'SQL');
-SELECT ruststream.subscribe('lone ' || q, q, 'note'), ruststream.publish(q, '"refused"')
+SELECT ruststream.subscribe('lone ' || q, q, 'note'), ruststream.publish(q, '"refused"'), ruststream.publish(q, '"refused"')
 FROM unnest(ARRAY[ruststream.create_queue('bad_lease', 'lease', retention => '0'), ruststream.create_queue('bad_key', 'advisory_lock', lock_key => '{id}', retention => '0')]) AS q;
 CREATE TABLE allowed AS SELECT 1 AS attempt;
 ALTER TABLE allowed ADD PRIMARY KEY (attempt);
@@ -663,7 +663,7 @@ SQL
 			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()},
 			map { "ALTER TABLE $_ DROP CONSTRAINT refuse" } qw(bad_lease bad_key));
 		is(join(',', $error =~ /(WARNING|ERROR):.*"refuse"/g),
-			'ERROR,ERROR,WARNING,WARNING', "if $constraint refuses a claim, drain fails and work warns");
+			'ERROR,ERROR,WARNING,WARNING', "if $constraint refuses all claims, drain fails and work warns");
 		is($out, "other\n0", 'work continues with the other subscriptions, and no key stays locked');
 	}
 

@@ -17,6 +17,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 #include "backend/shmem/shmem.h"
+#include "backend/subtransaction.h"
 
 #include "miscadmin.h"
 #include "utils/snapmgr.h"
@@ -29,13 +30,28 @@
 /* No wake-up follows the release of a table's lock. */
 #define WHILE_LOCKED INT64CONST(100000)
 
+/* Try a claim for one row.  The caller rolls it back. */
+static bool
+peek(void *arg)
+{
+	RsClaim *claim = arg;
+
+	*claim = rs_claim_for_caller(claim->engine, 1, /* only_peeks */ true);
+	return true;
+}
+
 /* Return true if a claim would find a row.  Try a claim only if the index cannot tell. */
 static bool
 has_due_row(RsEngine *engine, Relation queue, RsRemainingRows *remaining)
 {
-	RsProbeResult result = rs_probe_queue(engine, queue, remaining);
-	RsClaim claim;
+	RsClaim claim = {.engine = engine};
+	RsProbeResult result;
+	ErrorData *error;
 
+	/* The worker's claims may run in other sessions, which skip the refused rows. */
+	if (rs_has_leases(engine))
+		rs_refused_load(engine, NULL);
+	result = rs_probe_queue(engine, queue, remaining);
 	if (result == RS_PROBE_NONE)
 		return false;
 	if (result == RS_PROBE_CERTAIN)
@@ -43,7 +59,12 @@ has_due_row(RsEngine *engine, Relation queue, RsRemainingRows *remaining)
 		remaining->limited_until = rs_rate_reserve(engine->subscription, 0);
 		return remaining->limited_until == 0;
 	}
-	claim = rs_claim_for_caller(engine, 1, /* only_peeks */ true);
+	error = rs_in_subtransaction(peek, &claim);
+	/* Only a real claim can record the failure of a row. */
+	if (error != NULL && rs_has_leases(engine) && rs_may_be_refused(engine, error))
+		return true;
+	if (error != NULL)
+		ReThrowError(error);
 	rs_note_due(&claim.remaining, remaining->next_due);
 	*remaining = claim.remaining;
 	return claim.count > 0;
@@ -78,7 +99,7 @@ rs_claim_poll(RsAwaited *awaited)
 	awaited->is_due = has_due_row(engine, call.queue, &remaining);
 	if (!awaited->is_due)
 		rs_rest_count(&engine->prune_rest, 0);
-	awaited->must_prune = rs_prune_due_at(engine) <= now;
+	awaited->must_prune = rs_prune_due_at(engine) <= now || rs_refused_needs_review(engine);
 	awaited->next_poll = Min(rs_next_poll(engine, &remaining), now + MAX_SLEEP);
 	rs_claim_end_call(&call);
 	PopActiveSnapshot();

@@ -661,6 +661,26 @@ is_behind_failed(RsWhy *why)
 				  NULL);
 }
 
+/* The error can quote the row, so only members of the owner see this cause. */
+static bool
+is_refused(RsWhy *why)
+{
+	NullableDatum arguments[] = {{rs_row_get(why->row, RS_SUBSCRIPTION_ID)},
+								 text_argument(why->task.id_text)};
+	NullableDatum result = {.isnull = true};
+	Datum *parts;
+	int count;
+
+	if (why->is_member)
+		result = rs_call_as_extension("explain_refusal", lengthof(arguments), arguments);
+	if (result.isnull)
+		return false;
+	deconstruct_array(DatumGetArrayTypeP(result.value), TEXTOID, -1, false, TYPALIGN_INT, &parts,
+					  NULL, &count);
+	Assert(count == 2);
+	return answer(why, TextDatumGetCString(parts[0]), TextDatumGetCString(parts[1]));
+}
+
 /* ---------------------------------------------------------------------- the list */
 
 /* The causes, in the order in which to fix them.  From is_stalled on, they need a subscription. */
@@ -683,6 +703,7 @@ static const struct
 	{"broken", rs_why_is_broken},
 	{"hidden", rs_why_is_hidden},
 	{"quarantined", rs_why_is_quarantined},
+	{"refused", is_refused},
 	{"no_workers", rs_why_has_no_workers},
 	{"locked", is_locked},
 	{NULL, is_released},

@@ -11,6 +11,7 @@
  * - fair.c serves the partition keys in round robin.
  *
  * skip.c and backoff.c hide rows that keep failing, so that these cannot starve the others.
+ * refused.c hides the rows that a claim has failed on.
  * dead_pages.c and passed.c avoid reading the same index entries in every claim.
  * RsClaimState (base/engine.h) has what these searches remember between claims.
  *
@@ -137,6 +138,33 @@ extern void rs_backoff_forget_engine(const RsEngine *engine);
 
 /* Return the level at which to report a failure: the given one, or a lower one after too many. */
 extern int rs_failure_level(RsEngine *engine, int level);
+
+/* --------------------------------------------------------------- refused.c */
+
+/* Read the subscription's entries of refused_row again: all, or only that of the row "id". */
+extern void rs_refused_load(RsEngine *engine, const char *id);
+
+/* Return a row's entry, or NULL.  It is valid until the next load. */
+extern const RsRefused *rs_refused_find(const RsEngine *engine, const char *id);
+
+/* Like rs_is_waiting, but only for refused rows. */
+extern bool rs_refused_is_waiting(RsEngine *engine, const char *id);
+
+/* Note a row that the running claim may take.  Return the ids of those rows after it has failed. */
+extern void rs_note_met_row(RsEngine *engine, const char *id);
+extern List *rs_met_rows(const RsEngine *engine);
+
+/* Convert such an id to its column's type, or a list of them to text[]. */
+extern Datum rs_id_of_text(const RsEngine *engine, const char *id);
+extern Datum rs_id_texts(const List *ids);
+
+/* Delete the entries of these ids, or of the rows that a claim has taken. */
+extern void rs_refused_forget(RsEngine *engine, const List *ids);
+extern void rs_refused_forget_claimed(const RsClaim *claim);
+
+/* Delete the entries of the rows that are no longer due.  The caller has locked the queue. */
+extern bool rs_refused_needs_review(const RsEngine *engine);
+extern void rs_refused_review(RsEngine *engine);
 
 /* ---------------------------------------------------------------- leaves.c */
 
