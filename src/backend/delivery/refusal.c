@@ -78,7 +78,6 @@ typedef struct Pass
 	RsEngine claimer;
 	RsEngine locker;
 	RsSubscription locked_subscription;
-	RsQueue locked_queue;
 
 	Verdict verdict;
 	List *waiting;     /* the ids of the rows whose wait this pass has begun */
@@ -327,7 +326,7 @@ settle(Pass *pass, RsDelivery *delivery, int failures)
 		policy.on_error = RS_OUTCOME_RETRY;
 	delivery->status = RS_ATTEMPT_SETTLE_ERROR;
 	delivery->settlement =
-		rs_settle(&pass->locked_queue.table, &policy, delivery->status, RS_OUTCOME_ACK,
+		rs_settle(&pass->locked_subscription.queue.table, &policy, delivery->status, RS_OUTCOME_ACK,
 				  /* has_answer_delay */ false, delivery->row.attempt);
 	delivery->settlement.delay_is_given = true;
 	delivery->answer.delay = rs_backoff_delay(
@@ -495,36 +494,38 @@ create_pass(RsEngine *engine)
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream refusal", ALLOCSET_DEFAULT_SIZES);
 	Pass *pass = MemoryContextAllocZero(context, sizeof(Pass));
 	RsEngine *claimer = &pass->claimer;
+	RsQueue *locked_queue = &pass->locked_subscription.queue;
 
 	pass->engine = engine;
 	pass->context = context;
 	*claimer = *engine;
 	claimer->claim_context = claimer->delivery_context =
 		AllocSetContextCreate(context, "ruststream trial", ALLOCSET_DEFAULT_SIZES);
-	/* Another partition may have the good rows.  A distributed queue can only be read by shard. */
-	if (!engine->subscription->queue.is_distributed)
-	{
-		claimer->table = &engine->subscription->queue;
-		claimer->plans = engine->queue_plans;
-	}
-	pass->locked_queue = *claimer->table;
-	pass->locked_queue.table.column[RS_ROLE_LOCKED_UNTIL] = NULL;
-	pass->locked_queue.table.lock_key = NULL;
-	/* The check for an undone settlement would change the timing of a caller's constraints. */
+	/* Read the whole queue, because another partition may have the good rows. */
+	claimer->table = &engine->subscription->queue;
+	claimer->plans = engine->queue_plans;
+
 	pass->locked_subscription = *engine->subscription;
-	pass->locked_subscription.queue.may_undo = false;
+	locked_queue->table.column[RS_ROLE_LOCKED_UNTIL] = NULL;
+	locked_queue->table.lock_key = NULL;
+	/* The check for an undone settlement would change the timing of a caller's constraints. */
+	locked_queue->may_undo = false;
 	pass->locker = *claimer;
 	pass->locker.subscription = &pass->locked_subscription;
 	pass->locker.form = &rs_row_lock_form;
-	pass->locker.plans = pass->locker.queue_plans = rs_plans_create(&pass->locked_queue, context);
+	pass->locker.plans = pass->locker.queue_plans = rs_plans_create(locked_queue, context);
 	return pass;
 }
 
 bool
 rs_may_be_refused(const RsEngine *engine, const ErrorData *error)
 {
-	return engine->subscription != NULL && engine->subscription->kind == RS_FOR_QUEUE &&
-		   engine->claims.refused.met.len > 0 && rs_is_lasting(error);
+	const RsSubscription *subscription = engine->subscription;
+
+	/* A distributed queue has row locks, so its claims write nothing that a row could refuse. */
+	return subscription != NULL && subscription->kind == RS_FOR_QUEUE &&
+		   !subscription->queue.is_distributed && engine->claims.refused.met.len > 0 &&
+		   rs_is_lasting(error);
 }
 
 RsIsolated
@@ -596,8 +597,7 @@ in_transaction(RsEngine *engine, void (*work)(RsEngine *engine, void *arg), void
 static void
 isolate(RsEngine *engine, void *result)
 {
-	if (!engine->subscription->queue.is_distributed || rs_leaves_lock_again(engine))
-		*(RsIsolated *) result = rs_isolate_refused(engine);
+	*(RsIsolated *) result = rs_isolate_refused(engine);
 }
 
 RsIsolated

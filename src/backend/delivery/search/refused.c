@@ -45,9 +45,6 @@ enum
 #define REVIEW_INTERVAL USECS_PER_SEC
 #define REVIEW_REST_FACTOR 10
 
-/* A distributed queue cannot be searched, so its entries expire this long after their wait. */
-#define SHARD_ENTRY_LIFE USECS_PER_MINUTE
-
 /* The most bytes of ids that are noted for one claim.  The last ones matter most. */
 #define MAX_MET_BYTES 65536
 
@@ -225,9 +222,10 @@ is_still_due(RsEngine *engine, const RsRefused *entry)
 	RsDelivery delivery = {.row.id = rs_id_of_text(engine, entry->id)};
 	RsValues values;
 
-	rs_delivery_values(engine, &delivery, &values);
+	/* The queue was distributed after the refusal, so it can no longer be searched as a whole. */
 	if (engine->subscription->queue.is_distributed)
-		return entry->until > values.clock - SHARD_ENTRY_LIFE;
+		return false;
+	rs_delivery_values(engine, &delivery, &values);
 	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(Max(entry->until, values.clock)));
 	return rs_execute(engine->queue_plans, RS_OP_DUE_BY, &values) > 0;
 }
