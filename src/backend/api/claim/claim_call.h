@@ -47,8 +47,11 @@ extern void rs_claim_defer_constraints(void);
 /* Return true if the subscription is paused.  Then no row is due. */
 extern bool rs_claim_is_paused(const char *name);
 
-/* Delete expired rows in the current transaction, as the owner, if that is due. */
-extern void rs_claim_prune(const char *name);
+/*
+ * Delete expired rows in the current transaction, as the owner, if that is due.  Return false if a
+ * cancel has ended that.  It raises no error, so the caller must return soon.
+ */
+extern bool rs_claim_prune(const char *name);
 
 /* Delete old failures, because there may be no supervisor that does it. */
 extern void rs_claim_prune_failures(void);
