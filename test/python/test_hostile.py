@@ -50,7 +50,39 @@ def test_each_failure_is_recorded(db, work, form):
     work()
     db.until("NOT EXISTS (SELECT FROM q WHERE outcome IS NULL)")
     assert db.done() == [-1]
-    assert len(db.failures()) == 2 * len(unreadable + errors)
+    assert len(db.failures()) == len(unreadable) + 2 * len(errors)
+
+
+@pytest.mark.both_editions
+@pytest.mark.parametrize("form", ["row_lock", "lease"])
+@pytest.mark.parametrize(
+    "policy, outcome, attempts",
+    [("NULL", "dead", 1), ("'discard'", "discarded", 1), ("'retry_after'", "dead", 2)],
+)
+def test_the_decode_policy_settles_unreadable_rows(
+    db, work, form, policy, outcome, attempts
+):
+    db.execute(
+        f"""
+        SELECT ruststream.create_queue('q', '{form}');
+        SELECT ruststream.subscribe('q', 'q', NULL, max_attempts => 2,
+            retry_delay => '1 ms', on_decode_error => {policy});
+        INSERT INTO q (payload) VALUES ('1e5000'),
+            ((repeat('[', 2000) || repeat(']', 2000))::jsonb),
+            (('[' || repeat('1e131000,', 3000) || '1]')::jsonb), ('4')
+        """
+    )
+
+    @pg_ruststream.handler("q")
+    def handle(connection, row):
+        connection.execute(INSERT, [row["payload"]])
+
+    work()
+    db.until("count(*) = count(outcome) FROM q")
+    assert db.done() == [4]
+    db.until(f"count(*) = 3 FROM q WHERE outcome = '{outcome}'")
+    assert len(db.failures()) == 3 * attempts
+    assert all(each.startswith("the row cannot be ") for each in db.failures())
 
 
 def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
