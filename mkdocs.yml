@@ -91,6 +91,7 @@ nav:
       - Stability and updates: docs/operations/updating.md
       - What ruststream does to the server: docs/operations/footprint.md
       - Security: SECURITY.md
+      - Limits of size: docs/limits.md
       - Known defects: docs/known-defects.md
   - SQL reference:
       - Overview: docs/sql-reference.md

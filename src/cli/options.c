@@ -141,30 +141,52 @@ option_program(const request *asked)
 	return url;
 }
 
+/* Read standard input, but stop as soon as it exceeds the limit of a payload.  Add a zero byte. */
+static const char *
+read_standard_input(const request *asked, size_t *length)
+{
+	static char *text; /* lasts until the program ends */
+	const rs_limit *limit = &rs_payload_limit;
+	size_t room = 0;
+
+	/* A full buffer has no room for the zero byte, so the last size allows exactly the limit. */
+	for (*length = 0; *length == room;)
+	{
+		char *larger;
+
+		if (*length > limit->most)
+		{
+			rs_error error;
+
+			(void) rs_error_set(&error, RUSTSTREAM_REFUSED, "54000", limit->hint,
+								RS_LIMIT_MESSAGE(limit));
+			print_error(asked, EXIT_REFUSED, error.message, error.hint, error.state);
+			exit(EXIT_REFUSED);
+		}
+		room = 2 * room + BUFSIZ;
+		if (room > limit->most)
+			room = limit->most + 1;
+		larger = realloc(text, room);
+		if (larger == NULL)
+			exit(show_error(asked, NULL));
+		text = larger;
+		*length += fread(text + *length, 1, room - *length, stdin);
+	}
+	if (ferror(stdin))
+		complain(asked, "standard input cannot be read");
+	text[*length] = '\0';
+	return text;
+}
+
 const char *
 read_payload(const request *asked, size_t *length)
 {
-	static char *text; /* lasts until the program ends */
 	const char *word = optional_word(asked, 1);
-	FILE *copy;
-	char buffer[65536];
-	size_t got;
 
-	*length = 0;
-	if (word == NULL)
-		return NULL;
-	if (strcmp(word, "-") != 0)
-	{
-		*length = strlen(word);
-		return word;
-	}
-	copy = open_memstream(&text, length);
-	do
-		got = fread(buffer, 1, sizeof(buffer), stdin);
-	while (got > 0 && copy != NULL && fwrite(buffer, 1, got, copy) == got);
-	if (got > 0 || ferror(stdin) || copy == NULL || fclose(copy) != 0)
-		complain(asked, "standard input cannot be read");
-	return text;
+	if (word != NULL && strcmp(word, "-") == 0)
+		return read_standard_input(asked, length);
+	*length = word != NULL ? strlen(word) : 0;
+	return word;
 }
 
 bool

@@ -17,6 +17,7 @@
 #define RUSTSTREAM_CORE_H
 
 #include "health.h"    /* whether a subscription is failing */
+#include "limit.h"     /* the sizes above which input is refused */
 #include "pool.h"      /* which worker starts or stops */
 #include "prune.h"     /* when expired rows are deleted */
 #include "redact.h"    /* errors without the rows that they quote */

@@ -90,15 +90,13 @@ rs_key_next(const char **cursor, bool *is_column, const char **start, size_t *le
 }
 
 bool
-rs_key_column(const char *lock_key, int n, const char **start, size_t *length)
+rs_key_next_column(const char **cursor, const char **start, size_t *length)
 {
-	const char *cursor = lock_key;
 	bool is_column;
-	int seen = 0;
 
-	while (rs_key_next(&cursor, &is_column, start, length))
+	while (rs_key_next(cursor, &is_column, start, length))
 	{
-		if (is_column && seen++ == n)
+		if (is_column)
 			return true;
 	}
 	return false;

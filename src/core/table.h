@@ -189,7 +189,7 @@ extern rs_problem rs_key_check(const char *lock_key);
  */
 extern bool rs_key_next(const char **cursor, bool *is_column, const char **start, size_t *length);
 
-/* Find the n-th placeholder (from 0) of a valid template.  Return false after the last one. */
-extern bool rs_key_column(const char *lock_key, int n, const char **start, size_t *length);
+/* Do the same as rs_key_next, but skip literal text. */
+extern bool rs_key_next_column(const char **cursor, const char **start, size_t *length);
 
 #endif /* RUSTSTREAM_CORE_TABLE_H */

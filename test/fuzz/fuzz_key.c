@@ -28,12 +28,13 @@ check_pieces(const char *key)
 			abort();
 		columns += is_column;
 	}
+	cursor = key;
 	for (int n = 0; n < columns; n++)
 	{
-		if (!rs_key_column(key, n, &start, &length) || length == 0)
+		if (!rs_key_next_column(&cursor, &start, &length) || length == 0)
 			abort();
 	}
-	if (rs_key_column(key, columns, &start, &length))
+	if (rs_key_next_column(&cursor, &start, &length))
 		abort();
 }
 

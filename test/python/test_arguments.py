@@ -2,6 +2,7 @@
 
 import functools
 import json
+from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID
@@ -10,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import pg_ruststream
-from pg_ruststream.api import arguments
+from pg_ruststream.api import arguments, limits
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -53,6 +54,40 @@ def test_values_arrive_as_they_were_given(db, record, seen):
     pg_ruststream.run_pending(db.connection)
     assert repr(seen[0]) == repr((tuple(VALUES), {"types": {"0": [VALUES]}}))
     assert seen[1] == (({"null": [date.max]},), {})
+
+
+def nested(levels):
+    return functools.reduce(lambda inner, _: [inner], range(levels), 0)
+
+
+def test_input_at_the_limits_arrives(db, record, seen):
+    keyed = record.using(partition_key="\u00e9" * 1250, unique_key="u" * 2493)
+    keyed.enqueue(db.connection, nested(200))
+    pg_ruststream.run_pending(db.connection)
+    assert seen == [((nested(200),), {})]
+
+
+def test_input_above_a_limit_spares_the_transaction(db, record, seen, monkeypatch):
+    monkeypatch.setattr(limits, "PAYLOAD", replace(limits.PAYLOAD, most=1000))
+    monkeypatch.setattr(limits, "PAYLOADS", replace(limits.PAYLOADS, most=2000))
+    circular = {}
+    circular["self"] = circular
+    with db.connection.transaction():
+        for task, arguments_of_tasks, limit in [
+            (record, [nested(201)], "200 levels"),
+            (record, [circular], "200 levels"),
+            (record, ["small", "\u00e9" * 500], "1000 bytes"),
+            (record, ["x" * 900] * 3, "2000 bytes"),
+            (record.using(partition_key="\u00e9" * 1251), [1], "2500 bytes"),
+            (replace(record, name="n" * 2501), [1], "2500 bytes"),
+        ]:
+            with pytest.raises(ValueError, match=f"must not exceed {limit}: "):
+                task.enqueue_many(db.connection, [(one,) for one in arguments_of_tasks])
+        with pytest.raises(ValueError, match="must not exceed 2500 bytes: "):
+            record.using(unique_key="u" * 2494).enqueue(db.connection)
+        record.enqueue(db.connection, "kept")
+    pg_ruststream.run_pending(db.connection)
+    assert seen == [(("kept",), {})]
 
 
 @pytest.mark.long

@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
+#include "client/catalog/check_size.h"
 
 #include <jansson.h>
 
@@ -163,6 +164,8 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 	if (task->delay != 0 && task->run_at != 0)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", "Omit one of them.",
 						"delay and run_at cannot be combined");
+	if (!rs_check_task_size(session, task))
+		return false;
 	if (!rs_load_queue_of_version(session, plan, task->table, version) ||
 		!rs_bind_queue(session, plan))
 		return false;
@@ -188,9 +191,10 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 		return false;
 	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL && !bind_due_time(&with, task))
 		return false;
-	if (task->unique_key != NULL)
-		return insert_once(&with, id);
-	return rs_run(&with, RS_OP_PUBLISH, id);
+	if (task->unique_key != NULL ? insert_once(&with, id) : rs_run(&with, RS_OP_PUBLISH, id))
+		return true;
+	rs_name_mysql_limit(session, task);
+	return false;
 }
 
 ruststream_code

@@ -145,6 +145,7 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 		gives(0, qr/read or write queue \w+.exposed: PUBLIC/, qw(create-queue exposed));
 	}
 	sql('ALTER DEFAULT PRIVILEGES REVOKE INSERT ON TABLES FROM PUBLIC', 'DROP TABLE exposed');
+	gives(4, qr/must not exceed 32 columns/, qw(create-queue wide --form advisory_lock --lock-key), '{id}' x 33);
 	my @options = (qw(--form lease --groups --fifo --retention 2h --payload-type text --isolation), 'read committed');
 	my $migration = must('create-queue', $url, q{"a'\$1"}, @options, '--print');
 	is(sql(q{SELECT to_regclass('"a''\$1"') IS NULL}), 't', '--print creates nothing');

@@ -17,6 +17,8 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from .limits import MAX_LEVELS
+
 _MICROSECOND = timedelta(microseconds=1)
 
 # A payload can choose only among these, so it cannot make a worker load a class.
@@ -30,8 +32,8 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
 
 
 def encode(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the payload's fields as JSON values, or raise TypeError."""
-    fields, types = _split({"args": list(args), "kwargs": dict(kwargs)})
+    """Return the payload's fields as JSON values, or raise TypeError or ValueError."""
+    fields, types = _split({"args": list(args), "kwargs": dict(kwargs)}, level=-1)
     return fields | {"types": types} if types else fields
 
 
@@ -47,17 +49,25 @@ def decode(payload: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
     return payload.get("args", []), payload.get("kwargs", {})
 
 
-def _split(value: Any) -> tuple[Any, Any]:
-    """Return a JSON value and its types.  The types are empty if it needs none."""
+def _split(value: Any, level: int) -> tuple[Any, Any]:
+    """Return a JSON value and its types.  The types are empty if it needs none.
+
+    An argument has the level 1, and its items have the level 2.
+    """
     match value:
         case None | str() | int() | float():
             return value, None
+        case dict() | list() | tuple() if level > MAX_LEVELS:
+            raise ValueError(
+                f"an argument must not exceed {MAX_LEVELS} levels:"
+                " flatten it, and check that it does not contain itself"
+            )
         case dict():
-            parts = {_key(key): _split(item) for key, item in value.items()}
+            parts = {_key(key): _split(item, level + 1) for key, item in value.items()}
             items = {key: item for key, (item, _) in parts.items()}
             return items, {key: types for key, (_, types) in parts.items() if types}
         case list() | tuple():
-            items, types = _split({str(i): item for i, item in enumerate(value)})
+            items, types = _split({str(i): item for i, item in enumerate(value)}, level)
             return list(items.values()), types
         case datetime(tzinfo=ZoneInfo(key=str(zone))):
             return value.isoformat(), f"datetime {zone}"

@@ -18,7 +18,7 @@ from psycopg import sql
 from ..database import callers
 from ..database.adapters import execute, sqlstate
 from ..logs import printable
-from . import arguments, debouncing, definitions, hooks, schedules
+from . import arguments, debouncing, definitions, hooks, limits, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .options import FunctionOptions, HandlerOptions, TaskOptions
 from .running import Delivery
@@ -318,13 +318,16 @@ class Task(Handler, Generic[P]):
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
         self.check(args, kwargs)
+        limits.TASK_NAME.checked(self.name)
         payload = {"task": self.name, **arguments.encode(args, kwargs)}
         if self.debounce is not None:
             key = self.partition_key
             if key is None:
                 all_args = [*self.supplied(), *args]
                 key = debouncing.digest(self.function, all_args, kwargs)
-            payload["debounce"] = debouncing.field(f"{self.name} {key}", self.debounce)
+            key = f"{self.name} {key}"
+            limits.PARTITION_KEY.checked(key)
+            payload["debounce"] = debouncing.field(key, self.debounce)
         return payload
 
     def supplied(self) -> list[None]:
@@ -364,15 +367,19 @@ class Task(Handler, Generic[P]):
             raise TypeError("delay takes seconds or a timedelta")
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
+        partition_key = None if self.partition_key is None else str(self.partition_key)
+        # Without the name, the mail for user 7 would suppress the invoice for order 7.
+        unique_key = (
+            None if self.unique_key is None else f"{self.name} {self.unique_key}"
+        )
         return [
             str(self.priority),
             None if delay is None else f"{delay:f} s",
             None if self.run_at is None else self.run_at.isoformat(),
-            None if self.partition_key is None else str(self.partition_key),
-            # Without the name, the mail for user 7 would suppress the invoice for order 7.
-            None if self.unique_key is None else f"{self.name} {self.unique_key}",
-            _json(headers) if headers else None,
-            _json(payloads),
+            limits.PARTITION_KEY.checked(partition_key),
+            limits.UNIQUE_KEY.checked(unique_key),
+            limits.HEADERS.checked(_json(headers) if headers else None),
+            _payloads_json(payloads),
             self.queue,
         ]
 
@@ -447,6 +454,17 @@ def _needing_table() -> Iterator[None]:
 def _json(value: Any) -> str:
     # A database with the encoding SQL_ASCII refuses escapes for other characters.
     return json.dumps(value, allow_nan=False, ensure_ascii=False)
+
+
+def _payloads_json(payloads: list[Any]) -> str:
+    """Return the payloads as a JSON array, or raise ValueError if they are too large."""
+    text = _json(payloads)
+    # Even with four bytes for each character, no payload of a short text is too large.
+    if 4 * len(text) > limits.PAYLOAD.most:
+        for payload in payloads:
+            limits.PAYLOAD.checked(_json(payload))
+        limits.PAYLOADS.checked(text)
+    return text
 
 
 def _task_id(id: str | int) -> str:

@@ -60,6 +60,7 @@ DECLARE
 	-- The longest match wins, so only the end of the text may replace a closing quote.
 	name pg_catalog.text := substring(handler FROM '^(?:[^"(]|"[^"]*(?:"|$))*');
 BEGIN
+	PERFORM ruststream_internal.check_size('name', handler);
 	IF handler = '' THEN
 		RAISE undefined_function USING
 			MESSAGE = 'function "" does not exist',

@@ -71,13 +71,13 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	part pg_catalog.text[] := ARRAY['', '', schedule]; -- a number, its unit, and the remaining text
+	part pg_catalog.text[]; -- a number and its unit
 	unit bigint;
 	result bigint := 0;
 	problem pg_catalog.text;
 BEGIN
-	WHILE part[3] ~ E'\\S' AND problem IS NULL LOOP
-		part := regexp_match(part[3], E'^\\s*([0-9]*)\\s*([^\\s0-9]*)(.*)$');
+	FOR part IN SELECT regexp_matches(schedule, E'([0-9]*)\\s*([^\\s0-9]*)', 'g') LOOP
+		CONTINUE WHEN part[1] = '' AND part[2] = '';
 		unit := CASE
 			WHEN lower(part[2]) IN ('s', 'sec', 'second', 'seconds') THEN 1
 			WHEN lower(part[2]) IN ('min', 'mins', 'minute', 'minutes') THEN 60
@@ -88,9 +88,8 @@ BEGIN
 			WHEN part[1] = '' THEN general_problem
 			WHEN length(part[1]) > 9 THEN 'An interval is between one second and 100 years.'
 			WHEN unit IS NULL THEN 'The units of an interval are s, min, h, day and week.' END;
-		IF problem IS NULL THEN
-			result := result + part[1]::bigint * unit;
-		END IF;
+		EXIT WHEN problem IS NOT NULL;
+		result := result + part[1]::bigint * unit;
 	END LOOP;
 	IF problem IS NULL AND result NOT BETWEEN 1 AND 36500::bigint * 86400 THEN
 		problem := 'An interval is between one second and 100 years.';

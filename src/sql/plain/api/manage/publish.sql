@@ -74,6 +74,14 @@ BEGIN
 				OR ruststream_internal.lacks_default(queue, attribute.name) THEN '{}' END;
 		END IF;
 	END LOOP;
+	-- Spare an ordinary task the calls.  These numbers must not exceed the limits of check_size.
+	IF greatest(octet_length(payload), octet_length(headers::text)) > 65536
+		OR greatest(octet_length(group_name), octet_length(partition_key), octet_length(unique_key)) > 2500
+	THEN
+		PERFORM ruststream_internal.check_size(v.kind, v.value)
+		FROM (VALUES ('payload', payload), ('headers', headers::text), ('group', group_name),
+			('partition_key', partition_key), ('unique_key', unique_key)) AS v (kind, value);
+	END IF;
 	missing := CASE
 		WHEN group_name IS NOT NULL AND q.group_column IS NULL THEN 'group_name'
 		WHEN priority IS NOT NULL AND q.priority_column IS NULL THEN 'priority'

@@ -72,6 +72,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
+	PERFORM ruststream_internal.check_size('schedule', schedule);
+	PERFORM ruststream_internal.check_size('command', command);
 	IF schedule IS NULL OR catch_up IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'schedule and catch_up must not be null';
 	ELSIF (handler IS NULL) = (command IS NULL) THEN
