@@ -39,21 +39,39 @@ exit_code(ruststream_code code)
 	}
 }
 
-/* Return a JSON string for a text, even if it is not valid UTF-8.  NULL gives null. */
-static json_t *
-text_value(const char *text)
+json_t *
+bytes_json(const char *bytes, size_t length)
 {
-	if (text == NULL)
-		return json_null();
-	/* A truncated text may end inside a character, so try it without up to three bytes. */
-	for (size_t cut = 0; cut <= 3 && cut <= strlen(text); cut++)
-	{
-		json_t *value = json_stringn(text, strlen(text) - cut);
+	char *text = NULL;
+	size_t size = 0;
+	FILE *out;
+	json_t *result;
 
-		if (value != NULL)
-			return value;
+	if (memchr(bytes, '\0', length) == NULL && rs_is_utf8(bytes, length))
+		return json_stringn_nocheck(bytes, length);
+	if ((out = open_memstream(&text, &size)) == NULL)
+		return NULL;
+	for (size_t i = 0; i < length;)
+	{
+		size_t found = rs_utf8_length(bytes + i, length - i);
+
+		if (found == 0 || bytes[i] == '\0')
+			fprintf(out, "\\x%02x", (unsigned char) bytes[i++]);
+		else
+		{
+			(void) fwrite(bytes + i, 1, found, out);
+			i += found;
+		}
 	}
-	return json_string("(not UTF-8)");
+	result = fclose(out) == 0 ? json_stringn_nocheck(text, size) : NULL;
+	free(text);
+	return result;
+}
+
+json_t *
+text_json(const char *text)
+{
+	return text != NULL ? bytes_json(text, strlen(text)) : json_null();
 }
 
 const char *
@@ -61,19 +79,23 @@ printable(const char *text, char *shown, size_t size)
 {
 	size_t length = 0;
 
-	for (; *text != '\0' && length + 5 < size; text++)
+	while (*text != '\0' && length + 5 < size)
 	{
 		unsigned char c = (unsigned char) *text;
+		size_t found = rs_utf8_length(text, strnlen(text, 4));
 		/* U+0080 to U+009F, which are control characters for some terminals, too. */
-		bool is_wide =
-			c == 0xC2 && (unsigned char) text[1] >= 0x80 && (unsigned char) text[1] < 0xA0;
+		bool is_wide = found == 2 && c == 0xC2 && (unsigned char) text[1] < 0xA0;
 
 		if (is_wide)
-			c = (unsigned char) *++text;
-		if (is_wide || c < 0x20 || c == 0x7F)
+			c = (unsigned char) text[1];
+		if (found == 0 || is_wide || c < 0x20 || c == 0x7F)
 			length += (size_t) snprintf(shown + length, size - length, "\\x%02x", c);
 		else
-			shown[length++] = (char) c;
+		{
+			memcpy(shown + length, text, found);
+			length += found;
+		}
+		text += found > 0 ? found : 1;
 	}
 	shown[length] = '\0';
 	return shown;
@@ -119,9 +141,9 @@ print_error(const request *asked, int code, const char *message, const char *hin
 
 	if (asked->json)
 		print_json(stderr,
-				   json_pack("{s:o, s:o, s:o, s:i}", "error", text_value(message), "hint",
-							 text_value(hint[0] != '\0' ? hint : NULL), "state",
-							 text_value(state[0] != '\0' ? state : NULL), "exit_code", code));
+				   json_pack("{s:o, s:o, s:o, s:i}", "error", text_json(message), "hint",
+							 text_json(hint[0] != '\0' ? hint : NULL), "state",
+							 text_json(state[0] != '\0' ? state : NULL), "exit_code", code));
 	else
 		fprintf(stderr, "ruststream: %s\n", printable(message, shown, sizeof(shown)));
 	if (!asked->json && hint[0] != '\0')
@@ -211,7 +233,7 @@ void
 show_id(const request *asked, const char *id)
 {
 	if (asked->json)
-		print_json(stdout, json_pack("{s:o}", "id", text_value(id[0] != '\0' ? id : NULL)));
+		print_json(stdout, json_pack("{s:o}", "id", text_json(id[0] != '\0' ? id : NULL)));
 	else
 		printf("%s\n", id);
 }
@@ -220,7 +242,7 @@ void
 show_statement(const request *asked, const char *sql)
 {
 	if (asked->json)
-		print_json(stdout, json_pack("{s:o}", "sql", text_value(sql)));
+		print_json(stdout, json_pack("{s:o}", "sql", text_json(sql)));
 	else
 		printf("%s;\n", sql);
 }
@@ -247,7 +269,7 @@ show_installation(const request *asked, const char *text, const char *action, co
 
 	if (asked->json)
 		print_json(stdout,
-				   json_pack("{s:s, s:o}", "action", action, "version", text_value(version)));
+				   json_pack("{s:s, s:o}", "action", action, "version", text_json(version)));
 	else
 		printf("%s\n", printable(text, shown, sizeof(shown)));
 }
@@ -273,22 +295,15 @@ count_json(int64_t count)
 	return json_integer((json_int_t) count);
 }
 
-/* Return a JSON string that keeps the bytes of a text, and so cannot be printed as JSON. */
-static json_t *
-raw_value(const char *text)
-{
-	return text != NULL ? json_string_nocheck(text) : json_null();
-}
-
 static void
-add_row(json_t *rows, const ruststream_status *row, json_t *(*as_json)(const char *text))
+add_row(json_t *rows, const ruststream_status *row)
 {
 	json_t *object = json_object();
 
-	json_object_set_new(object, "subscription", as_json(row->subscription));
-	json_object_set_new(object, "queue", as_json(row->queue));
-	json_object_set_new(object, "state", as_json(row->state));
-	json_object_set_new(object, "explanation", as_json(row->explanation));
+	json_object_set_new(object, "subscription", text_json(row->subscription));
+	json_object_set_new(object, "queue", text_json(row->queue));
+	json_object_set_new(object, "state", text_json(row->state));
+	json_object_set_new(object, "explanation", text_json(row->explanation));
 	json_object_set_new(object, "workers", json_integer((json_int_t) row->workers));
 	json_object_set_new(object, "workers_wanted", json_integer((json_int_t) row->workers_wanted));
 	json_object_set_new(object, "ready", count_json(row->ready));
@@ -296,11 +311,11 @@ add_row(json_t *rows, const ruststream_status *row, json_t *(*as_json)(const cha
 	json_object_set_new(object, "running", count_json(row->running));
 	json_object_set_new(object, "dead", count_json(row->dead));
 	json_object_set_new(object, "capped", json_boolean(row->capped));
-	json_object_set_new(object, "oldest", as_json(row->oldest));
+	json_object_set_new(object, "oldest", text_json(row->oldest));
 	json_object_set_new(object, "delivered", json_integer((json_int_t) row->delivered));
 	json_object_set_new(object, "failed", json_integer((json_int_t) row->failed));
-	json_object_set_new(object, "last_error", as_json(row->last_error));
-	json_object_set_new(object, "last_error_at", as_json(row->last_error_at));
+	json_object_set_new(object, "last_error", text_json(row->last_error));
+	json_object_set_new(object, "last_error_at", text_json(row->last_error_at));
 	json_array_append_new(rows, object);
 }
 
@@ -420,7 +435,7 @@ show_status_row(void *arg, const ruststream_status *row)
 
 	if (output->rows == NULL)
 		output->rows = json_array();
-	add_row(output->rows, row, output->asked->json ? text_value : raw_value);
+	add_row(output->rows, row);
 }
 
 void

@@ -72,6 +72,27 @@ class Admin(TestCase):
         query("SELECT ruststream.claim('default')")
         self.assertEqual(self.rows(f"{TASKS}?state=running"), {5: "running"})
 
+    def test_huge_tasks_are_clipped(self):
+        numbers = f"[{'1e131000, ' * 10000}0]"
+        for payload in (
+            f'{{"task": {numbers}, "args": {numbers}, "kwargs": {{}}}}',
+            f'{{"task": "{"n" * 100000}", "args": [], "kwargs": {{}}}}',
+            '{"task": "f", "args": [1e5000], "kwargs": {}}',
+            "[" * 3000 + "]" * 3000,
+        ):
+            [(pk,)] = query(
+                "INSERT INTO ruststream_tasks.task"
+                " (group_name, payload, headers, processed_at, outcome)"
+                " VALUES ('default', %(payload)s, %(headers)s, now(), 'dead') RETURNING id",
+                payload=payload,
+                headers=f'{{"ruststream-reason": {numbers}}}',
+            )
+            for url in TASKS, f"{TASKS}?q=refused", f"{TASKS}{pk}/change/":
+                response = self.client.get(url)
+                self.assertEqual(response.status_code, 200)
+                self.assertLess(len(response.content), 80_000)
+        self.assertEqual(len(self.rows(TASKS)), 9)
+
     def test_the_list_shows_escaped_reasons(self):
         query("SELECT ruststream.cancel('ruststream_tasks.task', 5, '<obsolete>')")
         page = self.client.get(TASKS)

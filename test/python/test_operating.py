@@ -2,6 +2,7 @@
 
 import re
 
+import psycopg
 import pytest
 
 import pg_ruststream
@@ -51,3 +52,28 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
         run("why", "1", "--table", "done")
     with pytest.raises(SystemExit, match="check --database, or apply"):
         run("status", "--database", "dbname=postgres")
+
+
+@pytest.mark.parametrize("encoding", ["SQL_ASCII", "WIN1252"])
+def test_a_byte_that_utf8_lacks(encoding, monkeypatch, capsys):
+    name = f"operating_{encoding.lower()}"
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute(
+            f"CREATE DATABASE {name} OWNER app"
+            f" TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'"
+        )
+    url = f"dbname={name} user=app"
+    pg_ruststream.apply(url + " client_encoding=utf8")
+    with psycopg.connect(url, client_encoding="utf8", autocommit=True) as connection:
+        connection.execute(
+            "SELECT ruststream.create_queue('q');"
+            "CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql"
+            r" AS $$BEGIN RAISE 'no %', E'Ren\x81'; END$$;"
+            "SELECT ruststream.subscribe('q', 'q', 'fail', max_attempts => 1);"
+            "SELECT ruststream.publish('q', '1')"
+        )
+        connection.execute("CALL ruststream.drain('q')")
+    for command in ["status"], ["why", "1", "--table", "q"]:
+        monkeypatch.setattr("sys.argv", ["pg_ruststream", *command, "--database", url])
+        main()
+    assert capsys.readouterr().out.count(r"no Ren\x81") == 2

@@ -38,9 +38,5 @@ find_member(const json_t *rows, const char *name, const char *value)
 json_t *
 source_error(const char *message, const char *hint)
 {
-	json_t *text = json_string(message);
-
-	if (text == NULL)
-		text = json_string("(not UTF-8)");
-	return json_pack("{s:o, s:s?}", "error", text, "hint", hint);
+	return json_pack("{s:o, s:o}", "error", text_json(message), "hint", text_json(hint));
 }

@@ -190,6 +190,8 @@ print_label(FILE *out, const char *name, const char *value)
 			fputs("\\n", out);
 		else if (*value == '\\' || *value == '"')
 			fprintf(out, "\\%c", *value);
+		else if ((unsigned char) *value < 0x20)
+			fprintf(out, "\\\\x%02x", *value); /* some parsers also end a line at these */
 		else
 			fputc(*value, out);
 	}

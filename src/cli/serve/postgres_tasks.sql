@@ -20,36 +20,87 @@ WITH part AS MATERIALIZED (
 		coalesce('q.' || quote_ident(c.attempt_column), 'NULL') AS attempt,
 		coalesce('q.' || quote_ident(c.published_at_column), 'NULL') AS published,
 		coalesce('(q.' || quote_ident(c.locked_until_column) || ' > now()'
-			|| concat(' AND ruststream_internal.release_reason(concat(q.' || quote_ident(c.headers_column) || '), q.'
+			|| concat(' AND ruststream_internal.release_reason('
+				|| CASE WHEN t.has_jsonb_headers THEN 'ruststream_internal.headers_text(' ELSE 'concat(' END
+				|| 'q.' || quote_ident(c.headers_column) || '), q.'
 				|| quote_ident(c.locked_until_column) || ') IS NULL')
 			|| ') IS TRUE', 'false') AS is_leased,
-		CASE
-			WHEN c.payload_column IS NULL THEN 'to_json(q.*)::text'
-			WHEN EXISTS (SELECT FROM pg_attribute AS a
-					WHERE a.attrelid = s.queue AND a.attname = c.payload_column AND a.atttypid = 'bytea'::regtype)
-				THEN format('encode(q.%I, ''escape'')', c.payload_column)
-			ELSE format('concat(q.%I)', c.payload_column)
-		END AS payload,
+		t.payload, t.searched,
 		-- The page could not build a Python task's call, because it gets a cut payload, and rounds large numbers.
-		CASE WHEN s.queue::text = 'ruststream_tasks.task' AND c.payload_column = 'payload' THEN $$(
-			SELECT (p.body ->> 'task') || '(' || array_to_string(
-				ARRAY(SELECT a::text FROM jsonb_path_query(p.body, '$.args[*]') AS a)
-				|| ARRAY(SELECT (k ->> 'key') || '=' || (k -> 'value')::text
-					FROM jsonb_path_query(p.body, '$.kwargs.keyvalue()', silent => true) AS k), ', ') || ')'
-			FROM to_jsonb(q.payload) AS p (body))$$ ELSE 'NULL' END AS call,
-		CASE WHEN s.queue::text = 'ruststream_tasks.task' AND c.payload_column = 'payload'
-			THEN $$(to_jsonb(q.payload) ->> 'task')$$ ELSE 'NULL' END AS function,
+		CASE WHEN k.is_python THEN format($$(
+			SELECT %s || '(' || array_to_string(
+				nullif(regexp_replace(ruststream_internal.json_start(
+					jsonb_path_query_array(p.body, '$.args[0 to %2$s]'), %2$s), '^\[|\]$', '', 'g'), '')
+				|| ARRAY(
+					SELECT left(k, %2$s) || '=' || ruststream_internal.json_start(p.kwargs -> k, %2$s)
+					FROM jsonb_object_keys(CASE jsonb_typeof(p.kwargs) WHEN 'object' THEN p.kwargs END) AS k
+					LIMIT least(%2$s / 4, 1000)), ', ') || ')'
+			FROM (SELECT b, b -> 'kwargs' FROM to_jsonb(q.payload) AS b OFFSET 0) AS p (body, kwargs))$$,
+			k.function, n.length) ELSE 'NULL' END AS call,
+		CASE WHEN k.is_python THEN k.function ELSE 'NULL' END AS function,
+		-- Our headers are strings.  The type json must be parsed for each of them, so skip huge values.
 		CASE
 			WHEN c.headers_column IS NULL THEN 'nullif(NULL, %L)'
-			WHEN EXISTS (SELECT FROM pg_attribute AS a
-					WHERE a.attrelid = s.queue AND a.attname = c.headers_column AND a.atttypid = 'jsonb'::regtype)
-				THEN '(q.' || replace(quote_ident(c.headers_column), '%', '%%') || ' ->> %L)'
-			ELSE 'ruststream_internal.header(q.' || replace(quote_ident(c.headers_column), '%', '%%') || '::json, %L)'
+			WHEN t.has_jsonb_headers
+				THEN '(jsonb_path_query_first(q.' || replace(quote_ident(c.headers_column), '%', '%%')
+					|| $$, '$."%s" ? (@.type() == "string")') #>> '{}')$$
+			ELSE format('CASE WHEN octet_length(q.%1$s::text) < 1000000
+				THEN ruststream_internal.header(q.%1$s::json, %%L) END',
+				replace(quote_ident(c.headers_column), '%', '%%'))
 		END AS header
 	FROM ruststream.subscriptions AS s,
 		jsonb_to_record(s.queue_settings) AS c (id_column text, group_column text, priority_column text,
 			retry_after_column text, attempt_column text, processed_at_column text, locked_until_column text,
-			outcome_column text, headers_column text, payload_column text, published_at_column text, lock_key text)
+			outcome_column text, headers_column text, payload_column text, published_at_column text, lock_key text),
+		LATERAL (SELECT ($2::jsonb ->> 'length')::integer) AS n (length),
+		-- The name of a function must look as in stat_function.
+		LATERAL (
+			SELECT s.queue::text = 'ruststream_tasks.task' AND c.payload_column = 'payload',
+				$$ruststream_internal.readable(jsonb_path_query_first(to_jsonb(q.payload),
+					'$.task ? (@.type() == "string")') #>> '{}', 200)$$) AS k (is_python, function),
+		-- "payload" is the start of the payload's text, and "searched" all of it.  A row without a payload column
+		-- appears as JSON.  No expression may simply print a jsonb, because a small one can have a text of gigabytes.
+		LATERAL (
+			SELECT bool_or(a.attname = c.headers_column AND a.type = 'jsonb') AS has_jsonb_headers,
+				coalesce(min(e.start) FILTER (WHERE a.attname = c.payload_column),
+					'''{'' || ' || string_agg(format('%L || coalesce(%s, ''null'')', a.label, e.member_start),
+						' || '','' || ' ORDER BY a.attnum) || ' || ''}''') AS payload,
+				coalesce(min(e.whole) FILTER (WHERE a.attname = c.payload_column),
+					'(''{'' || ' || string_agg(format('%L || coalesce(%s, ''null'')', a.label, e.member),
+						' || '','' || ' ORDER BY a.attnum) || ' || ''}'')') AS searched
+			FROM (
+				-- A domain has the output function of its base type.
+				SELECT o.attnum, o.attname, to_json(o.attname::text) || ':' AS label,
+					'q.' || quote_ident(o.attname) AS value,
+					CASE
+						WHEN y.typoutput = 'jsonb_out'::regproc THEN 'jsonb'
+						WHEN y.typoutput = 'byteaout'::regproc THEN 'bytea'
+						WHEN y.typoutput IN ('textout'::regproc, 'varcharout'::regproc) THEN 'text'
+						WHEN y.typelem IN ('jsonb'::regtype, 'numeric'::regtype) THEN 'array'
+					END AS type
+				FROM pg_attribute AS o JOIN pg_type AS y ON y.oid = o.atttypid
+				WHERE o.attrelid = s.queue AND o.attnum > 0 AND NOT o.attisdropped) AS a,
+				LATERAL (
+					SELECT format(CASE a.type
+							WHEN 'jsonb' THEN 'ruststream_internal.json_start(%s, %s)'
+							WHEN 'bytea' THEN 'encode(substr(%s, 1, %s), ''escape'')'
+							WHEN 'text' THEN 'left(%s, %s)'
+							ELSE 'concat(%s)' END, a.value, n.length) AS start,
+						format(CASE a.type
+							-- Most payloads are too small to expand much, and need no call.
+							WHEN 'jsonb' THEN '(CASE WHEN pg_column_size(%1$s) < 256
+									AND pg_column_compression(%1$s) IS NULL
+								THEN %1$s::text ELSE ruststream_internal.payload_text(%1$s) END)'
+							WHEN 'bytea' THEN 'encode(substr(%s, 1, 100000000), ''escape'')'
+							ELSE 'concat(%s)' END, a.value) AS whole,
+						format(CASE
+							WHEN a.type IN ('jsonb', 'array') THEN 'ruststream_internal.json_start(to_jsonb(%s), %s)'
+							WHEN a.type IN ('bytea', 'text') THEN 'to_json(substr(%s, 1, %s))::text'
+							ELSE 'left(to_json(%s)::text, %s)' END, a.value, n.length) AS member_start,
+						format(CASE
+							WHEN a.type IN ('jsonb', 'array') THEN 'ruststream_internal.payload_text(to_jsonb(%s))'
+							WHEN a.type IN ('bytea', 'text') THEN 'to_json(substr(%s, 1, 10000000))::text'
+							ELSE 'to_json(%s)::text' END, a.value) AS member) AS e) AS t
 	WHERE s.name = $1 AND s.queue IS NOT DISTINCT FROM $3::oid),
 condition AS (
 	SELECT p.*,
@@ -100,7 +151,7 @@ clause AS (
 					c.in_group, c.in_dead_group, c.outcome, w.state)
 			WHEN w.id IS NOT NULL THEN format('(%s OR %s) AND %s = %L', c.in_group, c.in_dead_group, c.id, w.id)
 			ELSE format('(%s OR %s) AND strpos(lower(%s COLLATE "default"), lower(%L)) > 0',
-				c.in_group, c.in_dead_group, c.payload, w.text)
+				c.in_group, c.in_dead_group, c.searched, w.text)
 		END AS is_chosen,
 		CASE
 			WHEN w.state IN ('ready', 'waiting', 'running') THEN c.claim_order
@@ -121,20 +172,22 @@ SELECT CASE
 	-- The column "attempt" has the number of the next attempt, unless a delivery with a row lock has ended the task.
 	-- The move to a dead-letter group resets the column, so then only the last failure can tell.
 	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
-		SELECT to_jsonb(t) - 'is_open' || jsonb_build_object(
+		SELECT ruststream_internal.readable_json((to_jsonb(t) - 'is_open' || jsonb_build_object(
 			'attempts', CASE WHEN t.state = 'dead' AND t.is_open
 				THEN ((SELECT jsonb_object_agg(f.id, f.attempt ORDER BY f.at) FROM ruststream.failure AS f
-					WHERE f.subscription = %L AND f.id IS NOT NULL) ->> t.id)::numeric
+					WHERE f.subscription = %L AND f.id IS NOT NULL)
+					->> ruststream_internal.readable(t.id))::numeric
 				ELSE t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')
 					AND (t.state = 'discarded' AND t.reason LIKE 'replaced by task %%') IS NOT true))::integer END,
 			'reason', left(CASE t.state WHEN 'completed' THEN NULL WHEN 'cancelled' THEN t.reason ELSE coalesce(
 				t.reason,
 				(SELECT jsonb_object_agg(f.id, f.message ORDER BY f.at) FROM ruststream.failure AS f
-					WHERE f.subscription = %L AND f.id IS NOT NULL) ->> t.id) END, 1000))
+					WHERE f.subscription = %L AND f.id IS NOT NULL)
+					->> ruststream_internal.readable(t.id)) END, 1000)))::text)
 		FROM (
 			SELECT %s::text AS id, %s AS state, %s::numeric AS attempts, left(%s, %L) AS payload,
 				left(%s, %L) AS call, left(%s, 20000) AS detail,
-				%s AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,
+				left(%s, 1000) AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,
 				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended, %s IS NULL AS is_open
 			FROM (
 				SELECT * FROM (SELECT * FROM %s AS q WHERE %s ORDER BY %s LIMIT %s) AS q

@@ -72,14 +72,22 @@ character_length(const char *text, size_t length)
 	return expected->length;
 }
 
+size_t
+rs_utf8_length(const char *text, size_t length)
+{
+	size_t found = character_length(text, length);
+
+	return found <= length ? found : 0;
+}
+
 bool
 rs_is_utf8(const char *text, size_t length)
 {
 	for (size_t i = 0; i < length;)
 	{
-		size_t found = character_length(text + i, length - i);
+		size_t found = rs_utf8_length(text + i, length - i);
 
-		if (found == 0 || found > length - i)
+		if (found == 0)
 			return false;
 		i += found;
 	}

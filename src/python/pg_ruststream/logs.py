@@ -5,6 +5,7 @@ import math
 import sys
 import threading
 import time
+import traceback
 from contextlib import suppress
 
 log = logging.getLogger("ruststream")
@@ -17,10 +18,40 @@ _INTERVAL = 20  # between two lines about one subject
 _LONG_WAIT = 30  # before the first line about a wait for the server
 _MAX_PAUSE = 600  # between two lines about one wait
 
+# In characters:
+MAX_NAME = 200  # of a task's name or id, as in ruststream.stat_function
+_MAX_TEXT = 8000  # of a message, and of each exception in its traceback
+
+
+def _clip(text: str) -> str:
+    """Remove the middle of a long text.  The end of an error often has its cause."""
+    half = _MAX_TEXT // 2
+    return f"{text[:half]} [...] {text[-half:]}" if len(text) > _MAX_TEXT else text
+
+
+def _clip_record(record: logging.LogRecord) -> bool:
+    """Shorten a record's texts, because an error can quote a whole payload.
+
+    A record of ordinary size stays unchanged.  Each record keeps its exc_info.
+    """
+    with suppress(Exception):  # The handler reports a value that cannot be formatted.
+        if len(message := record.getMessage()) > _MAX_TEXT:
+            record.msg, record.args = _clip(message), ()
+        if record.exc_info:
+            parts = traceback.format_exception(*record.exc_info)
+            if any(len(part) > _MAX_TEXT for part in parts):
+                record.exc_text = "".join(map(_clip, parts))
+    return True
+
+
+log.addFilter(_clip_record)
+
 
 def printable(value: object) -> str:
-    """Escape the control characters with which a row's value could forge a log line."""
+    """Clip a row's value, and escape the characters that could forge a log line."""
     text = str(value)
+    if len(text) > MAX_NAME:
+        text = text[:MAX_NAME] + "..."
     return text if text.isprintable() else repr(text)
 
 

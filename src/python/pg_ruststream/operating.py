@@ -111,7 +111,10 @@ def _run(options: Namespace) -> None:
         options.id = options.id.partition("-")[0]
     try:
         check_url(options.database)
-        with psycopg.connect(options.database, autocommit=True) as connection:
+        # Python's codecs lack some characters of the server's other encodings.
+        with psycopg.connect(
+            options.database, autocommit=True, client_encoding="utf8"
+        ) as connection:
             connection.add_notice_handler(_print_notice)
             versions.check(execute(connection, versions.INSTALLED))
             options.function(connection, options)

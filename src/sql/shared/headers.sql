@@ -8,7 +8,7 @@
  * Citus allows only immutable functions of a column in an UPDATE.
  */
 
--- Return a header as text, or NULL if it is missing or has no text.
+-- Return a header as text, or NULL if it is missing or has no text, or if the headers are nested too deeply.
 CREATE OR REPLACE FUNCTION ruststream_internal.header(headers json, name text)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE STRICT
@@ -18,7 +18,7 @@ BEGIN
 	RETURN replace((replace(headers::text, E'\\u', E'\\bruststream')::json -> name)::text,
 		E'\\bruststream', E'\\u')::json #>> '{}';
 EXCEPTION
-	WHEN data_exception THEN
+	WHEN data_exception OR program_limit_exceeded THEN
 		RETURN NULL;
 END $$;
 

@@ -118,7 +118,9 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE VIEW ruststream.external_workers WITH (security_barrier) AS
-SELECT h.subscription, h.host, h.pid, h.slots, h.free_slots, h.running, h.tasks, h.started_at, h.seen_at
+SELECT h.subscription, ruststream_internal.readable(h.host) AS host, h.pid, h.slots, h.free_slots, h.running,
+	CASE WHEN h.tasks IS NOT NULL THEN ARRAY(SELECT ruststream_internal.readable(unnest(h.tasks))) END AS tasks,
+	h.started_at, h.seen_at
 FROM ruststream_internal.heartbeats() AS h
 WHERE h.is_alive;
 

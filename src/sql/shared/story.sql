@@ -16,7 +16,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	reason pg_catalog.text := ruststream_internal.header(headers::json, 'ruststream-reason');
+	reason pg_catalog.text :=
+		ruststream_internal.readable(ruststream_internal.header(headers::json, 'ruststream-reason'), 8192);
 	attempts bigint := attempt;
 	failure pg_catalog.record;
 	story pg_catalog.text;
@@ -33,7 +34,8 @@ BEGIN
 		attempts := attempt - 1;
 	END IF;
 	SELECT f.at, f.message, f.attempt INTO failure
-	FROM ruststream.failure AS f WHERE f.queue = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
+	FROM ruststream.failure AS f WHERE f.queue = $1 AND f.id = ruststream_internal.readable($2)
+	ORDER BY f.at DESC LIMIT 1;
 	-- Such a delivery may have left the task dead before its cancel.  A redrive sets retry_after, and counts anew.
 	IF locks_rows AND failure.at >= greatest(published_at, retry_after) AND failure.attempt = attempt THEN
 		attempts := attempt;

@@ -49,4 +49,12 @@ extern char *rs_oldest_due_task(const RsQueue *queue, List *dead_groups, List *r
  */
 extern List *rs_running_ids(int32 subscription);
 
+/* --------------------------------------------------------------- readable.c */
+
+/* Return the text of a task's headers.  It lacks members whose text could be too large. */
+extern char *rs_shown_headers(const RsQueue *queue, Datum headers);
+
+/* Return an answer of why with a limited explanation, in characters that the client can receive. */
+extern Datum rs_readable_answer(Datum answer);
+
 #endif /* RUSTSTREAM_OBSERVE_H */

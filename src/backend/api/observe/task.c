@@ -14,6 +14,7 @@
 
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/inspect.h"
+#include "backend/api/observe/observe.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"
@@ -175,6 +176,16 @@ read_text(const Search *search, TupleTableSlot *slot, rs_role role)
 	return rs_datum_text(value, search->queue->type[role]);
 }
 
+static char *
+read_headers(const Search *search, TupleTableSlot *slot)
+{
+	Datum value;
+
+	if (!read_column(search, slot, RS_ROLE_HEADERS, &value))
+		return NULL;
+	return rs_shown_headers(search->queue, value);
+}
+
 static TimestampTz
 read_time(const Search *search, TupleTableSlot *slot, rs_role role)
 {
@@ -245,7 +256,7 @@ read_task(Search *search, TupleTableSlot *slot)
 	task->found = true;
 	task->table = slot->tts_tableOid;
 	task->group = read_text(search, slot, RS_ROLE_GROUP);
-	task->headers = read_text(search, slot, RS_ROLE_HEADERS);
+	task->headers = read_headers(search, slot);
 	task->outcome = read_text(search, slot, RS_ROLE_OUTCOME);
 	task->attempt = read_text(search, slot, RS_ROLE_ATTEMPT);
 	task->published_at = read_time(search, slot, RS_ROLE_PUBLISHED_AT);

@@ -52,7 +52,8 @@ last_failure(const RsWhy *why)
 
 	if (!rs_ask("SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message)"
 				" FROM ruststream.failure AS f"
-				" WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
+				" WHERE f.queue = $1::oid AND f.id = ruststream_internal.readable($2)"
+				" ORDER BY f.at DESC LIMIT 1",
 				why->relid, why->task.id_text, answers))
 		return "";
 	return answers[0];
@@ -363,7 +364,8 @@ is_running(RsWhy *why)
 	/* Ignore the state "claimed", because it can outlast the worker and its lease. */
 	if (rs_ask("SELECT d.pid, date_trunc('second', d.since) FROM ruststream.running_delivery AS d"
 			   " JOIN ruststream.stat_worker AS w ON w.pid = d.pid AND w.delivery = d.id"
-			   " WHERE d.queue = $1::oid AND d.id = $2 AND w.state <> 'claimed'",
+			   " WHERE d.queue = $1::oid AND d.id = ruststream_internal.readable($2)"
+			   " AND w.state <> 'claimed'",
 			   why->relid, why->task.id_text, answers))
 		return answer(why,
 					  psprintf("Task %s has been running in process %s since %s.",

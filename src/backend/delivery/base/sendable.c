@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * sendable.c
- *	  Keep a warning from becoming an error because of the client's encoding.
+ *	  Keep a warning from becoming an error because of the client's encoding, and limit its size.
  *
  *-------------------------------------------------------------------------
  */
@@ -11,6 +11,9 @@
 
 #include "mb/pg_wchar.h"
 #include "miscadmin.h"
+
+/* The limit of each text in a warning, as in the history of failures. */
+#define MAX_SENT_BYTES 8192
 
 /* Return true if the client's encoding has all characters of a text. */
 static bool
@@ -47,7 +50,11 @@ rs_sendable(const char *text)
 {
 	char *ascii;
 
-	if (text == NULL || client_can_read(text))
+	if (text == NULL)
+		return NULL;
+	if (strlen(text) > MAX_SENT_BYTES)
+		text = psprintf("%.*s...", rs_clipped_length(text, MAX_SENT_BYTES), text);
+	if (client_can_read(text))
 		return text;
 	ascii = pstrdup(text);
 	for (char *at = ascii; *at != '\0'; at++)

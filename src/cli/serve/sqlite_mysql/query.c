@@ -14,6 +14,10 @@
 /* Like the view ruststream_status, ignore workers that have not reported for this long. */
 #define WORKER_SILENCE (30 * RS_SECOND)
 
+/* The bytes that a task shows of its headers.  Only other programs write more. */
+#define MAX_REASON 2048
+#define MAX_DETAIL 20000
+
 /* The plans of a question, whose arenas must be freed. */
 typedef struct kept_plan
 {
@@ -24,8 +28,6 @@ typedef struct kept_plan
 static json_t *
 value_json(const rs_value *value)
 {
-	json_t *text;
-
 	switch (value->kind)
 	{
 		case RS_INTEGER:
@@ -35,14 +37,14 @@ value_json(const rs_value *value)
 		case RS_NULL:
 			return json_null();
 		default:
-			text = json_stringn(value->text, value->length);
-			if (text == NULL)
-				return json_sprintf("(%zu bytes)", value->length);
-			return text;
+			return bytes_json(value->text, value->length);
 	}
 }
 
-/* Return a row as an object.  The names of its columns are separated by commas. */
+/*
+ * Return a row as an object.  The names of its columns are separated by commas.  "raw_id" and
+ * "headers" keep their bytes for a further query or the parser, so they must not reach an answer.
+ */
 static json_t *
 row_json(const char *names, const rs_value *columns)
 {
@@ -55,7 +57,11 @@ row_json(const char *names, const rs_value *columns)
 
 		assert(length < (int) sizeof(key));
 		(void) snprintf(key, sizeof(key), "%.*s", length, names);
-		json_object_set_new(row, key, value_json(columns++));
+		if (columns->kind != RS_NULL && (is_equal(key, "raw_id") || is_equal(key, "headers")))
+			json_object_set_new(row, key, json_stringn_nocheck(columns->text, columns->length));
+		else
+			json_object_set_new(row, key, value_json(columns));
+		columns++;
 		names += length + (names[length] != '\0');
 	}
 	return row;
@@ -278,11 +284,39 @@ finished_attempts(const rs_plan *plan, const json_t *task, const json_t *failure
 	return json_integer(MAX(attempt, 1) - 1);
 }
 
+/* Parse headers, even if they are not UTF-8.  Return NULL if they are NULL or not JSON. */
+static json_t *
+parse_headers(const char *text)
+{
+	char *copy = text != NULL ? strdup(text) : NULL;
+	json_t *headers;
+
+	if (copy == NULL)
+		return NULL;
+	rs_make_utf8(copy);
+	headers = json_loads(copy, JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
+	free(copy);
+	return headers;
+}
+
+/* Return the whole characters of a text that fit into so many bytes.  NULL gives NULL. */
+static json_t *
+start_of(const char *text, size_t bytes)
+{
+	size_t length;
+
+	if (text == NULL)
+		return NULL;
+	length = strnlen(text, bytes);
+	while (length > 0 && ((unsigned char) text[length] & 0xC0) == 0x80)
+		length--;
+	return bytes_json(text, length);
+}
+
 void
 sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 {
-	json_t *headers =
-		json_loads(text_of(task, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
+	json_t *headers = parse_headers(text_of(task, "headers"));
 	const char *state = text_of(task, "state");
 	const char *reason = text_of(headers, "ruststream-reason");
 
@@ -291,9 +325,11 @@ sqlite_mysql_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 		reason = NULL;
 	else if (reason == NULL && !is_equal(state, "cancelled"))
 		reason = text_of(failure, "message");
-	json_object_set_new(task, "reason", json_string(reason));
-	json_object_set_new(task, "detail", json_string(text_of(headers, "ruststream-detail")));
-	json_object_set_new(task, "origin", json_string(text_of(headers, "ruststream-origin-group")));
+	json_object_set_new(task, "reason", start_of(reason, MAX_REASON));
+	json_object_set_new(task, "detail",
+						start_of(text_of(headers, "ruststream-detail"), MAX_DETAIL));
+	json_object_set_new(task, "origin",
+						start_of(text_of(headers, "ruststream-origin-group"), MAX_REASON));
 	json_object_set_new(task, "attempts", finished_attempts(plan, task, failure));
 	/* A row of a dead-letter group has no processed_at. */
 	if (text_of(task, "ended") == NULL && is_equal(state, "dead"))

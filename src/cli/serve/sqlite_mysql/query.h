@@ -13,6 +13,10 @@
 
 /* Parts of templates. */
 #define COLUMN(role) "[" role ":CAST({" role "} AS CHAR)][!" role ":NULL]"
+/* Unlike a cast, which MySQL would turn into NULL, this keeps the bytes of a binary id. */
+#define ID_TEXT "SUBSTR({id}, 1)"
+/* Huge headers are cut, and so count as invalid.  Reading them would delay the other tasks. */
+#define HEADERS "[headers:SUBSTR(CAST({headers} AS CHAR), 1, 200000)][!headers:NULL]"
 #define OUTCOME "COALESCE(" COLUMN("outcome") ", 'completed')" /* of an ended row */
 #define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {due},] {id}"
 

@@ -43,7 +43,6 @@ is_healthy(const char *state)
 	return false;
 }
 
-/* The texts that come from rows may not be UTF-8.  They then become null. */
 static void
 add_status(void *arg, const ruststream_status *row)
 {
@@ -52,12 +51,12 @@ add_status(void *arg, const ruststream_status *row)
 		json_pack(
 			"{s:s?, s:s, s:s, s:b, s:o?, s:I, s:I, s:o, s:o, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
 			"subscription", row->subscription, "queue", row->queue, "state", row->state, "healthy",
-			is_healthy(row->state), "explanation", json_string(row->explanation), "workers",
+			is_healthy(row->state), "explanation", text_json(row->explanation), "workers",
 			(json_int_t) row->workers, "workers_wanted", (json_int_t) row->workers_wanted, "ready",
 			count_json(row->ready), "waiting", count_json(row->waiting), "running",
 			count_json(row->running), "dead", count_json(row->dead), "capped", row->capped, "since",
-			json_string(row->oldest), "delivered", (json_int_t) row->delivered, "failed",
-			(json_int_t) row->failed, "last_error", json_string(row->last_error)));
+			text_json(row->oldest), "delivered", (json_int_t) row->delivered, "failed",
+			(json_int_t) row->failed, "last_error", text_json(row->last_error)));
 }
 
 #define COUNTERS "subscription,acked,retried,delayed,discarded,dead_lettered,lease_lost,transient"

@@ -31,8 +31,8 @@
 /* The id is cast to text, because JavaScript rounds large numbers. */
 #define MEMBERS "id,state,attempt,payload,headers,due,ended"
 #define SELECT \
-	"SELECT CAST({id} AS CHAR), %s, " COLUMN("attempt") ", [payload:SUBSTR({payload}, 1, %d)][!payload:NULL], " \
-	COLUMN("headers") ", [retry_after:CAST({retry_after}%s AS CHAR)][!retry_after:NULL]," \
+	"SELECT " ID_TEXT ", %s, " COLUMN("attempt") ", [payload:SUBSTR({payload}, 1, %d)][!payload:NULL], " \
+	HEADERS ", [retry_after:CAST({retry_after}%s AS CHAR)][!retry_after:NULL]," \
 	" [processed_at:CAST({processed_at}%s AS CHAR)][!processed_at:NULL]" \
 	" FROM %s WHERE %s LIMIT %d OFFSET %d"
 

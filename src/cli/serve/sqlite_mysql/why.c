@@ -80,8 +80,8 @@ read_task(inquiry *why, const char *id)
 {
 	/* clang-format off */
 	static const char template[] =
-		"SELECT CAST({id} AS CHAR), " COLUMN("group") ", " COLUMN("partition_key") ", "
-		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after", "due") ", "
+		"SELECT " ID_TEXT ", " COLUMN("group") ", " COLUMN("partition_key") ", "
+		HEADERS ", " COLUMN("processed_at") ", " IF_LATER("retry_after", "due") ", "
 		IF_LATER("locked_until", "lease") ", " COLUMN("attempt")
 		", [processed_at:CASE WHEN {processed_at} IS NOT NULL THEN " OUTCOME " END][!processed_at:NULL]"
 		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL], {id}"
@@ -97,7 +97,8 @@ read_task(inquiry *why, const char *id)
 						  !is_equal(text_of(why->task, "id"), id);
 	if (why->has_invalid_id)
 		why->task = NULL;
-	if (text_of(why->task, "id") != NULL)
+	/* The row has an id that is not UTF-8 with escapes, so further queries would not find that. */
+	if (text_of(why->task, "id") != NULL && rs_is_utf8(id, strlen(id)))
 		why->id = text_of(why->task, "id");
 }
 
@@ -799,7 +800,7 @@ oldest_due_task(inquiry *why)
 	/* Our tables may have another collation than the queue, so compare the bytes of their texts. */
 	/* clang-format off */
 	static const char template[] =
-		"SELECT CAST({id} AS CHAR) FROM {table}{index} WHERE TRUE"
+		"SELECT " ID_TEXT " FROM {table}{index} WHERE TRUE"
 		"[processed_at: AND {processed_at} IS NULL][retry_after: AND {due} <= {due:now}]"
 		"[group: AND COALESCE(HEX({group}), '-') NOT IN (SELECT HEX(s.dead_letter)"
 		" FROM ruststream_subscription AS s WHERE s.queue = :id AND s.dead_letter IS NOT NULL"
@@ -808,27 +809,23 @@ oldest_due_task(inquiry *why)
 		" ORDER BY [locked_until:COALESCE({lease} > {lease:now}, 0), ]"
 		"[retry_after:{due}, ]{id} LIMIT 100";
 	/* clang-format on */
-	const json_t *due = sqlite_mysql_find(why->me, why->plan, "id", template, why->queue);
+	const json_t *due = sqlite_mysql_find(why->me, why->plan, "raw_id", template, why->queue);
 
 	for (size_t i = 0; i < json_array_size(due); i++)
 	{
-		const char *id = text_of(json_array_get(due, i), "id");
+		const char *id = text_of(json_array_get(due, i), "raw_id");
 
 		if (find_member(why->workers, "id", id) == NULL)
 			return id;
 	}
-	return text_of(first_row(due), "id");
+	return text_of(first_row(due), "raw_id");
 }
 
 static json_t *
 answer_json(const char *sentence, const char *cause, const char *remedy)
 {
-	json_t *result =
-		json_pack("{s:s, s:s, s:s?}", "explanation", sentence, "cause", cause, "remedy", remedy);
-
-	if (result == NULL)
-		return source_error("the id is not valid UTF-8", NULL);
-	return result;
+	return json_pack("{s:o, s:s, s:o}", "explanation", text_json(sentence), "cause", cause,
+					 "remedy", text_json(remedy));
 }
 
 json_t *

@@ -8,6 +8,7 @@ view_details, as arguments and tracebacks do.
 import json
 import re
 import time
+from contextlib import suppress
 from typing import Any
 
 from django.contrib import admin, messages
@@ -22,6 +23,7 @@ from django.utils.timezone import template_localtime
 
 from ..api.definitions import QUEUES, TABLE
 from ..execution.results import IS_LEASED
+from ..logs import MAX_NAME
 from ..operating import describe_unsubscribed
 from .models import QueueStatus, ScheduleStatus, StoredTask
 from .views import query
@@ -40,8 +42,24 @@ _STATE = f"""CASE WHEN processed_at IS NOT NULL THEN coalesce(outcome, 'complete
     WHEN greatest(retry_after, locked_until) > pg_catalog.clock_timestamp() THEN 'waiting'
     ELSE 'ready' END"""
 
+_MAX_TEXT = 20_000  # the characters of a payload or a traceback that a page shows
+
+
+def _string(column: str, key: str, length: int) -> str:
+    """Return the expression for the start of a string in a column of jsonb.
+
+    SQL can publish any JSON, also with a huge text or with bytes that are not UTF-8.
+    """
+    path = f"""'$."{key}" ? (@.type() == "string")'"""
+    value = f"pg_catalog.jsonb_path_query_first({column}, {path}) ->> 0"
+    return f"ruststream_internal.readable({value}, {length})"
+
+
+_FUNCTION = _string("payload", "task", MAX_NAME)
+
 # An ack leaves the headers unchanged, so a completed task can have an obsolete reason.
-_REASON = "CASE WHEN outcome <> 'completed' THEN headers ->> 'ruststream-reason' END"
+_REASON = f"""CASE WHEN outcome <> 'completed'
+    THEN {_string("headers", "ruststream-reason", 1024)} END"""
 
 # The id of a TaskResult has a token after the task's id.
 _ID = re.compile("#?([0-9]{1,18})(-[0-9a-f]{8,})?")
@@ -97,7 +115,8 @@ def _mentions(text: str) -> RawSQL:
     A task that waits for a retry has no reason yet, so this also reads the recent
     failures.  It skips tracebacks, whose code and line numbers would match too often.
     """
-    condition = f"""pg_catalog.concat(payload -> 'args', payload -> 'kwargs') ILIKE %s
+    condition = f"""pg_catalog.concat(ruststream_internal.payload_text(payload -> 'args'),
+            ruststream_internal.payload_text(payload -> 'kwargs')) ILIKE %s
         OR {_REASON} ILIKE %s
         OR id::text IN (SELECT f.id FROM ruststream.failure AS f
             WHERE f.queue = '{TABLE}'::regclass AND f.message ILIKE %s)"""
@@ -309,11 +328,16 @@ class TaskAdmin(ReadOnlyAdmin):
     details = ["reason", "call", "why", "failures", "traceback"]
 
     def get_queryset(self, request: Any) -> Any:
-        function = RawSQL("payload ->> 'task'", [], TextField())
+        function = RawSQL(_FUNCTION, [], TextField())
         state = RawSQL(_STATE, [], TextField())
         reason = RawSQL(_REASON, [], TextField())
+        queue = RawSQL(
+            "ruststream_internal.readable(group_name, %s)", [MAX_NAME], TextField()
+        )
         tasks = super().get_queryset(request)
-        return tasks.annotate(function=function, state=state, reason=reason)
+        return tasks.annotate(
+            function=function, state=state, reason=reason, queue=queue
+        )
 
     def get_search_results(self, request: Any, queryset: Any, search_term: str) -> Any:
         """Limit a list to one id, or to the matches among a bounded number of tasks."""
@@ -345,6 +369,10 @@ class TaskAdmin(ReadOnlyAdmin):
     def function(self, task: StoredTask) -> str | None:
         return task.function
 
+    @admin.display(ordering="queue")
+    def queue(self, task: StoredTask) -> str:
+        return task.queue
+
     def state(self, task: StoredTask) -> str:
         return task.state
 
@@ -361,12 +389,14 @@ class TaskAdmin(ReadOnlyAdmin):
         return task.attempt - 1
 
     def call(self, task: StoredTask) -> str:
-        text = _stored(task, "payload::text")
-        match json.loads(text or "null"):
-            case {"task": name, "args": list(args), "kwargs": dict(kwargs)}:
-                named = [f"{key}={value!r}" for key, value in kwargs.items()]
-                text = f"{name}({', '.join([*map(repr, args), *named])})"
-        # SQL can publish a payload of another shape, which appears as JSON.
+        start = f"ruststream_internal.json_start(payload, {_MAX_TEXT + 1})"
+        text = _stored(task, f"ruststream_internal.readable({start}, {_MAX_TEXT})")
+        # A payload appears as JSON if it is cut, too deep, or of another shape.
+        with suppress(ValueError, RecursionError):
+            match json.loads(text or "null"):
+                case {"task": name, "args": list(args), "kwargs": dict(kwargs)}:
+                    named = [f"{key}={value!r}" for key, value in kwargs.items()]
+                    text = f"{name}({', '.join([*map(repr, args), *named])})"
         return format_html(_PRE, text)
 
     def cause(self, task: StoredTask) -> str:
@@ -398,7 +428,7 @@ class TaskAdmin(ReadOnlyAdmin):
     @admin.display(description="last traceback")
     def traceback(self, task: StoredTask) -> str:
         # Prefer the task's own row, because ruststream.failure has only recent failures.
-        text = _stored(task, "headers ->> 'ruststream-detail'")
+        text = _stored(task, _string("headers", "ruststream-detail", _MAX_TEXT))
         if not text and (errors := _stored(task, "errors")):
             text = json.loads(errors[-1])["traceback"]
         if not text and (failures := query(_FAILURES, id=task.pk)):

@@ -71,7 +71,6 @@ class StoredTask(Unmanaged):
     """A task, without the columns that are large or need the permission view_details."""
 
     id = models.BigIntegerField(primary_key=True)
-    queue = models.TextField(db_column="group_name")
     attempt = models.IntegerField()  # the number of the next attempt
     published_at = models.DateTimeField("enqueued")
     processed_at = models.DateTimeField("finished", null=True)

@@ -105,12 +105,15 @@ BEGIN
 	s.handler_oid := ruststream_internal.handler_of(s);
 	PERFORM ruststream_internal.check_caller(s.queue);
 	PERFORM ruststream_internal.check_deliverable(s, queue);
-	RETURN QUERY EXECUTE format('SELECT concat(q.%1$I), %2$s::bigint, %3$s, %4$s::json
+	RETURN QUERY EXECUTE format('SELECT ruststream_internal.readable(concat(q.%1$I)), %2$s::bigint,
+			ruststream_internal.readable(%3$s), ruststream_internal.readable_json(%4$s)::json
 		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT 100) AS q',
 		queue.id_column,
 		ruststream_internal.as_text(s.queue, queue.attempt_column),
-		ruststream_internal.as_text(s.queue, queue.payload_column),
-		ruststream_internal.as_text(s.queue, queue.headers_column),
+		CASE WHEN ruststream_internal.column_type(s.queue, queue.payload_column) = 'jsonb'::regtype
+			THEN format('ruststream_internal.payload_text(q.%I)', queue.payload_column)
+			ELSE ruststream_internal.as_text(s.queue, queue.payload_column) END,
+		ruststream_internal.shown_headers(queue),
 		ruststream_internal.only(s.queue),
 		concat_ws(' AND ', ruststream_internal.is_named(s.queue),
 			'q.' || quote_ident(queue.group_column) || ' = ' || quote_literal(dead_group),

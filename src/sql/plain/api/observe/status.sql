@@ -129,8 +129,8 @@ BEGIN
 		RETURN coalesce(ruststream_internal.lease_expiry(queue), 'NULL::pg_catalog.timestamptz');
 	END IF;
 	RETURN format('CASE WHEN q.%1$I IS NOT NULL '
-		'AND ruststream_internal.release_reason(pg_catalog.concat(q.%2$I), q.%1$I) IS NULL THEN %3$s END',
-		queue.locked_until_column, queue.headers_column, ruststream_internal.lease_expiry(queue));
+		'AND ruststream_internal.release_reason(%2$s, q.%1$I) IS NULL THEN %3$s END',
+		queue.locked_until_column, ruststream_internal.shown_headers(queue), ruststream_internal.lease_expiry(queue));
 END $$;
 
 -- Return the condition that a worker runs row "q" at the time $1.  Without leases, a lock of handle() shows that.
