@@ -3,7 +3,7 @@
  * limit.c
  *	  The sizes above which new input is refused.
  *
- * Twin: src/sql/shared/options.sql
+ * Twin: src/sql/shared/limits.sql
  * Twin: src/python/pg_ruststream/api/limits.py
  *
  *-------------------------------------------------------------------------
