@@ -10,7 +10,8 @@
  * empty object is written as jsonb_build_object().
  *
  * :origin is the text of an object with at least one header.  The header ruststream-origin-group
- * is added from the row's group column.
+ * is added from the row's group column.  If the table has refused our headers, :origin is an empty
+ * object instead, and the statement leaves the headers exactly as they are.
  *
  *-------------------------------------------------------------------------
  */
@@ -23,6 +24,10 @@
 #define ORIGIN                                                                                     \
 	"[group:pg_catalog.jsonb_build_object('ruststream-origin-group',"                              \
 	" ruststream_row.{group}::pg_catalog.text) OPERATOR(pg_catalog.||) ]:origin::pg_catalog.jsonb"
+
+#define UNLESS_REFUSED(changed)                                                                    \
+	"CASE WHEN pg_catalog.length(:origin) OPERATOR(pg_catalog.=) 2 THEN " HEADERS " ELSE " changed \
+	" END"
 
 /*
  * The headers of a row that ends in place.  Here, :origin is NULL if there is no reason.  An

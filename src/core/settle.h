@@ -89,6 +89,10 @@ extern const char *rs_end_word(rs_outcome outcome);
 /* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
 #define RS_STATE_LEASE_LOST "55R01"
 
+/* The message and the hint for an attempt whose lease was cleared, or set into the past. */
+#define RS_LEASE_CLEARED "the task's lease was cleared while its handler ran"
+#define RS_LEASE_CLEARED_HINT "Return an outcome instead, and let the worker update the row."
+
 /* The reason of a task that dies without a start, if only its attempt suggests a lost attempt. */
 #define RS_ABOVE_MAX_ATTEMPTS                                                                      \
 	"attempt is above max_attempts, because the last attempt was lost, "                           \

@@ -268,7 +268,7 @@ class Stack:
         create = create_async_engine if self.is_async else create_engine
         return create(f"postgresql+{self.driver}://app@{host}/{self.dbname}", **options)
 
-    def inserter(self, inside=lambda: None, before=lambda: None):
+    def inserter(self, inside=lambda: None, before=lambda: None, **options):
         """Return a task that calls `before`, inserts its argument, and calls `inside`."""
         from sqlalchemy import text
 
@@ -285,7 +285,7 @@ class Stack:
             await connection.execute(sql(f"INSERT INTO done VALUES ({n})"))
             await asyncio.to_thread(inside)
 
-        return pg_ruststream.task(insert_async if self.is_async else insert)
+        return pg_ruststream.task(**options)(insert_async if self.is_async else insert)
 
 
 @pytest.fixture(

@@ -33,6 +33,7 @@ extern bool is_transient(const worker *me, const task *one);
 extern bool try_answer(worker *me, task *one);
 extern bool write_answer(worker *me, task *one);
 extern bool conclude_task(worker *me, task *one, bool is_settled);
+extern void abandon_task(worker *me, task *one);
 extern void release_task(worker *me, task *one);
 extern void report_task(const worker *me, const task *one, const char *what, const char *why);
 

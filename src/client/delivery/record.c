@@ -105,19 +105,43 @@ rs_record_failure(const rs_row *row)
 }
 
 /*
- * Look for the record that an attempt of the row has lost its lease, and set the session's "found".
- * by_holder selects the record of the attempt's own worker, instead of that of a later claim.
+ * Look for the record that a later claim has found the lease of the row's attempt expired, and set
+ * the session's "found".
  */
 bool
-rs_find_lost_lease(const rs_row *row, int64_t attempt, bool by_holder)
+rs_find_lost_lease(const rs_row *row)
 {
 	static const char select[] =
 		"SELECT 1 FROM ruststream_failure WHERE subscription = ? AND id = ? AND attempt = ?"
-		" AND `sqlstate` = '" RS_STATE_LEASE_LOST "' AND (worker IS NOT NULL) = ?";
+		" AND `sqlstate` = '" RS_STATE_LEASE_LOST "' AND worker IS NULL";
 
-	return rs_query(row->worker->handle->session, NULL, select,
-					RS_VALUES(rs_text(row->worker->name), rs_text(row->delivery.id),
-							  rs_integer(attempt), rs_integer(by_holder)));
+	return rs_query(
+		row->worker->handle->session, NULL, select,
+		RS_VALUES(rs_text(row->worker->name), rs_text(row->delivery.id), rs_integer(row->attempt)));
+}
+
+/*
+ * Look for the record that a handler may have cleared the lease of the row's previous attempt, and
+ * set the session's "found".  That attempt may still run in another process, so a recent loss in an
+ * earlier attempt counts too.
+ */
+bool
+rs_find_cleared_lease(const rs_row *row)
+{
+	static const char select[] =
+		"SELECT 1 FROM ruststream_failure WHERE subscription = ? AND id = ?"
+		" AND (attempt = ? OR attempt < ? AND at >= ?)"
+		" AND `sqlstate` = '" RS_STATE_LEASE_LOST "' AND worker IS NOT NULL";
+	rs_binding with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
+	rs_value previous = rs_integer(row->attempt - 1);
+	rs_time_text since;
+
+	if (!rs_bind_now(&with))
+		return false;
+	since = with.session->driver->format_time(with.now - with.plan->lease, false);
+	return rs_query(with.session, NULL, select,
+					RS_VALUES(rs_text(row->worker->name), rs_text(row->delivery.id), previous,
+							  previous, rs_text(since.text)));
 }
 
 /* Apply events to the score in the counter's row, which the transaction has locked. */

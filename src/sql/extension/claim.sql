@@ -64,6 +64,16 @@ RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_release';
 
+/*
+ * Record the failure of an attempt whose row another claim has taken, although its lease had not expired.  So the
+ * lease was cleared.  Our workers call this after settle has refused the failure.  The row remains unchanged.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.record_overtaken(
+	subscription text, id text, attempt bigint, lease text, worker text)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_record_overtaken';
+
 -- wait: return when a row may be due, or when the timeout has passed.  Errors: 25001 inside a transaction block.
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c

@@ -191,9 +191,12 @@ sub cleared_lease
 	my $table = $name;
 
 	$table++;
-	fresh('lease', 2, qw(--transactional off --handler), "UPDATE $table SET locked_until = NULL WHERE attempt < 5");
-	finish(work());
-	is(outcomes() . ' ' . failures() =~ s/ the lease was lost[^,]*//gr,
+	fresh(
+		'lease', 2,
+		qw(--retry-delay 1ms --transactional off --handler),
+		"UPDATE $table SET locked_until = NULL WHERE attempt < 5");
+	eventually { finish(work()); outcomes() ne 'open' };
+	is(outcomes() . ' ' . failures() =~ s/ the task's lease was cleared[^,]*//gr,
 		'dead 1,2', 'max_attempts limits a handler that clears its lease and commits');
 	return;
 }

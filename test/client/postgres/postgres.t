@@ -334,14 +334,14 @@ stop($worker);
 
 fresh('lease', 'NULL');
 publish(1);
-$worker = start({}, 'work', $url, 's', '--drain', '--trace', '--exec', $WAITS);
+$worker = start({}, 'work', $url, 's', '--drain', '--exec', $WAITS);
 appears("$place/1");
 app("UPDATE jobs SET locked_until = now() + '1 day'", "SELECT pg_terminate_backend(pid, 60000) $OURS");
 let_finish();
-my (undef, $statements, $reported) = finish($worker);
+my (undef, undef, $reported) = finish($worker);
 like($reported, qr/lease of row 1 is lost/, 'a settlement connects again, and reports a lost lease');
-unlike($statements, qr/ruststream\.settle.*ruststream\.settle/s, '.. which is no failure of the task');
-is(app('SELECT count(*) FROM jobs'), 1, '.. and the row stays');
+is(failures(), '', '.. which is no failure of the task');
+is(app(q{SELECT count(*) FROM jobs WHERE locked_until > now() + '1 h'}), 1, '.. and the row keeps the other lease');
 
 fresh('lease', 'NULL', "lease => '1 s'");
 publish(1);

@@ -221,7 +221,7 @@ SELECT FROM ruststream.create_queue('cleared', 'lease');
 CREATE FUNCTION clear(payload jsonb) RETURNS void LANGUAGE sql
 	AS 'UPDATE cleared SET locked_until = NULL WHERE attempt < 5';
 SELECT FROM ruststream.subscribe('cleared', 'cleared', 'clear',
-	workers => 0, max_attempts => 2, transactional => false);
+	workers => 0, max_attempts => 2, retry_delay => '0', transactional => false);
 INSERT INTO cleared (payload) VALUES ('1');
 CALL ruststream.drain('cleared');
 CALL ruststream.drain('cleared');

@@ -49,6 +49,9 @@ extern bool rs_release_would_end(const RsDelivery *delivery);
 /* Return the error to record for a delivery with is_given_up. */
 extern ErrorData *rs_give_up_error(const RsDelivery *delivery);
 
+/* Return true if the error is due to the state of the server, or to another session. */
+extern bool rs_may_be_temporary(const ErrorData *error);
+
 /*
  * Quarantine a row that could not become a dead letter at max_attempts, and say so in its error.
  * Return false if the cause may be temporary, or if too many rows are quarantined already.
@@ -60,12 +63,33 @@ extern void rs_quarantine(const RsDelivery *delivery);
 
 /* ---------------------------------------------------------------- origin.c */
 
-/* Set the outcome and the reason for RS_OP_END. */
-extern void rs_end_values(const RsDelivery *delivery, RsValues *values);
+/* Set the outcome and the reason for RS_OP_END.  A brief reason has no detail. */
+extern void rs_end_values(const RsDelivery *delivery, RsValues *values, bool is_brief);
 
-/* Return the origin headers of a dead letter as JSON text. */
-extern Datum rs_origin(const RsSubscription *subscription, const RsDelivery *delivery,
-					   TimestampTz now);
+/* Return the origin headers of a dead letter as JSON text.  Brief ones have no reason. */
+extern Datum rs_origin(const RsDelivery *delivery, TimestampTz now, bool is_brief);
+
+/* ------------------------------------------------------------------ note.c */
+
+/* Execute the delivery's RS_OP_END or RS_OP_MOVE_GROUP, and return its number of rows. */
+extern int64 rs_execute_with_note(const RsDelivery *delivery, RsValues *values);
+
+/* --------------------------------------------------------------- cleared.c */
+
+/* Return false if the delivery has lost its lease for a known other reason. */
+extern bool rs_may_have_cleared_lease(const RsDelivery *delivery);
+
+/* Return the error for a cleared lease.  Its detail quotes the delivery's own error. */
+extern ErrorData *rs_cleared_lease_error(const RsDelivery *delivery);
+
+/* Put the token back and return true, if only the row's lease has changed, and is not live. */
+extern bool rs_restore_lease(const RsDelivery *delivery);
+
+/*
+ * Do that in a transaction of its own, for a handler inside the server.  Return false if it fails,
+ * and set *error.
+ */
+extern bool rs_commit_restored_lease(const RsDelivery *delivery, ErrorData **error);
 
 /* ---------------------------------------------------------------- settle.c */
 

@@ -297,7 +297,8 @@ END $$;
 
 /*
  * Return true if a worker has recorded that it lost its lease in a task's previous attempt.  The handler may have
- * cleared that lease itself, so the claim has found no expired one.
+ * cleared that lease itself, so the claim has found no expired one.  That attempt may still run, so a recent loss in an
+ * earlier attempt counts too.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.has_lost_lease(
 	s ruststream_internal.subscription, d ruststream_internal.delivery)
@@ -307,7 +308,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN EXISTS (SELECT FROM ruststream_internal.failure_history AS f
-		WHERE f.subscription_id = s.id AND f.row_id = d.id AND f.attempt = d.attempt - 1
+		WHERE f.subscription_id = s.id AND f.row_id = d.id
+			AND (f.attempt = d.attempt - 1 OR f.attempt < d.attempt AND f.at >= clock_timestamp() - s.lease)
 			AND f.sqlstate = '55R01' AND f.worker IS NOT NULL);
 END $$;
 

@@ -1,0 +1,183 @@
+# In both editions, a handler that clears its own lease fails that attempt, and a task becomes dead although its headers
+# cannot take the reason.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamSql;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('cleared_lease');
+$node->safe_psql('postgres', 'CREATE DATABASE plain');
+$node->safe_psql('plain', slurp_file(plain_script()));
+
+my $database;
+sql_connects_to($node, database => \$database, setup => 'SET client_min_messages = error');
+
+my $CLEARED = q{the task's lease was cleared while its handler ran};
+my $name = 'qaa';    # of the current queue and its subscription
+
+# Create a queue with the tasks 1 and 2, and subscribe.
+sub fresh
+{
+	my ($handler, $options) = @_;
+
+	$name++;
+	sql("SELECT FROM ruststream.create_queue('$name', 'lease'); CREATE SEQUENCE ${name}_starts;
+		INSERT INTO $name (payload) VALUES ('1'), ('2')");
+	sql("CREATE $handler" =~ s/NAME/$name/gr) if $handler;
+	sql("SELECT FROM ruststream.subscribe('$name', '$name', " . ($handler ? "'${name}_run'" : 'NULL') . ", $options)");
+	return;
+}
+
+sub tasks
+{
+	return sql(
+		"SELECT string_agg(coalesce(outcome, CASE WHEN locked_until > now() THEN 'leased'
+			WHEN retry_after > now() THEN 'waiting' ELSE 'due' END), ' ' ORDER BY id) FROM $name");
+}
+
+sub failures
+{
+	return sql(
+		"SELECT string_agg(attempt || ' ' || message, ', ' ORDER BY attempt)
+		FROM ruststream.failure WHERE subscription = '$name'");
+}
+
+sub check_function
+{
+	my ($lease, $outcome) = @_;
+
+	fresh(
+		"FUNCTION NAME_run(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql AS \$\$
+			UPDATE NAME SET locked_until = $lease WHERE id = 1 AND payload = \$1;
+			SELECT CASE WHEN \$1 = '1' THEN ruststream.$outcome ELSE ruststream.ack() END \$\$",
+		"workers => 0, max_attempts => 2, retry_delay => '1 h', transactional => false");
+	sql("CALL ruststream.drain('$name')");
+	is(tasks() . ': ' . failures(), "waiting completed: 1 $CLEARED", "$database: $lease and $outcome fail the attempt");
+	sql("UPDATE $name SET retry_after = now() WHERE id = 1; CALL ruststream.drain('$name')");
+	is(tasks() . ': ' . failures(), "dead completed: 1 $CLEARED, 2 $CLEARED", '.. until max_attempts');
+	return;
+}
+
+# Each start runs until the task is dead, so other workers claim the task while its lease is cleared.
+sub check_procedure
+{
+	fresh(
+		"PROCEDURE NAME_run(payload jsonb) LANGUAGE plpgsql AS \$\$ BEGIN
+			IF payload = '1' THEN
+				PERFORM nextval('NAME_starts');
+				UPDATE NAME SET locked_until = NULL WHERE id = 1 AND outcome IS NULL;
+				COMMIT;
+				WHILE (SELECT outcome FROM NAME WHERE id = 1) IS NULL LOOP
+					PERFORM pg_sleep(0.01);
+				END LOOP;
+			END IF;
+		END \$\$",
+		"workers => 4, max_attempts => 2, transactional => false, poll_interval => '100 ms'");
+	ok($node->poll_query_until($database, "SELECT bool_and(outcome IS NOT NULL) FROM $name"), 'several workers finish');
+	is( tasks() . ' ' . sql("SELECT last_value FROM ${name}_starts"),
+		'dead completed 2',
+		'.. and start a procedure that clears its lease max_attempts times');
+	sql("SELECT ruststream.unsubscribe('$name')");
+	return;
+}
+
+sub claim { return sql("SELECT lease FROM ruststream.claim('$name')"); }
+
+# Settle task 1, and return "lost" if that is refused.
+sub settle
+{
+	my ($lease, $outcome) = @_;
+	my (undef, $result, $error) =
+	  $node->psql($database, "SELECT ruststream.settle('$name', '1', ruststream.$outcome, '$lease')");
+
+	return $error =~ /the lease of row 1 is lost/ ? 'lost' : $result . $error;
+}
+
+sub check_own_worker
+{
+	my $options = "max_attempts => 2, retry_delay => '1 h'";
+
+	for my $value ('NULL', "now() - interval '1 s'")
+	{
+		fresh(undef, $options);
+		my $lease = claim();
+		sql("UPDATE $name SET locked_until = $value WHERE id = 1");
+		is(settle($lease, 'ack()'), 'lost', "$database: no ack follows the lease $value");
+		is(settle($lease, "failed('no')") . ' ' . tasks(), 'f waiting due', '.. but a failure does');
+		is(settle($lease, "failed('no')") . ' ' . failures(), "lost 1 $CLEARED", '.. only once');
+		is( sql("SELECT detail FROM ruststream.failure WHERE subscription = '$name'"),
+			'It had failed before: no',
+			'.. and keeps the error');
+	}
+	my $cancel = "SELECT FROM ruststream.cancel('NAME', '1');";
+	my $clear = 'UPDATE NAME SET locked_until = NULL;';
+	for my $case (
+		[ 'cancelled', $cancel, 'cancelled due: ' ],
+		[
+			'redriven',
+			"UPDATE NAME SET locked_until = NULL, processed_at = now(), outcome = 'dead' WHERE id = 1;
+			SELECT FROM ruststream.redrive('NAME')",
+			'due due: '
+		],
+		[ 'claimed', "$clear SELECT FROM ruststream.claim('NAME', 2)", "leased leased: 1 $CLEARED" ])
+	{
+		my ($what, $change, $expected) = @$case;
+
+		fresh(undef, $options);
+		my $lease = claim();
+		sql($change =~ s/NAME/$name/gr);
+		is(settle($lease, "failed('no')"), 'lost', "$database: a task that was $what takes no failure");
+		sql("SELECT ruststream_internal.record_overtaken('$name', '1', 1, '$lease', 'here:1')") for 1, 2;
+		is(tasks() . ': ' . failures(), $expected, '.. and only an overtaken attempt is recorded');
+	}
+	return;
+}
+
+sub check_headers
+{
+	my ($type, $form, $dead_letter) = @_;
+	my $destination = $dead_letter ? "dead_letter => 'graves'," : '';
+	my $deep = '[' x 2000 . ']' x 2000;
+
+	$name++;
+	sql(<<"SQL");
+SELECT FROM ruststream.create_queue('$name', '$form', groups => true);
+ALTER TABLE $name ALTER headers DROP DEFAULT, ALTER headers TYPE $type,
+	ADD CHECK (length(headers::text) <= CASE id WHEN 1 THEN 13 WHEN 2 THEN 300 ELSE 9000 END);
+CREATE FUNCTION ${name}_run(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql
+	AS \$\$ SELECT ruststream.dead_letter(E'bad\\n' || repeat('x', 1000)) \$\$;
+SELECT FROM ruststream.subscribe('$name', '$name', '${name}_run', $destination group_name => 'g', workers => 0);
+INSERT INTO $name (group_name, payload, headers)
+	VALUES ('g', '1', '{"mine": "a"}'), ('g', '2', '{}'), ('g', '3', '[]'), ('g', '4', '{"deep": $deep}');
+CALL ruststream.drain('$name');
+SQL
+	is(sql("SELECT count(*) FROM $name WHERE outcome = 'dead' OR group_name = 'graves'"),
+		4, "$database, $form, $type: tasks become dead whatever their headers can take");
+	my $brief = $dead_letter ? 'ruststream-origin-group' : 'ruststream-reason';
+	is( sql("SELECT CASE WHEN id IN (1, 3) THEN headers::text ELSE (headers::jsonb ? '$brief')::text END
+			FROM $name ORDER BY id"),
+		qq/{"mine": "a"}\ntrue\n[]\ntrue/,
+		'.. and keep as much of the note as fits');
+	return;
+}
+
+for (qw(postgres plain))
+{
+	$database = $_;
+	check_function('NULL', 'ack()');
+	check_function('NULL', "retry('no')");
+	check_function("now() - interval '1 s'", 'ack()');
+	check_procedure() if $database eq 'postgres';
+	check_own_worker();
+	check_headers('jsonb', 'row_lock', 0);
+	check_headers('json', 'lease', 0);
+	check_headers('jsonb', 'lease', 1);
+}
+
+$node->stop;
+done_testing();
