@@ -7,6 +7,10 @@
  * RS_INDEX_OUTCOME.  So no step reads the dead rows.  A step is a transaction of its own, and its
  * failure is only reported.
  *
+ * An error or a timeout of a DELETE normally keeps only its own row.  If it ends the transaction,
+ * or if a deferred foreign key refuses the commit, the next steps are smaller, until one of them
+ * has only the row that is at fault.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
@@ -18,6 +22,7 @@ typedef struct pruning_step
 {
 	ruststream_worker *worker;
 	rs_prune_step result;
+	int tried;           /* the number of DELETEs that it has begun */
 	const char *message; /* of its failure */
 } pruning_step;
 
@@ -123,12 +128,13 @@ delete_expired(rs_session *session, void *arg)
 	until = rs_monotonic() + RS_PRUNE_EACH_TIME;
 	for (int i = 0; i < expired.count; i++)
 	{
-		if (i > 0 && rs_monotonic() >= until)
+		if (i > 0 && (i == worker->step_rows || rs_monotonic() >= until))
 		{
 			step->result.found = i;
 			step->result.is_cut = true;
 			break;
 		}
+		step->tried++;
 		if (delete_row(&with, &how, expired.row[i][0]))
 			step->result.deleted += session->found > 0;
 		else if (session->error->kind == RS_FAILED && session->driver->left_open(session) != NULL)
@@ -176,6 +182,26 @@ report_failure(pruning_step *step)
 	(void) rs_transact(handle->session, 1, record_failure, step);
 }
 
+/* Fill in the result of a step whose transaction has failed. */
+static void
+conclude_failed_step(pruning_step *step)
+{
+	ruststream_worker *worker = step->worker;
+	rs_prune_step *result = &step->result;
+
+	result->deleted = 0;
+	result->has_failed = true;
+	worker->step_rows = 0;
+	/* A cause that hits each row, such as a full disk, must not cost one transaction per row. */
+	if (step->tried == 0 || worker->handle->error.kind == RS_TRANSIENT ||
+		worker->unprunable >= RS_PRUNE_ROWS)
+		return;
+	worker->step_rows = MAX(step->tried / 2, 1);
+	result->is_cut = true;
+	result->has_failed = step->tried == 1;
+	result->found = result->has_failed ? 1 : 0;
+}
+
 static void
 take_step(ruststream_worker *worker)
 {
@@ -186,10 +212,9 @@ take_step(ruststream_worker *worker)
 	rs_arena_reset(&worker->arena);
 	handle->session->pauses = true;
 	if (!has_nothing_to_delete(worker) && !rs_transact(handle->session, 1, delete_expired, &step))
-	{
-		result->deleted = 0;
-		result->has_failed = true;
-	}
+		conclude_failed_step(&step);
+	else
+		worker->step_rows = worker->step_rows < RS_PRUNE_ROWS ? 2 * worker->step_rows : 0;
 	handle->session->pauses = false;
 	result->ended = rs_monotonic();
 	rs_rest_extend(&worker->rest, result);
