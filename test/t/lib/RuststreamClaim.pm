@@ -599,7 +599,7 @@ sub test_encoding
 	my ($out, $error) = $run->('app', <<'SQL');
 SET client_encoding = UTF8;
 CREATE TABLE app.仕事 (id text PRIMARY KEY);
-INSERT INTO app.仕事 VALUES ('一');
+INSERT INTO app.仕事 VALUES ('1');
 SELECT FROM ruststream.attach_queue('app.仕事', 'id', delete_finished => true);
 SELECT FROM ruststream.subscribe('foreign', 'app.仕事', NULL);
 SET client_encoding = LATIN1;
@@ -608,7 +608,7 @@ SELECT FROM ruststream.unsubscribe('foreign')
 SQL
 
 	is($out, 'f', "a settlement commits although the client's encoding lacks characters of its warning");
-	like($error, qr/WARNING:  row \?+ is retried immediately/, 'the warning replaces these characters');
+	like($error, qr/WARNING:  row 1 is retried immediately: queue app\.\S*\?/, 'the warning replaces these characters');
 	return;
 }
 

@@ -15,8 +15,11 @@
 /* Read the column that has a role.  Return false if it is NULL or does not exist. */
 extern bool rs_claimed_column(const RsDelivery *delivery, rs_role role, Datum *value);
 
-/* Add a row to the result of ruststream.claim. */
-extern void rs_claimed_put(ReturnSetInfo *result, const RsDelivery *delivery);
+/*
+ * Add a row to the result of ruststream.claim, and return NULL.  If the row cannot be converted or
+ * sent to the worker, return its failure instead, in the current memory context.
+ */
+extern ErrorData *rs_claimed_put(ReturnSetInfo *result, const RsDelivery *delivery);
 
 /*
  * Convert a lease to text, and back.  rs_lease_of raises 22P02 or 22003 if the text is not a lease.

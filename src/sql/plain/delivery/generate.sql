@@ -91,6 +91,9 @@ BEGIN
 		'headers_type', ruststream_internal.type_name(queue, queue.headers_column),
 		'jsonb_payload', ruststream_internal.column_type(queue.relation, queue.payload_column) = 'jsonb'::regtype,
 		'jsonb_headers', ruststream_internal.column_type(queue.relation, queue.headers_column) = 'jsonb'::regtype,
+		'change_headers', CASE ruststream_internal.column_type(queue.relation, queue.headers_column)
+			WHEN 'jsonb'::regtype THEN 'ruststream_internal.change_jsonb_headers'
+			ELSE 'ruststream_internal.change_headers' END,
 		'allows_sets', ruststream_internal.allows_sets(queue),
 		'floor', ruststream_internal.floor_scope(s, queue),
 		-- The count stops at the column's largest value, because an overflow would fail the claim.

@@ -21,7 +21,8 @@ END $$;
 
 /*
  * Lease the first due rows, and return them as show_N does.  Lease none if one of them has a partition key or an
- * expired lease, or is behind a hundred priorities.  claim_N then takes the rows that this statement has locked.
+ * expired lease, cannot be converted, or is behind a hundred priorities.  claim_N then takes the rows that this
+ * statement has locked.
  *
  * As in scan_template(), the search reads the due rows of one priority after another.  Lateral subqueries with OFFSET
  * or a lock can only be joined by nested loops, so the rows stay in claim order, and the limit ends all scans.  The
@@ -56,7 +57,9 @@ BEGIN
 				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r
 			WHERE l.number < 100),]] ]]
 		taken AS MATERIALIZED (
-			SELECT r.* FROM [[priority: levels AS l, LATERAL]] (
+			SELECT CASE WHEN r.whole IS NOT NULL AND (r.payload IS NOT NULL OR r.lacks_payload) THEN r.version END
+				AS version, r.id, r.attempt, r.payload, r.headers, r.whole
+			FROM [[priority: levels AS l, LATERAL]] (
 				(SELECT CASE WHEN q.{locked_until} IS NULL {keyless} THEN q.ctid END FROM {table} AS q
 					WHERE {own_rows} {due} {free} AND q.{id} <> ALL (quarantined)
 						[[priority: AND q.{priority} = l.priority
@@ -65,9 +68,15 @@ BEGIN
 					ORDER BY {order})
 				[[priority: UNION ALL SELECT NULL WHERE l.number = 100]] OFFSET 0
 			) AS c (version) LEFT JOIN LATERAL (
-				SELECT q.ctid, q.{id}, [[attempt: {counted}]] [[!attempt: 1]], {as_json} FROM {table} AS q
+				SELECT q.ctid, q.{id}, [[attempt: {counted}]] [[!attempt: 1]],
+					[[payload: q.{payload} IS NULL, [[!jsonb_payload: ruststream_internal.try_as_json]]
+						(q.{payload}::{payload_type})]] [[!payload: true, NULL::jsonb]],
+					[[headers: [[!jsonb_headers: ruststream_internal.try_as_json]]
+						(q.{headers} [[jsonb_headers: ::jsonb]])]] [[!headers: NULL::jsonb]],
+					ruststream_internal.try_row_as_json(q.*)
+				FROM {table} AS q
 				WHERE q.ctid = c.version AND (q.ctid = c.version) IS TRUE {lock_rows}
-			) AS r (version, id, attempt, payload, headers, whole) ON true
+			) AS r (version, id, attempt, lacks_payload, payload, headers, whole) ON true
 			WHERE c.version IS NULL OR r.version IS NOT NULL LIMIT max_rows),
 		stamped AS (
 			UPDATE {table} AS q SET {locked_until}=until [[attempt: , {count_attempt}]]
