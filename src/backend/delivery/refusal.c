@@ -21,6 +21,8 @@
  * A subscription has one pass at a time.  Otherwise the row lock of a trial could hide the only
  * good row from another pass.
  *
+ * Twin: src/sql/plain/delivery/refusal.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -10,7 +10,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 use Time::HiRes qw(usleep);
 
-my @editions = qw(extension);
+my @editions = qw(extension plain);
 my $node = new_node('refused_claims', conf => 'log_statement = none');
 $node->safe_psql('postgres', 'CREATE DATABASE plain');
 $node->safe_psql('plain', slurp_file(plain_script()));

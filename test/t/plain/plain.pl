@@ -599,7 +599,7 @@ test_work(\&run_as);
 	'lone',
 	q{CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'},
 	'CREATE TRIGGER skip BEFORE UPDATE ON bad_lease FOR EACH ROW EXECUTE FUNCTION skip()',
-	q{SELECT ruststream.publish('bad_lease', '1')},
+	q{SELECT ruststream.publish('bad_lease', '1'), ruststream.publish('bad_lease', '2')},
 	q{CALL ruststream.drain('lone bad_lease', 1)});
 like(
 	$error,

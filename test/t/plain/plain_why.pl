@@ -277,8 +277,9 @@ sql(q{SELECT ruststream.heartbeat('web', 7, now(), '{"crowded": {"slots": 1, "fr
 remedy('crowded', 1, qr/^busy: .*option workers, and --workers/);
 sql("SELECT ruststream.unsubscribe('crowded')");
 
-# Only a claim finds this problem, so work remembers it.
+# Only a claim finds this problem, so work remembers it.  The error of a lone task would be its own failure.
 make('refusing', "form => 'lease'");
+sql("SELECT ruststream.publish('refusing', '{}')");
 sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL); SET client_min_messages = error; CALL ruststream.work('0 s')}
 );
 remedy('refusing', 1, qr/^broken: .* "no_lease"/);

@@ -10,6 +10,8 @@
  * claim, so an outdated copy costs at most one more such failure.  While the copy has entries, the
  * engine reviews them now and then, because no claim meets a row that a user has deleted.
  *
+ * Twin: src/sql/plain/delivery/search/refused_rows.sql
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

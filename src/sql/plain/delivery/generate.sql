@@ -250,6 +250,11 @@ BEGIN
 	IF s.queue = 'ruststream.schedule'::regclass AND ruststream_internal.recall(s.id, 'key') IS NULL THEN
 		PERFORM ruststream_internal.remember(s.id, 'key', '');
 	END IF;
+	-- The queue may have had another form.  Claims with row locks would never delete these entries.
+	IF parts ? 'row_lock' THEN
+		PERFORM ruststream_internal.forget_refusals(
+			s.id, ARRAY(SELECT r.row_id FROM ruststream_internal.refusals(s.id) AS r));
+	END IF;
 	PERFORM ruststream_internal.rename_spares(s.queue);
 	PERFORM ruststream_internal.remember(s.id, 'checked', inspected.fingerprint);
 	RETURN s;

@@ -46,6 +46,12 @@
 		END LOOP;
 	END IF;
 
+	IF to_regclass('ruststream_internal.next_long_search') IS NULL THEN
+		CREATE UNLOGGED SEQUENCE ruststream_internal.next_long_search;
+		ALTER TYPE ruststream_internal.state ADD ATTRIBUTE has_refusals boolean,
+			ADD ATTRIBUTE claim_error ruststream_internal.error, ADD ATTRIBUTE unexplained_errors integer;
+	END IF;
+
 	CREATE UNLOGGED TABLE IF NOT EXISTS ruststream_internal.unsettled_claim (subscription text, row_id text);
 	ALTER TABLE ruststream_internal.claim_record ADD COLUMN IF NOT EXISTS crashes integer NOT NULL DEFAULT 0;
 END IF;

@@ -51,6 +51,7 @@ BEGIN
 	IF s.id IS NULL OR state.step <> 'claim' OR state.traces
 		OR (state.cursor).until IS NOT NULL OR ((state.cursor).lower_bound).id IS NOT NULL
 		OR (state.cursor).returns <> '{}' OR ruststream_internal.recall(s.id, 'problem') IS NOT NULL
+		OR ruststream_internal.has_refusals(s.id)
 		OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier)
 		OR ruststream_internal.may_run_user_code(state, queue)
 	THEN
