@@ -267,6 +267,51 @@ rs_skip_after_delivery(const rs_row *row)
 	}
 }
 
+/* Skip a row until this monotonic time, instead of any earlier wait. */
+static void
+skip_until(rs_skip_list *skipped, const rs_value *id, int64_t until, int64_t times)
+{
+	(void) remove_row(&skipped->released, id);
+	(void) remove_row(&skipped->listed, id);
+	if (count_rows(skipped) < MAX_LISTED)
+	{
+		add_row(&skipped->listed, (rs_returned){copy_id(*id), until, times});
+		return;
+	}
+	if (skipped->lower_bound.kind == RS_NULL)
+	{
+		skipped->lower_bound_until = until;
+		skipped->lower_bound_times = times;
+	}
+	replace_id(&skipped->lower_bound, copy_id(*id));
+}
+
+/*
+ * Skip a row that cannot be claimed, for this many microseconds.  "times" is the number of its
+ * failures, or 0 if a drain should not wait for the row.
+ */
+void
+rs_skip_refused(ruststream_worker *worker, const rs_value *id, int64_t wait, int64_t times)
+{
+	skip_until(&worker->skipped, id, rs_monotonic() + wait, times > 0 ? times : DRAIN_TIMES);
+}
+
+/* Skip rows for as long as the row with this id, if that is listed.  Their first column is the id.
+ */
+void
+rs_skip_with(ruststream_worker *worker, const rs_rows *rows, const rs_value *id)
+{
+	rs_skip_list *skipped = &worker->skipped;
+	rs_returned model;
+	int at;
+
+	if (!rs_find_returned(&skipped->listed, id, &at))
+		return;
+	model = skipped->listed.row[at];
+	for (int i = 0; i < rows->count; i++)
+		skip_until(skipped, &rows->row[i][0], model.until, model.times);
+}
+
 /* ----------------------------------------------------------------- rounds */
 
 /* Remove a row if another session has finished or deleted it.  Return true in that case. */

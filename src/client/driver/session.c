@@ -284,6 +284,24 @@ rs_check_found(rs_session *session, const char *what, const char *name)
 }
 
 bool
+rs_check_key(rs_session *session, const rs_value *key)
+{
+	if (key->text == NULL || strlen(key->text) == key->length)
+		return true;
+	return rs_raise(session, RUSTSTREAM_DATABASE, "22021", "Correct the columns of the lock key.",
+					"the lock key contains a zero byte");
+}
+
+bool
+rs_fail_skipped_lease(rs_session *session)
+{
+	return rs_raise(
+		session, RUSTSTREAM_DATABASE, "55000",
+		"Change the trigger that raises IGNORE, or the constraint with ON CONFLICT IGNORE.",
+		"the table has ignored the update of the lease");
+}
+
+bool
 rs_check_memory(rs_session *session, const rs_arena *arena)
 {
 	if (!arena->is_exhausted)

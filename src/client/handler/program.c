@@ -459,6 +459,9 @@ check_status(int status, const char *why, rs_error *error)
 	return true;
 }
 
+/* Half of what Linux allows for one environment variable. */
+#define LARGE_HEADERS 65536
+
 /* Run a program, and set the answer's duration and detail.  Return true if it has succeeded. */
 static bool
 execute(const rs_call *call, const rs_outcome_file *file, rs_answer *answer, bool *was_terminated,
@@ -484,7 +487,14 @@ execute(const rs_call *call, const rs_outcome_file *file, rs_answer *answer, boo
 	close_file(&output.pipe[1]);
 	close_file(&errors.pipe[1]);
 
-	if (problem != 0)
+	/* With smaller headers, the cause is the command or our environment, and not the task. */
+	answer->undecodable = problem == E2BIG && !call->is_batch &&
+						  rs_text(call->tasks[0]->headers).length > LARGE_HEADERS;
+	if (answer->undecodable)
+		done =
+			rs_error_set(error, RUSTSTREAM_DATABASE, "54000", "Move large data into the payload.",
+						 "the task's headers are too large for the environment of a program");
+	else if (problem != 0)
 		done = rs_error_set(error, RUSTSTREAM_SYSTEM, "", NULL,
 							"the program could not be started: %s", strerror(problem));
 	else

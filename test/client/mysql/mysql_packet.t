@@ -1,4 +1,5 @@
-# A task or a publish that exceeds max_allowed_packet fails with the name of that setting.
+# A task or a publish that exceeds max_allowed_packet fails with the name of that setting.  The decode policy settles
+# such a task.
 use strict;
 use warnings;
 use FindBin;
@@ -38,7 +39,7 @@ for my $column (qw(payload headers))
 
 	for my $form ('row_lock', 'lease', 'advisory_lock --lock-key {id}')
 	{
-		deliver($column, $form, @handler, qw(--decode any --on-decode-error discard));
+		deliver($column, $form, @handler, qw(--decode any --on-decode-error retry_after --on-error discard));
 		is(outcomes(), 'open,completed', "$column, $form: only the small task completes");
 		like(failures(), qr/\A1 .*max_allowed_packet.*\z/, '.. and the other one fails with the name of the setting');
 	}
@@ -46,8 +47,8 @@ for my $column (qw(payload headers))
 	work($name);
 	cmp_ok(sql('SELECT bytes FROM sizes'), '>', $LIMIT, '.. and its retry gets the whole value after a raise');
 
-	deliver($column, 'lease', @handler, qw(--max-attempts 1));
-	is(outcomes(), 'dead,completed', '.. or it becomes dead');
+	deliver($column, 'lease', @handler);
+	is(outcomes(), 'dead,completed', '.. but by default it becomes dead');
 	is( sql("SELECT LENGTH(JSON_VALUE($column, '\$.csv')) IS NOT NULL OR LENGTH($column) > $LIMIT FROM $name WHERE id = 1"
 		),
 		1,
@@ -59,7 +60,7 @@ for my $batch ([], [qw(--batch-size 2)])
 {
 	deliver(qw(payload lease --exec true), @$batch);
 	is( outcomes(),
-		$server->is_mariadb ? 'completed,completed' : 'open,completed',
+		$server->is_mariadb ? 'completed,completed' : 'dead,completed',
 		"a program [@$batch] gets no empty payload");
 }
 

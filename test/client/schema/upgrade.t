@@ -11,9 +11,9 @@ use Releases qw(releases unpack_release);
 use Test::More;
 
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
-my $VERSION = 3;
+my $VERSION = 4;
 my %DIGEST =
-  (sqlite => '840698339dd8d4a7ef43eababcf1979f81be8862', mysql => 'be9e8def8cd069277cecbd65f9041357a973d55d');
+  (sqlite => '8c420e1a71b3f9ce3bb335efad4c37f4c3dfa903', mysql => '65a3f1d6200ec56ad732c33c1735271be63cd9f0');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 

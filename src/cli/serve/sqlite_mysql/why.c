@@ -663,6 +663,40 @@ has_unreadable_time(inquiry *why)
 }
 
 static bool
+is_refused(inquiry *why)
+{
+	rs_session *session = why->me->db->session;
+	const char *when = "by one of the next claims";
+	const char *remedy = sqlite_mysql_command(why->me, "resume", why->name, NULL);
+	rs_refusal entry;
+
+	if (!rs_find_refusal(session, why->plan, why->id, &entry))
+	{
+		(void) sqlite_mysql_fail(why->me);
+		return false;
+	}
+	if (entry.failures == 0)
+		return false;
+	if (text_of(why->task, "due") != NULL)
+	{
+		when = PRINT("at %s", time_of(why, why->task, "due"));
+		remedy = make_due(why);
+	}
+	else if (entry.waits_until > why->me->now)
+	{
+		char time[RS_TIME_SIZE];
+
+		rs_time_format(entry.waits_until - entry.waits_until % RS_SECOND, time);
+		when = PRINT("at %s", time);
+	}
+	return answer(why,
+				  PRINT("Task %s cannot be claimed: %s. Correct the row or the table. The task is "
+						"tried again %s.",
+						why->id, entry.message, when),
+				  remedy);
+}
+
+static bool
 is_not_due(inquiry *why)
 {
 	const char *time = time_of(why, why->task, "due");
@@ -729,6 +763,7 @@ static const struct
 	{"broken", has_unreadable_time},
 	{"locked", is_locked},
 	{"leased", is_leased},
+	{"refused", is_refused},
 	{"group", is_behind_in_group},
 	{"not_due", is_not_due},
 	{"partition_key", is_behind_in_key},

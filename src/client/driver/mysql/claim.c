@@ -23,40 +23,14 @@
 
 #define MAX_CANDIDATES 16
 
-/* Execute a statement with the list of skipped rows. */
-static bool
-run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
-{
-	int count = base->skipped->listed.count + base->skipped->held_back_count + base->passed.count;
-	rs_value *ids = malloc(sizeof(rs_value) * (size_t) count);
-	bool done;
-
-	if (ids == NULL)
-		return rs_out_of_memory(base->error);
-	for (int n = 0; n < count; n++)
-		ids[n] = *rs_skipped(base, n);
-	done = rs_execute_with_list(base, rows, command, values, RS_PARAM_SKIPPED, ids, count);
-	free(ids);
-	return done;
-}
-
 /* Read a range of the index, until there are as many rows as wanted. */
 static bool
 read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 {
-	rs_value values[RS_MAX_PARAMETERS];
-	const rs_command *command;
-
 	if (rows->count >= wanted)
 		return true;
 	with->value[RS_PARAM_LIMIT] = rs_integer(wanted - rows->count);
-	command = rs_bind(with, operation, 0, values);
-	if (command == NULL)
-		return false;
-	if (rs_skipped(with->session, 0) != NULL &&
-		rs_count_uses(&command->statement, RS_PARAM_SKIPPED) > 0)
-		return run_skipping(with->session, command, values, rows);
-	return rs_execute_command(with->session, rows, command, values);
+	return rs_run_skipping(with, operation, rows);
 }
 
 /* The two statements of a search. */
@@ -241,6 +215,8 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 	assert(rs_mysql_of(base)->group_lock != NULL);
 	with->value[RS_PARAM_ID] = candidate[RS_CANDIDATE_ID];
 	with->value[RS_PARAM_KEY] = rs_text(candidate[RS_CANDIDATE_KEY].text);
+	/* A zero byte ends the name of the lock, but the row must match the whole key. */
+	with->value[RS_PARAM_KEY].length = candidate[RS_CANDIDATE_KEY].length;
 	/* With coalescing, all due rows of the key run together, so we need not find the head. */
 	if (candidate[RS_CANDIDATE_PARTITION_KEY].kind != RS_NULL && !with->plan->table.coalescing)
 	{

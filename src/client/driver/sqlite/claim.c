@@ -283,6 +283,18 @@ rs_sqlite_register_claims(rs_session *base)
 /* ----------------------------------------------------------------- claims */
 
 /*
+ * Fail if a row is due although a claim has leased none.  A trigger has then skipped the UPDATE,
+ * and would do so for each later claim.  The write lock and the bound time exclude other causes.
+ */
+static bool
+check_none_is_due(rs_binding *with)
+{
+	if (!rs_run(with, RS_OP_CANDIDATES, NULL))
+		return false;
+	return with->session->found == 0 || rs_fail_skipped_lease(with->session);
+}
+
+/*
  * Each statement finds one row, and skips rows already found.  Without batches, one candidate is
  * enough, because the statement skips held advisory keys, and no other process can lock a key.
  * To read ahead, a second statement finds the others, so that busy keys are not read for each one.
@@ -308,5 +320,7 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 		}
 	} while (with->session->found > 0 && --limit > 0 &&
 			 (leases || with->plan->subscription.batch_size > 0));
+	if (leases && rows->count == 0)
+		return check_none_is_due(with);
 	return true;
 }
