@@ -415,6 +415,7 @@ read_arguments(FunctionCallInfo fcinfo)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("derive needs a target"),
 				errhint("Write ruststream.derive('materialized_view') or "
 						"ruststream.derive('table', 'view')."));
+	rs_check_size("name", fcinfo->args[TARGET]);
 	if (PG_ARGISNULL(VIEW))
 		wanted.view = find_matview(fcinfo);
 	else

@@ -12,6 +12,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	most_operator_characters CONSTANT integer := 1000;
 	found_limit pg_catalog.record;
 BEGIN
 	SELECT l.* INTO STRICT found_limit
@@ -32,6 +33,17 @@ BEGIN
 		RAISE program_limit_exceeded USING
 			MESSAGE = format('%s must not exceed %s bytes', found_limit.what, found_limit.bytes),
 			HINT = found_limit.hint;
+	END IF;
+	-- The server's lexer needs quadratic time for such a run, as of comment openers, and ignores cancels meanwhile.
+	IF kind = 'command' THEN
+		PERFORM FROM regexp_matches(value COLLATE "C", '[-+*/<>=~!@#%^&|`?]{100,}', 'g') AS m
+		WHERE length(m[1]) > most_operator_characters;
+		IF FOUND THEN
+			RAISE program_limit_exceeded USING
+				MESSAGE = format('a run of operator characters in the command must not exceed %s bytes',
+					most_operator_characters),
+				HINT = 'Separate operators and comments by spaces, and build a long string with repeat().';
+		END IF;
 	END IF;
 END $$;
 

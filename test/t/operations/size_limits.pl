@@ -37,6 +37,7 @@ my @cases = (
 	[ 700, q{create_queue('locked', 'advisory_lock', lock_key => lpad('{id}', N, 'x'))} ],
 	[ 700, q{attach_queue('own', id_column => 'id', delete_finished => true, lock_key => lpad('{id}', N, 'x'))} ],
 	[ 16_384, q{schedule('often', rpad(repeat('1s', 8000), N), command => 'SELECT 1')} ],
+	[ 1000, q{schedule('ruler', '1 h', command => 'SELECT 1 /*' || repeat('*', N - 4) || '*/')} ],
 	[ 1_000_000, q{schedule('long command', '1 h', command => rpad('SELECT 1', N))} ]);
 
 foreach my $name (qw(extension plain))
@@ -98,5 +99,9 @@ foreach my $name (qw(extension plain))
 		SQL
 	is(sql(q{SELECT outcome FROM jobs WHERE payload = '2'}), 'completed', "$edition: stored values may be larger");
 }
+
+$edition = 'extension';
+sql('CREATE EXTENSION ruststream_derive');
+like(outcome(q{derive(lpad('totals', 2501))}), qr/^54000 .* exceed 2500 bytes -> \w/, 'the name of a derived table');
 
 done_testing();
