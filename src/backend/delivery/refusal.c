@@ -18,6 +18,9 @@
  * A pass tries the rows that the failed claim has met, and then the first due rows for as long as
  * refused ones keep coming.  So thousands of such rows need one pass, and not one claim each.
  *
+ * A BEFORE trigger that returns NULL refuses a claim without an error.  The claim then seems to
+ * find no row, so rs_raise_if_ignored supplies the error.
+ *
  * A subscription has one pass at a time.  Otherwise the row lock of a trial could hide the only
  * good row from another pass.
  *
@@ -176,8 +179,10 @@ is_behind_other(RsEngine *claimer, const RsDelivery *delivery)
 static bool
 claim_row(RsEngine *claimer, NullableDatum id)
 {
+	bool counts_attempt = claimer->table->table.column[RS_ROLE_ATTEMPT] != NULL;
 	RsDelivery candidate = {0};
 	RsValues values;
+	int64 changed;
 
 	rs_claim_values(claimer, 1, &values);
 	if (!id.isnull)
@@ -186,9 +191,12 @@ claim_row(RsEngine *claimer, NullableDatum id)
 	if (rs_query_candidates(claimer, RS_OP_CANDIDATE_BY_ID, &values, &candidate) > 0 &&
 		!rs_lock_set_try(&candidate.lock.set, /* for_session */ false))
 		return false;
-	(void) rs_query_claim(claimer, RS_OP_CLAIM_BUNDLE_ROW, RS_OP_CLAIM_BUNDLE_PAYLOAD, &values,
-						  &candidate);
-	(void) rs_execute(claimer->plans, RS_OP_COUNT_ATTEMPT, &values);
+	changed = rs_query_claim(claimer, RS_OP_CLAIM_BUNDLE_ROW, RS_OP_CLAIM_BUNDLE_PAYLOAD, &values,
+							 &candidate);
+	if (claimer->form == &rs_advisory_lock_form)
+		changed = counts_attempt ? rs_execute(claimer->plans, RS_OP_COUNT_ATTEMPT, &values) : 1;
+	if (changed == 0 && !id.isnull)
+		rs_report_ignored();
 	rs_fire_deferred_constraints();
 	return true;
 }
@@ -554,6 +562,43 @@ rs_isolate_refused(RsEngine *engine)
 	return result == RS_ISOLATED_ROWS ? result : RS_ISOLATED_BROKEN;
 }
 
+/* Raise the error of the first refused row among those that the last claim has met. */
+static bool
+try_met_rows(void *arg)
+{
+	Pass *pass = arg;
+	List *met = rs_met_rows(pass->engine);
+	ListCell *cell;
+
+	foreach (cell, met)
+	{
+		Trial trial = try_row(pass, lfirst(cell), /* only_head */ true);
+
+		if (trial.result == TRIAL_REFUSED)
+			ReThrowError(trial.delivery.error);
+	}
+	return false;
+}
+
+void
+rs_raise_if_ignored(RsEngine *engine)
+{
+	MemoryContext save = CurrentMemoryContext;
+	ErrorData *error;
+	Pass *pass;
+
+	if (!engine->claims.refused.may_be_ignored)
+		return;
+	pass = create_pass(engine);
+	MemoryContextSwitchTo(pass->context);
+	error = rs_in_subtransaction(try_met_rows, pass);
+	MemoryContextSwitchTo(save);
+	rs_plans_free(pass->locker.plans);
+	if (error != NULL)
+		ReThrowError(error);
+	MemoryContextDelete(pass->context);
+}
+
 /* -------------------------------------------------------------- the delivery loop */
 
 /* Begin a transaction.  Return false if the queue is locked, or has changed since the claim. */
@@ -611,6 +656,16 @@ rs_recover_refused(RsEngine *engine)
 	if (error == NULL)
 		return result;
 	return rs_is_lasting(error) ? RS_ISOLATED_BROKEN : RS_ISOLATED_LATER;
+}
+
+void
+rs_check_empty_claim(RsEngine *engine)
+{
+	if (!engine->claims.refused.may_be_ignored)
+		return;
+	if (begin(engine))
+		rs_raise_if_ignored(engine);
+	rs_engine_commit(engine, /* is_claim */ false);
 }
 
 static void

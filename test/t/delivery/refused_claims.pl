@@ -32,6 +32,8 @@ my %causes = (
 	check => [ '23514', q{ALTER TABLE job ADD CONSTRAINT no_bad CHECK (payload <> '"bad"') NOT VALID} ],
 	trigger =>
 	  [ 'XY123', "CREATE TRIGGER refuse BEFORE UPDATE ON job FOR EACH ROW $if_claimed EXECUTE FUNCTION refuse()" ],
+	'trigger that skips' =>
+	  [ '55000', "CREATE TRIGGER skip BEFORE UPDATE ON job FOR EACH ROW $if_claimed EXECUTE FUNCTION skip()" ],
 	'deferred key' =>
 	  [ '23503', "CREATE TRIGGER audit AFTER UPDATE ON job FOR EACH ROW $if_claimed EXECUTE FUNCTION audit()" ]);
 
@@ -42,6 +44,7 @@ CREATE TABLE seen (number serial, id bigint);
 CREATE TABLE account (id integer PRIMARY KEY);
 CREATE TABLE audit (account integer REFERENCES account DEFERRABLE INITIALLY DEFERRED);
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE 'XY123' USING MESSAGE = 'no'; END $$;
+CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NULL; END $$;
 CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO public.audit VALUES (7); RETURN NULL; END $$;
 CREATE PROCEDURE claim_all() LANGUAGE plpgsql AS $$
 DECLARE

@@ -24,6 +24,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/form/form.h"
+#include "backend/subtransaction.h"
 
 /* -------------------------------------------------------------------- taking */
 
@@ -33,6 +34,40 @@ begin(RsEngine *engine)
 {
 	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
 	rs_lock_queue(engine);
+}
+
+/* Count the attempt of a candidate if it is still due, and ask for a rollback. */
+static bool
+try_count_attempt(void *arg)
+{
+	RsDelivery *candidate = arg;
+	RsEngine *engine = candidate->engine;
+	RsValues values;
+
+	rs_claim_values(engine, 1, &values);
+	rs_value_set(&values, RS_PARAM_ID, candidate->row.id);
+	if (rs_execute(engine->plans, RS_OP_LOCK_DUE, &values) > 0 &&
+		rs_execute(engine->plans, RS_OP_COUNT_ATTEMPT, &values) == 0)
+		rs_report_ignored();
+	return false;
+}
+
+/*
+ * Fail the claim if a trigger has kept TAKE from a candidate.  After the other candidates had run,
+ * no good row would show that this one is at fault (refusal.c).
+ */
+static void
+check_not_ignored(RsDelivery *candidate)
+{
+	RsEngine *engine = candidate->engine;
+	ErrorData *error = NULL;
+
+	if (engine->claims.refused.may_be_ignored &&
+		engine->table->table.column[RS_ROLE_ATTEMPT] != NULL)
+		error = rs_in_subtransaction(try_count_attempt, candidate);
+	engine->claims.refused.may_be_ignored = false;
+	if (error != NULL)
+		ReThrowError(error);
 }
 
 /* Take the rows whose keys are locked, if they can still be claimed.  Return their number. */
@@ -54,7 +89,10 @@ take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 			rs_query_claim(engine, RS_OP_TAKE_ROW, RS_OP_TAKE_PAYLOAD, &values, &delivery) > 0;
 		rs_trace_step(engine, RS_STEP_TAKE, is_taken ? "" : "0");
 		if (!is_taken)
+		{
+			check_not_ignored(&delivery);
 			continue;
+		}
 		/*
 		 * Without an attempt column, TAKE updates no row, so it does not notice a duplicate id.
 		 * Check now, because the handler could hide the duplicate from the ack.
