@@ -30,6 +30,22 @@ BEGIN
 		WHERE v.column_name = ANY (scope || q.unique_key_column));
 END $$;
 
+-- Return the first argument of publish for which the queue has no column, or NULL.  The planner inlines this function.
+CREATE OR REPLACE FUNCTION ruststream_internal.argument_without_column(
+	q ruststream_internal.queue, payload text, group_name text, priority bigint, delay interval, headers jsonb,
+	partition_key text, run_at timestamptz, unique_key text)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+RETURN CASE
+	WHEN group_name IS NOT NULL AND q.group_column IS NULL THEN 'group_name'
+	WHEN priority IS NOT NULL AND q.priority_column IS NULL THEN 'priority'
+	WHEN delay IS NOT NULL AND q.retry_after_column IS NULL THEN 'delay'
+	WHEN run_at IS NOT NULL AND q.retry_after_column IS NULL THEN 'run_at'
+	WHEN unique_key IS NOT NULL AND q.unique_key_column IS NULL THEN 'unique_key'
+	WHEN headers IS NOT NULL AND q.headers_column IS NULL THEN 'headers'
+	WHEN partition_key IS NOT NULL AND q.partition_key_column IS NULL THEN 'partition_key'
+	WHEN payload IS NOT NULL AND q.payload_column IS NULL THEN 'payload' END;
+
 /*
  * Check the arguments of publish, and return its statement.  That returns the task's id and the OID of its table.
  *
@@ -82,15 +98,8 @@ BEGIN
 		FROM (VALUES ('payload', payload), ('headers', headers::text), ('group', group_name),
 			('partition_key', partition_key), ('unique_key', unique_key)) AS v (kind, value);
 	END IF;
-	missing := CASE
-		WHEN group_name IS NOT NULL AND q.group_column IS NULL THEN 'group_name'
-		WHEN priority IS NOT NULL AND q.priority_column IS NULL THEN 'priority'
-		WHEN delay IS NOT NULL AND q.retry_after_column IS NULL THEN 'delay'
-		WHEN run_at IS NOT NULL AND q.retry_after_column IS NULL THEN 'run_at'
-		WHEN unique_key IS NOT NULL AND q.unique_key_column IS NULL THEN 'unique_key'
-		WHEN headers IS NOT NULL AND q.headers_column IS NULL THEN 'headers'
-		WHEN partition_key IS NOT NULL AND q.partition_key_column IS NULL THEN 'partition_key'
-		WHEN payload IS NOT NULL AND q.payload_column IS NULL THEN 'payload' END;
+	missing := ruststream_internal.argument_without_column(
+		q, payload, group_name, priority, delay, headers, partition_key, run_at, unique_key);
 	IF missing IS NOT NULL THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('queue %s has no column for %s', queue, missing),
