@@ -47,6 +47,26 @@ def test_the_attempt_fails_with_a_backoff(db, work, lease: str, ending: str) -> 
 
 
 @pytest.mark.both_editions
+def test_a_task_keeps_its_own_limit(db, work) -> None:
+    starts: list[None] = []
+
+    @pg_ruststream.task(max_attempts=1)
+    def clear() -> None:
+        starts.append(None)
+        db.execute(SET_LEASE.format("NULL"))
+
+    @pg_ruststream.task(max_attempts=5)
+    def raise_the_limit_of_the_queue() -> None:
+        pass
+
+    work()
+    clear.enqueue(db.connection)
+    db.until(lambda: db.tasks("outcome") == ["dead"])
+    assert (len(starts), db.failures("attempt")) == (1, [1])
+    assert "lease was cleared" in db.failures()[0]
+
+
+@pytest.mark.both_editions
 def test_an_atomic_task_starts_max_attempts_times(db, stack, work) -> None:
     starts: list[None] = []
 

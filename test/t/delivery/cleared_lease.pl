@@ -114,6 +114,14 @@ sub check_own_worker
 			'It had failed before: no',
 			'.. and keeps the error');
 	}
+	fresh(undef, $options);
+	my $last = claim();
+	sql("UPDATE $name SET locked_until = NULL WHERE id = 1");
+	is(settle($last, "dead_letter('no')"), 'lost', "$database: no chosen dead letter follows a cleared lease");
+	sql("SELECT ruststream.settle('$name', '1', ROW('dead_letter', NULL, 'no', 'P0001', NULL, NULL, NULL, NULL), '$last')"
+	);
+	is(tasks() . ': ' . failures(), "dead due: 1 $CLEARED", '.. but a final failure does');
+
 	my $cancel = "SELECT FROM ruststream.cancel('NAME', '1');";
 	my $clear = 'UPDATE NAME SET locked_until = NULL;';
 	for my $case (
