@@ -19,6 +19,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/search/search.h"
 #include "backend/shmem/shmem.h"
+#include "backend/subtransaction.h"
 
 #include "access/genam.h"
 #include "access/htup_details.h"
@@ -217,16 +218,32 @@ rs_refused_forget_claimed(const RsClaim *claim)
 		rs_refused_forget(claim->engine, ids);
 }
 
+static bool
+read_id(void *arg)
+{
+	RsDelivery *delivery = arg;
+
+	delivery->row.id = rs_id_of_text(delivery->engine, delivery->row.id_text);
+	return true;
+}
+
 /* Return true if a claim will meet the entry's row again, once its wait is over. */
 static bool
 is_still_due(RsEngine *engine, const RsRefused *entry)
 {
-	RsDelivery delivery = {.row.id = rs_id_of_text(engine, entry->id)};
+	RsDelivery delivery = {.engine = engine, .row.id_text = entry->id};
 	RsValues values;
+	ErrorData *error;
 
 	/* The queue was distributed after the refusal, so it can no longer be searched as a whole. */
 	if (engine->subscription->queue.is_distributed)
 		return false;
+	/* The id column may have another type now. */
+	error = rs_in_subtransaction(read_id, &delivery);
+	if (error != NULL && ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_DATA_EXCEPTION)
+		return false;
+	if (error != NULL)
+		ReThrowError(error);
 	rs_delivery_values(engine, &delivery, &values);
 	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(Max(entry->until, values.clock)));
 	return rs_execute(engine->queue_plans, RS_OP_DUE_BY, &values) > 0;
