@@ -59,8 +59,11 @@ DELETE FROM ruststream_internal.refused_row AS r WHERE r.ctid = ANY (ARRAY(
 	WHERE o.subscription_id = $1 AND o.row_id = ANY ($2) FOR UPDATE SKIP LOCKED));
 $$;
 
--- Return the explanation and the remedy of the cause "refused" for ruststream.why, or NULL.
-CREATE OR REPLACE FUNCTION ruststream_internal.explain_refusal(subscription_id integer, row_id text)
+/*
+ * Return the explanation and the remedy of the cause "refused" for ruststream.why, or NULL.  A resume does not end a
+ * delay that is written in the row, so after the wait, such a row has the cause "not_due".
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.explain_refusal(subscription_id integer, row_id text, is_delayed boolean)
 RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -72,7 +75,8 @@ SELECT ARRAY[
 			THEN 'at ' || date_trunc('second', r.until) ELSE 'by one of the next claims' END),
 	format('SELECT ruststream.resume(%L)', s.name)]
 FROM ruststream_internal.refused_row AS r JOIN ruststream_internal.subscription AS s ON s.id = r.subscription_id
-WHERE r.subscription_id = $1 AND r.row_id = $2;
+WHERE r.subscription_id = $1 AND r.row_id = $2
+	AND (is_delayed IS NOT TRUE OR r.subscription_version = s.xmin AND r.until > clock_timestamp());
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.delete_refusals()

@@ -161,6 +161,11 @@ sub test_waiting_row
 	serve_until("outcome IS NOT DISTINCT FROM 'dead' FROM job WHERE id = 1", 'a bad task is dead at max_attempts');
 	is(failures() . '|' . sql($entries), '1:XY123 1:XY123 1:XY123|0', 'it has one failure per attempt');
 
+	define(tasks => ['bad'], cause => $causes{trigger}[1], has_workers => 1);
+	serve_until('count(*) = 1 FROM ruststream.failure', 'a bad task gets its backoff in the row');
+	sql("SELECT ruststream.resume('jobs')");
+	like(sql("SELECT remedy FROM ruststream.why('job', 1)"), qr/retry_now/, 'after a resume, why has the next step');
+
 	define(tasks => ['bad'], cause => $causes{check}[1]);
 	serve();
 	is(sql("$entries; SELECT ruststream.unsubscribe('jobs'); $entries"), "1\n\n0", 'unsubscribe forgets the bad task');
@@ -280,6 +285,12 @@ sub test_callers_transaction
 			INSERT INTO audit VALUES (2); INSERT INTO account VALUES (2); COMMIT"),
 		'3',
 		'they are still deferred after a claim that has left out a task');
+
+	define(tasks => ['bad'], cause => $causes{check}[1]);
+	serve();
+	sql('ALTER TABLE job DROP CONSTRAINT no_bad, ALTER id DROP IDENTITY');
+	sql('ALTER TABLE job ALTER id TYPE uuid USING md5(id::text)::uuid');
+	is(sql("SELECT count(*) FROM ruststream.claim('jobs'); $entries"), "1\n0", 'an id of an earlier type is forgotten');
 
 	my $due = "CALL ruststream.wait(ARRAY['jobs'], '0 s')";
 	define(tasks => ['bad'], cause => $causes{check}[1]);

@@ -668,7 +668,8 @@ static bool
 is_refused(RsWhy *why)
 {
 	NullableDatum arguments[] = {{rs_row_get(why->row, RS_SUBSCRIPTION_ID)},
-								 text_argument(why->task.id_text)};
+								 text_argument(why->task.id_text),
+								 {BoolGetDatum(why->task.retry_after > GetCurrentTimestamp())}};
 	NullableDatum result = {.isnull = true};
 	Datum *parts;
 	int count;
