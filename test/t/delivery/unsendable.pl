@@ -107,6 +107,21 @@ SQL
 	return;
 }
 
+# The settlement of an expired lease reads the row's key.  A row of this size returns to the system when it is freed.
+sub test_expired_lease
+{
+	define(queue => ', partition_key => true', options => q{, lease => '1 s'});
+	sql(<<'SQL');
+CREATE FUNCTION rest() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1.1); RETURN NEW; END';
+CREATE TRIGGER rest BEFORE UPDATE ON job FOR EACH ROW WHEN (NEW.locked_until IS NOT NULL) EXECUTE FUNCTION rest();
+ALTER TABLE job ALTER extra SET STORAGE EXTERNAL;
+INSERT INTO job (payload, partition_key, extra) VALUES ('1', 'a', repeat('a', 40000000) || chr(8364));
+SQL
+	sql('SET client_encoding = LATIN1; SELECT claim_ids(1)');
+	is(outcomes(), 'dead', "$label: a large row with a key is settled although its lease expires during the claim");
+	return;
+}
+
 sub test_encoding
 {
 	my ($byte, $sqlstate) = @_;
@@ -164,6 +179,7 @@ for my $edition (qw(extension plain))
 			($form, $label) = ($_, "$edition, $encoding, $_");
 			$test->(@arguments);
 		}
+		test_expired_lease() if $database eq 'extension_utf8';
 	}
 }
 
