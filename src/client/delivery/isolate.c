@@ -81,6 +81,18 @@ typedef struct inquiry
 
 /* ----------------------------------------------------------------- trials */
 
+/* Update the bound row, if there is one.  Fail if a trigger skips it, as only SQLite allows. */
+static bool
+try_update(rs_binding *with, rs_operation operation)
+{
+	if (!rs_run(with, operation, NULL))
+		return false;
+	if (with->session->found == 0 && with->value[RS_PARAM_ID].kind != RS_NULL &&
+		with->session->driver->dialect == RS_DIALECT_SQLITE)
+		return rs_fail_skipped_lease(with->session);
+	return true;
+}
+
 /* Repeat the writes of a claim for the bound row. */
 static bool
 try_writes(inquiry *me, rs_binding *with, rs_arena *arena, bool is_head)
@@ -91,15 +103,12 @@ try_writes(inquiry *me, rs_binding *with, rs_arena *arena, bool is_head)
 
 	counting.value[RS_PARAM_ID] = with->value[RS_PARAM_ID];
 	if (with->plan->form == RS_FORM_ADVISORY_LOCK)
-		return rs_run(&counting, RS_OP_RETRY, NULL);
+		return with->plan->table.column[RS_ROLE_ATTEMPT] == NULL ||
+			   try_update(&counting, RS_OP_RETRY);
 	if (with->plan->form == RS_FORM_ROW_LOCK)
 		return true;
-	if (!rs_run(with, RS_OP_TRY_LEASE, NULL))
+	if (!try_update(with, RS_OP_TRY_LEASE))
 		return false;
-	/* Only a trigger of SQLite can skip a row. */
-	if (me->session->found == 0 && with->value[RS_PARAM_ID].kind != RS_NULL &&
-		me->session->driver->dialect == RS_DIALECT_SQLITE)
-		return rs_fail_skipped_lease(me->session);
 	if (is_head && !rs_run(with, RS_OP_EXPIRED, &expired))
 		return false;
 	for (int i = 0; i < expired.count; i++)
@@ -184,6 +193,7 @@ run_trial(inquiry *me, rs_suspect *suspect, rs_arena *arena, bool *is_locked)
 static bool
 try_suspect(inquiry *me, rs_suspect *suspect, trial_result *result)
 {
+	const rs_driver *driver = me->session->driver;
 	rs_arena arena = {0}; /* a payload can be large */
 	bool is_locked = false;
 	bool has_passed;
@@ -197,6 +207,7 @@ try_suspect(inquiry *me, rs_suspect *suspect, trial_result *result)
 	{
 		*result = REFUSED;
 		suspect->error = *me->session->error;
+		suspect->lacks_object = driver->lacks_object != NULL && driver->lacks_object(me->session);
 	}
 	return rs_undo(me->worker) && (has_passed || rs_may_blame_row(&suspect->error));
 }
@@ -310,7 +321,10 @@ hear_suspect(inquiry *me, const rs_value *columns, bool *is_witness)
 		return false;
 	state->has_busy_row |= result == BUSY;
 	if (result == REFUSED && state->alike++ == 0)
+	{
 		state->error = suspect.error;
+		state->lacks_object = suspect.lacks_object;
+	}
 	*is_witness = result == PASSED || suspect.is_too_large ||
 				  (result == REFUSED && !is_alike(me, &state->error, &suspect.error));
 	return true;
@@ -322,7 +336,11 @@ conclude_without_witness(rs_isolation_state *state)
 {
 	/* A row that was busy during this pass must not be blamed without a verdict. */
 	state->spares_new_rows = state->alike == 0;
-	if (state->alike > 1)
+	/*
+	 * MySQL checks the definer and the objects of a trigger only when it fires.  Tasks often arrive
+	 * singly, so each of them would be blamed for such an error.
+	 */
+	if (state->alike > 1 || state->lacks_object)
 		return ALL_FAIL;
 	/* The row may only seem to be alone, because other workers are trying the other rows. */
 	if (state->alike == 1 && state->has_busy_row && state->doubts < MAX_DOUBTS - 1)

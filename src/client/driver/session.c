@@ -298,7 +298,7 @@ rs_fail_skipped_lease(rs_session *session)
 	return rs_raise(
 		session, RUSTSTREAM_DATABASE, "55000",
 		"Change the trigger that raises IGNORE, or the constraint with ON CONFLICT IGNORE.",
-		"the table has ignored the update of the lease");
+		"the table has ignored the update of the claim");
 }
 
 bool

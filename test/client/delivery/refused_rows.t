@@ -251,11 +251,14 @@ sub only_on_sqlite
 
 	for my $how (q{RAISE(ROLLBACK, 'no entry')}, 'RAISE(IGNORE)')
 	{
-		prepare($FORM{lease}, qw(ok bad ok));
-		refuse($ANY_WRITE, $how);
-		subscribe(@EFFECT, @SLOW, qw(--max-attempts 1));
-		drain();
-		is(effects() . ';' . failures(), '1,3;2 1', "so does a row with $how");
+		for my $form (qw(lease advisory_lock))
+		{
+			prepare($FORM{$form}, qw(ok bad ok));
+			refuse($ANY_WRITE, $how);
+			subscribe(@EFFECT, @SLOW, qw(--max-attempts 1));
+			drain();
+			is(effects() . ';' . failures(), '1,3;2 1', "$form: so does a row with $how");
+		}
 	}
 
 	prepare($FORM{advisory_lock}, qw({} bad {}));
@@ -284,6 +287,13 @@ sub only_on_sqlite
 
 sub only_on_mysql
 {
+	prepare($FORM{lease}, 'ok');
+	$sql->( "DELIMITER //\nCREATE TRIGGER log BEFORE UPDATE ON jobs FOR EACH ROW"
+		  . " IF NEW.lease IS NOT NULL THEN INSERT INTO absent VALUES (NEW.id); END IF//\nDELIMITER ;\nDO 0");
+	subscribe(@EFFECT, qw(--max-attempts 1));
+	like((drain())[2], qr/absent/, 'a worker names the table that a trigger lacks');
+	is(failures() . unfinished(), '1 1', '.. and does not blame a lone task for that');
+
 	prepare([qw(--partition-key part)], qw(ok ok));
 	$sql->(q{UPDATE jobs SET part = CONCAT('a', CHAR(0), id)});
 	subscribe(@EFFECT);
