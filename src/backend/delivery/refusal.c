@@ -8,7 +8,8 @@
  * row, with two exceptions, in which the subscription is broken and no row is charged:
  *
  * - The trial fails even without a row.
- * - At least two due rows have not been refused before, and all of them fail in the same way.
+ * - At least two due rows have not been refused before, and all of them fail in the same way.  The
+ *   last refused row counts as one of them, unless a task has completed since.
  *
  * A refused row gets a failure, and is settled as if it were locked instead of claimed.  Unless
  * that ends it, it also gets an entry in refused_row (search/refused.c), because the table may
@@ -296,13 +297,32 @@ count_alike(Pass *pass, const List *ids, const char *cause)
 	return count;
 }
 
+/* Return true if the last refused row has failed like this one, and no task has completed since. */
+static bool
+repeats_refusal(Pass *pass, const RsDelivery *delivery)
+{
+	const ErrorData *error = delivery->error;
+	NullableDatum arguments[] = {
+		{Int32GetDatum(pass->engine->subscription_id)},
+		{CStringGetTextDatum(delivery->row.id_text)},
+		{CStringGetTextDatum(unpack_sql_state(error->sqlerrcode))},
+		{CStringGetTextDatum(error->constraint_name != NULL ? error->constraint_name : "")},
+		{TimestampTzGetDatum(rs_stats_progress_at(pass->engine->subscription_id))},
+	};
+
+	return DatumGetBool(
+		rs_call_as_extension("repeats_refusal", lengthof(arguments), arguments).value);
+}
+
 /* Decide whether the error of a row that has no entry belongs to that row. */
 static Verdict
-find_verdict(Pass *pass, const ErrorData *error)
+find_verdict(Pass *pass, const RsDelivery *delivery)
 {
+	/* Ask first, because the next trial frees the delivery's error. */
+	int earlier = repeats_refusal(pass, delivery) ? 1 : 0;
 	TimestampTz *long_scan_after = &pass->engine->claims.refused.long_scan_after;
 	TimestampTz began = rs_steady_now();
-	char *cause = MemoryContextStrdup(pass->context, cause_of(error));
+	char *cause = MemoryContextStrdup(pass->context, cause_of(delivery->error));
 	List *ids = list_due_rows(pass, SHORT_SCAN);
 	int count = count_alike(pass, ids, cause);
 
@@ -312,7 +332,7 @@ find_verdict(Pass *pass, const ErrorData *error)
 		if (count >= 2)
 			*long_scan_after = rs_steady_now() + (rs_steady_now() - began) * LONG_SCAN_REST_FACTOR;
 	}
-	return count >= 2 ? VERDICT_QUEUE : VERDICT_ROWS;
+	return count + earlier >= 2 ? VERDICT_QUEUE : VERDICT_ROWS;
 }
 
 /* ------------------------------------------------------------------ a refused row */
@@ -440,7 +460,7 @@ examine(Pass *pass, char *id)
 	if (!is_known && pass->verdict == VERDICT_UNKNOWN)
 	{
 		/* The trials for the verdict replace this one, so begin again. */
-		pass->verdict = find_verdict(pass, trial.delivery.error);
+		pass->verdict = find_verdict(pass, &trial.delivery);
 		return examine(pass, id);
 	}
 	fail_row(pass, &trial.delivery);

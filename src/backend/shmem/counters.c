@@ -263,6 +263,22 @@ rs_stats_has_score(int32 subscription)
 	return health.score > 0 || health.counts_all;
 }
 
+TimestampTz
+rs_stats_progress_at(int32 subscription)
+{
+	RsCounters *counters;
+	TimestampTz progress_at = DT_NOEND;
+
+	if (rs_shared == NULL)
+		return progress_at;
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	counters = find_counters(MyDatabaseId, subscription);
+	if (counters != NULL)
+		progress_at = rs_score_read(counters).progress_at;
+	LWLockRelease(rs_shared->lock);
+	return progress_at;
+}
+
 void
 rs_stats_clear_score(int32 subscription, bool is_resume)
 {

@@ -90,6 +90,9 @@ extern void rs_stats_clear_score(int32 subscription, bool is_resume);
 /* Return true if rs_stats_clear_score has anything to clear. */
 extern bool rs_stats_has_score(int32 subscription);
 
+/* Return the time of the last completion or resume, or infinity if there are no counters. */
+extern TimestampTz rs_stats_progress_at(int32 subscription);
+
 /* Show this process's state and its running delivery in its slot. */
 extern RS_EXPORT void rs_stats_state(RsWorkerState state);
 extern RS_EXPORT void rs_stats_delivery_begin(const RsDelivery *first, int count);

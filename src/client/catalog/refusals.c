@@ -94,6 +94,28 @@ rs_delete_refusal(rs_session *session, const rs_plan *plan, const char *id, int6
 		RS_VALUES(rs_text(plan->subscription.name), hash_of(plan, id), rs_integer(failures)));
 }
 
+/*
+ * Set the session's "found" if the subscription's newest failure is the refusal of another task
+ * with this error, between two times of the database's clock.  With a NULL message, only the states
+ * must be equal.  A refusal has no duration, because no handler has run.
+ */
+bool
+rs_find_last_refusal(rs_session *session, const rs_plan *plan, const char *id, const char *state,
+					 const char *message, int64_t after, int64_t before)
+{
+	static const char select[] =
+		"SELECT 1 FROM ruststream_failure"
+		" WHERE number = (SELECT MAX(number) FROM ruststream_failure WHERE subscription = ?)"
+		" AND id <> ? AND `sqlstate` = ? AND message = COALESCE(?, message)"
+		" AND duration_ms IS NULL AND at > ? AND at <= ?";
+	rs_time_text from = session->driver->format_time(after, false);
+	rs_time_text to = session->driver->format_time(before, false);
+
+	return rs_query(session, NULL, select,
+					RS_VALUES(rs_text(plan->subscription.name), rs_text(id), rs_text(state),
+							  rs_text(message), rs_text(from.text), rs_text(to.text)));
+}
+
 /* Set *attempt to that of a task, or to 0 if the task is leased, finished or gone. */
 static bool
 find_attempt(rs_session *session, rs_plan *plan, const char *id, int64_t *attempt)

@@ -10,6 +10,7 @@
  * 1. The verdict decides whether rows are to blame.  They are not if the statements fail without a
  *    row, or if several rows fail and all in the same way.  The subscription is then broken, and no
  *    task loses an attempt.  Rows that are already known as refused prove nothing, and are omitted.
+ *    But the last refused row counts as a second one, unless a task has run since.
  * 2. Otherwise, the second pass settles the rows whose trials fail (refuse.c), until it has seen
  *    enough good rows for the next claim.
  *
@@ -298,6 +299,36 @@ is_alike(const inquiry *me, const rs_error *a, const rs_error *b)
 	return strcmp(a->state, b->state) == 0;
 }
 
+/*
+ * Find out whether the last refused row has failed like this suspect, with no task run since.
+ * Otherwise, each task of a quiet queue would be blamed for a cause that hits all rows.
+ *
+ * Other workers count their completions late, and a drain stops if it is broken.  So a drain
+ * considers only a refusal from before its start.
+ */
+static bool
+check_repetition(inquiry *me, const rs_suspect *suspect, bool *is_repeated)
+{
+	const ruststream_worker *worker = me->worker;
+	bool is_sqlite = me->session->driver->dialect == RS_DIALECT_SQLITE; /* see is_alike */
+	rs_health health;
+	int64_t now;
+	int64_t offset; /* from the monotonic clock to the database's */
+
+	if (!rs_read_health(me->session, worker->name, &health) ||
+		!me->session->driver->now(me->session, &now))
+		return false;
+	offset = now - rs_monotonic();
+	if (worker->claimed_at != 0)
+		health.progress_at = MAX(health.progress_at, worker->claimed_at + offset);
+	if (!rs_find_last_refusal(me->session, &worker->plan, suspect->name, suspect->error.state,
+							  is_sqlite ? suspect->error.message : NULL, health.progress_at,
+							  worker->drains ? worker->started_at + offset : now))
+		return false;
+	*is_repeated = me->session->found > 0;
+	return true;
+}
+
 /* Try a suspect, and set *is_witness if it shows that the claim's error depends on the row. */
 static bool
 hear_suspect(inquiry *me, const rs_value *columns, bool *is_witness)
@@ -324,6 +355,8 @@ hear_suspect(inquiry *me, const rs_value *columns, bool *is_witness)
 	{
 		state->error = suspect.error;
 		state->lacks_object = suspect.lacks_object;
+		if (!check_repetition(me, &suspect, &state->is_repeated))
+			return false;
 	}
 	*is_witness = result == PASSED || suspect.is_too_large ||
 				  (result == REFUSED && !is_alike(me, &state->error, &suspect.error));
@@ -345,7 +378,8 @@ conclude_without_witness(rs_isolation_state *state)
 	/* The row may only seem to be alone, because other workers are trying the other rows. */
 	if (state->alike == 1 && state->has_busy_row && state->doubts < MAX_DOUBTS - 1)
 		return UNEXPLAINED;
-	return ROWS_ARE_BAD;
+	/* A busy row may be a task that is running. */
+	return state->is_repeated && !state->has_busy_row ? ALL_FAIL : ROWS_ARE_BAD;
 }
 
 /* Continue the first pass. */

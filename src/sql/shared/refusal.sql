@@ -17,6 +17,24 @@ FROM ruststream_internal.refused_row AS r JOIN ruststream_internal.subscription 
 WHERE r.subscription_id = $1;
 $$;
 
+/*
+ * Return true if the subscription's newest failure is the refusal of another row for the same cause, and it came after
+ * progress_at, the last completion or resume.  That row counts as a second one that fails alike.  Otherwise, each task
+ * of a quiet queue would be blamed for a cause that hits all rows.  A refusal has no duration, as no handler has run.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.repeats_refusal(
+	subscription_id integer, row_id text, sqlstate text, constraint_name text, progress_at timestamptz)
+RETURNS boolean
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT EXISTS (
+	SELECT FROM (
+		SELECT * FROM ruststream_internal.failure_history AS h WHERE h.subscription_id = $1 ORDER BY h.id DESC LIMIT 1
+	) AS f
+	WHERE f.row_id <> $2 AND f.sqlstate = $3 AND strpos(f.message, $4) > 0 AND f.duration IS NULL AND f.at > $5);
+$$;
+
 -- Count a refusal, and begin the row's wait.  The caller has locked the row.  A minimum keeps workers from spinning.
 CREATE OR REPLACE FUNCTION ruststream_internal.record_refusal(
 	subscription_id integer, row_id text, delay interval, sqlstate text, message text)

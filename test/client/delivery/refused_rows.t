@@ -112,6 +112,32 @@ sub breaks_if_all_fail
 	return;
 }
 
+sub breaks_if_tasks_arrive_singly
+{
+	my $publish = sub { $sql->("INSERT INTO jobs (id, payload) VALUES ($_[0], '$_[1]')") };
+
+	prepare($FORM{lease}, 'bad');
+	refuse($CLAIM);
+	subscribe(@EFFECT, qw(--max-attempts 1));
+	drain();
+	$publish->(2, 'bad');
+	drain();
+	is(failures() . ';' . unfinished(), '1 1;2 1', 'a second lone task that fails alike is not charged');
+	my $worker = start({}, 'work', $url);
+	ok(eventually { $sql->('SELECT state FROM ruststream_status') eq 'broken' }, '.. and the subscription is broken');
+	$publish->(3, 'ok');
+	ok(eventually { effects() . ';' . failures() eq '3;1 1,2 1' }, '.. a good task heals it');
+	$publish->(4, 'bad');
+	ok(eventually { failures() eq '1 1,2 1,4 1' }, '.. and a lone bad task after a good one fails alone');
+	$publish->(5, 'ok');
+	eventually { effects() eq '3,5' };
+	stop($worker);
+	$publish->(6, 'bad');
+	drain();
+	is(failures(), '1 1,2 1,4 1,6 1', '.. also if another worker has run the good one');
+	return;
+}
+
 sub counts_attempts
 {
 	prepare($FORM{lease}, qw(ok bad ok));
@@ -320,6 +346,7 @@ on_each_engine
 		waits_outside_row($form);
 		breaks_if_all_fail($form);
 	}
+	breaks_if_tasks_arrive_singly();
 	counts_attempts();
 	keeps_order();
 	serves_each_handler();

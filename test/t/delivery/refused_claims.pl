@@ -189,6 +189,29 @@ sub test_general_causes
 	return;
 }
 
+sub test_single_arrivals
+{
+	my $publish = sub { sql(qq{SELECT ruststream.publish('job', '"$_[0]"')}) };
+
+	for my $name (qw(check trigger))
+	{
+		my ($state, $cause) = @{ $causes{$name} };
+
+		define(tasks => ['bad'], cause => $cause, options => 'max_attempts => 1');
+		serve();
+		$publish->('bad');
+		like(error_of_serving(), qr/ERROR: .*\bno(_bad)?\b/, "$name: a second lone task breaks the subscription");
+		is(failures(), "1:$state", 'only the first task is charged');
+		$publish->('good');
+		serve();
+		is(seen('id') . '|' . failures(), "3|1:$state 2:$state", 'a good task heals it');
+		$publish->('bad');
+		serve();
+		is(failures(), "1:$state 2:$state 4:$state", 'a lone bad task after a good one fails alone');
+	}
+	return;
+}
+
 sub test_order
 {
 	my %orders = (
@@ -328,6 +351,7 @@ for my $edition (@editions)
 			test_causes();
 			test_waiting_row();
 			test_general_causes();
+			test_single_arrivals();
 			test_order();
 			test_many_rows();
 			test_partitions();

@@ -74,7 +74,7 @@ END $$;
 
 /*
  * Try the first or last due rows that have no entry, until the given time.  Return how many have failed alike, or NULL
- * as soon as one passes or fails differently.
+ * as soon as one passes or fails differently.  A lone row counts twice if it repeats the last refusal.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.count_alike(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
@@ -90,6 +90,8 @@ DECLARE
 	first_kind pg_catalog.text;
 	kind pg_catalog.text;
 	alike integer := 0;
+	failed_id pg_catalog.text;
+	h ruststream_internal.health;
 BEGIN
 	EXECUTE format('SELECT array_agg(d) FROM ruststream_internal.due_%s($1, $2, $3, $4, $5, $6) AS d', s.id)
 		INTO candidates
@@ -117,6 +119,7 @@ BEGIN
 				RETURN NULL;
 			END IF;
 			alike := alike + 1;
+			failed_id := d.id;
 			EXIT WHEN clock_timestamp() >= until AND alike >= 2;
 		END LOOP;
 		EXIT WHEN locked IS NULL OR clock_timestamp() >= until;
@@ -124,6 +127,15 @@ BEGIN
 		PERFORM pg_sleep(0.01);
 		candidates := locked;
 	END LOOP;
+	IF alike = 1 AND state.has_delivered IS NOT TRUE THEN
+		h := ruststream_internal.health_of(s.id,
+			ARRAY(SELECT c FROM ruststream_internal.counter AS c WHERE c.subscription_id = s.id));
+		IF ruststream_internal.repeats_refusal(s.id, failed_id, substr(kind, 1, 5), substr(kind, 6),
+			greatest(h.completed_at, h.resumed_at, '-infinity'))
+		THEN
+			RETURN 2;
+		END IF;
+	END IF;
 	RETURN alike;
 END $$;
 
@@ -277,6 +289,8 @@ BEGIN
 	small.path := state.path;
 	small.is_work := state.is_work;
 	small.warnings := state.warnings;
+	-- The counters do not have the deliveries of this time slice yet.
+	small.has_delivered := state.acked > 0 OR state.events IS NOT NULL;
 	<<pass>>
 	LOOP
 		-- The rollback of a preview would undo this review.
