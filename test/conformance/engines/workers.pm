@@ -9,6 +9,13 @@ our @ISA = ('Conformance::drain');
 
 my $PATIENCE = $ENV{PG_TEST_TIMEOUT_DEFAULT} // 60;
 
+# A worker skips a refused row for its whole backoff, so that counts as idle if no other row is left.
+my $IS_IDLE = <<'SQL';
+SELECT state = 'idle' OR state = 'skipping' AND (SELECT count(*) FROM ruststream_internal.refused_row)
+	= nullif((SELECT count(*) FROM jobs), 0)
+FROM ruststream.stat_worker
+SQL
+
 sub available
 {
 	my ($self) = @_;
@@ -56,7 +63,7 @@ sub finish
 		my @steps = $self->steps($now);
 		last
 		  if join(',', @steps) =~ /(?:BEGIN,CLAIM 0,COMMIT,?){2}$/
-		  && join('', $self->sql(q{SELECT state FROM ruststream.stat_worker})) eq 'idle';
+		  && join('', $self->sql($IS_IDLE)) eq 't';
 		die "the worker has not become idle:\n" . join("\n", $self->steps($self->{offset})) . "\n"
 		  if $waited > $PATIENCE;
 		sleep 0.01;
