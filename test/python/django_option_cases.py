@@ -99,6 +99,11 @@ class Options(TestCase):
         stored = [write.get_result(each.id).args for each in results]
         self.assertEqual(stored, [["a"], [], ["c"]])
 
+        # The first query of a large call chooses the faster statement.
+        with self.assertNumQueries(2):
+            results = write.enqueue_many([(str(n),) for n in range(100)])
+        self.assertEqual(write.get_result(results[99].id).args, ["99"])
+
     def test_refusals(self):
         self.assertRaisesRegex(TypeError, "queue_name", options, queue="mail")
         self.assertRaisesRegex(TypeError, "above", options(), write_and_fail)

@@ -18,7 +18,7 @@ from psycopg import sql
 from ..database import callers
 from ..database.adapters import execute, sqlstate
 from ..logs import printable
-from . import arguments, debouncing, definitions, hooks, limits, schedules
+from . import arguments, bulk, debouncing, definitions, hooks, limits, schedules
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .options import FunctionOptions, HandlerOptions, TaskOptions
 from .running import Delivery
@@ -343,14 +343,22 @@ class Task(Handler, Generic[P]):
         call = hooks.Call("enqueue", self.name, self.queue)
         with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
-            rows = callers.query(connection, self._statement(), values)
+            statement = self._statement()
+            if self.debounce is None and bulk.suits(payloads, values):
+                if callers.query(connection, bulk.MAY_INSERT, []):
+                    statement = bulk.statement(values)
+            rows = callers.query(connection, statement, values)
             return self._ids(payloads, rows)
 
     async def _publish_async(self, connection: Any, payloads: list[Any]) -> list[Any]:
         call = hooks.Call("enqueue", self.name, self.queue)
         with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
-            rows = await callers.query_async(connection, self._statement(), values)
+            statement = self._statement()
+            if self.debounce is None and bulk.suits(payloads, values):
+                if await callers.query_async(connection, bulk.MAY_INSERT, []):
+                    statement = bulk.statement(values)
+            rows = await callers.query_async(connection, statement, values)
             return self._ids(payloads, rows)
 
     def _statement(self) -> str:
