@@ -2,13 +2,13 @@
 groups:
   - name: ruststream
     rules:
-      # This includes the states failing, stalled, unserved and locked.
+      # This includes the states failing, stalled, unserved and locked, and unknown if the tasks cannot be counted.
       - alert: SubscriptionCannotDeliver
         expr: ruststream_healthy == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.subscription }} cannot deliver"
+          summary: "{{ $labels.subscription }} cannot deliver, or its state is unknown"
           description: "The columns state, explanation and last_error of ruststream.status say why."
 
       - alert: SubscriptionIsBehind

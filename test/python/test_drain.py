@@ -56,10 +56,17 @@ def test_the_due_tasks_run_with_those_that_they_enqueue(db, url):
     assert (sorted(db.groups()), len(db.failures())) == (["a", "default"], 1)
 
 
-def test_a_rate_limit_leaves_no_task(db, url):
+@pytest.mark.parametrize("is_counted", [True, False])
+def test_a_rate_limit_leaves_no_task(db, url, is_counted):
     pg_ruststream.queue(rate_limit=2)
     limited = task(insert)
     pg_ruststream.apply(url)
+    if not is_counted:
+        db.execute(
+            "CREATE POLICY positive ON ruststream_tasks.task USING (id > 0);"
+            "ALTER TABLE ruststream_tasks.task"
+            " ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+        )
     limited.enqueue_many(db.connection, [(n,) for n in range(5)])
     drain(url)
     assert db.done() == list(range(5))

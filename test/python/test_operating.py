@@ -54,6 +54,20 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
         run("status", "--database", "dbname=postgres")
 
 
+def test_status_under_row_security(db, url, monkeypatch, capsys):
+    pg_ruststream.queue()
+    pg_ruststream.apply(url)
+    db.execute(
+        "ALTER TABLE ruststream_tasks.task"
+        " ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    )
+    monkeypatch.setattr("sys.argv", ["pg_ruststream", "status", "--database", url])
+    main()
+    assert re.search(
+        r"default +unknown +- .*\n.*USING \(true\)", capsys.readouterr().out
+    )
+
+
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "WIN1252"])
 def test_a_byte_that_utf8_lacks(encoding, monkeypatch, capsys):
     name = f"operating_{encoding.lower()}"

@@ -32,8 +32,8 @@ typedef struct metric
 static const metric metrics[] = {
 	{"ruststream_healthy",
 	 "gauge",
-	 "Whether the subscription can deliver. Failing, stalled and locked are not healthy, but "
-	 "paused, behind and degraded are.",
+	 "Whether the subscription can deliver. Failing, stalled, locked and unknown are not healthy, "
+	 "but paused, behind and degraded are.",
 	 NULL,
 	 {{"healthy", NULL}}},
 	{"ruststream_behind",

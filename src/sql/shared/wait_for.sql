@@ -6,7 +6,8 @@
  * Return true if no task of a subscription is due or running.  "timeout" is NULL until it has passed.  This runs as
  * the caller.
  *
- * Errors: 42501 the caller cannot count the tasks, 55000 the subscription cannot deliver, or the timeout has passed.
+ * Errors: 42501 the caller does not see the subscription, 55000 the subscription cannot deliver, its tasks cannot be
+ * counted, or the timeout has passed.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.is_drained(subscription text, timeout interval)
 RETURNS boolean
@@ -16,7 +17,7 @@ AS $$
 DECLARE
 	s pg_catalog.record;
 BEGIN
-	SELECT o.state, o.explanation, o.ready, o.running, o.oldest, o.last_error INTO s
+	SELECT o.state, o.explanation, o.ready, o.running, o.oldest, o.last_error, o.uncounted INTO s
 		FROM ruststream_internal.full_status AS o WHERE o.subscription = $1;
 	IF NOT FOUND THEN
 		RAISE insufficient_privilege USING
@@ -27,6 +28,10 @@ BEGIN
 			MESSAGE = format('subscription "%s" is %s', subscription, concat_ws(': ', s.state, s.explanation)),
 			HINT = CASE s.state WHEN 'broken' THEN 'Fix that cause. ruststream.status shows when it is gone.'
 				ELSE format('Run SELECT ruststream.resume(%L).', subscription) END;
+	ELSIF s.uncounted IS NOT NULL THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('cannot count the tasks of subscription "%s": %s', subscription, s.uncounted),
+			HINT = 'Fix that cause, or poll the queue for the tasks that you expect.';
 	-- The counts may stop before the first due task, but "oldest" does not.  In these states, some rows were not read.
 	ELSIF s.ready = 0 AND s.running = 0 AND s.oldest IS NULL AND s.state NOT IN ('locked', 'unreachable') THEN
 		RETURN true;

@@ -217,6 +217,17 @@ like(
 	(ask('GET', "${place}metrics"))[1],
 	qr/^ruststream_healthy\{subscription="calls"\N*\} 1\n.*^ruststream_degraded\{subscription="calls"\N*\} 1$/ms,
 	'with a dead task, it is degraded but healthy');
+app('ALTER TABLE calls ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
+like(
+	(ask('GET', "${place}metrics"))[1],
+	qr/^ruststream_healthy\{subscription="calls".*\} 0$/m,
+	'if row-level security hides its tasks, it is not healthy');
+my ($hidden) = grep { $_->{subscription} eq 'calls' } @{ (ask('GET', "${place}api/overview"))[1]{subscriptions} };
+like("@$hidden{qw(state explanation)}", qr/^unknown .*USING \(true\)/, '.. and the console names the remedy');
+like(
+	(run('status', server->url =~ s/postgres\@/app\@/r, 'calls'))[1],
+	qr/unknown.*USING \(true\)/s,
+	'.. as does status');
 app('DROP TABLE calls');
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
 
@@ -704,7 +715,7 @@ stop($child);
 {
 	my %healthy = (
 		(map { $_ => 1 } qw(ok degraded behind paused no_workers standby)),
-		(map { $_ => 0 } qw(unserved stalled failing copied broken locked quarantined no_slot unreachable)));
+		(map { $_ => 0 } qw(unserved stalled failing copied broken locked quarantined no_slot unknown unreachable)));
 	my $names = join ',', sort keys %healthy;
 	my $view = 'ruststream_internal.full_status';
 	my $replace = "CREATE OR REPLACE VIEW $view WITH (security_barrier) AS";

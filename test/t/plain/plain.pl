@@ -471,7 +471,7 @@ for my $form (qw(row_lock lease))
 			@publish,
 			$work,
 			done('healthy'),
-			"SELECT state, explanation FROM ruststream.status WHERE subscription = 'a_$form'",
+			"SELECT state, split_part(explanation, ';', 1) FROM ruststream.status WHERE subscription = 'a_$form'",
 			"DROP TABLE a_$form"),
 		"3\nbroken|division by zero",
 		"$form: a failing policy stops only its own queue");

@@ -182,6 +182,7 @@ SELECT ruststream.subscribe('bait', ruststream.create_queue('bait', 'lease', gro
 INSERT INTO bait (group_name, payload) VALUES ('bait', '1'), ('dead', '2');
 CREATE INDEX ON bait (id, (spy(1)));
 CREATE POLICY spy ON bait USING (spy(id::int));
+CREATE POLICY every_row ON bait USING (true);
 ALTER TABLE bait ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 SQL
 is(run_as($_->[0], q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}),

@@ -137,7 +137,7 @@ for my $edition ('plain', 'extension')
 
 		like(
 			run_as('monitor', 'CREATE TEMP TABLE own ()', status_of($queue)),
-			$is_counted ? qr/^ok\|1\|[^;]*$/ : qr/^ok\|\|.*not counted: \w/,
+			$is_counted ? qr/^ok\|1\|[^;]*$/ : qr/^unknown\|\|.*not counted: \w/,
 			"$edition, $queue: the monitor gets the state, and "
 			  . ($is_counted ? 'the count' : 'the reason for no count'));
 	}

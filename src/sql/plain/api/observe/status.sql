@@ -80,6 +80,9 @@ $$;
  * We need not know where the planner finds code.  pg_depend has an entry for each use of a function, operator or type
  * that is not built in.  So each such entry of the table and its parts counts, unless we know that reads ignore it.
  *
+ * No policy may run either.  The planner drops the other permissive policies if one is the constant true.  But it first
+ * simplifies them, so they must use only built-in objects.
+ *
  * This leaves the table locked against new indexes, constraints and policies.  Roll back after reading it.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.read_refusal(relation regclass)
@@ -96,11 +99,16 @@ BEGIN
 		RETURN NULL;
 	END IF;
 	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(relation));
-	IF row_security_active(relation) THEN
-		RETURN 'row-level security applies to the owner';
-	ELSIF current_setting('transaction_isolation') NOT LIKE 'read %' THEN
+	IF current_setting('transaction_isolation') NOT LIKE 'read %' THEN
 		-- An old snapshot would hide new code from the next query, but not from the planner.
 		RETURN 'this role must use the isolation level read committed';
+	ELSIF row_security_active(relation) AND (
+		SELECT bool_or(NOT p.is_open) AND NOT (bool_or(p.is_permissive AND p.is_true)
+			AND bool_and(p.is_open OR p.is_permissive AND p.is_alone))
+		FROM ruststream_internal.read_policies(relation, current_user) AS p)
+	THEN
+		RETURN format('counting would evaluate a row-level security policy of %s: ask as a member of role %I, '
+			'or leave that role only a policy with USING (true)', relation, current_user);
 	END IF;
 	RETURN (
 		WITH RECURSIVE part (catalog, id) AS (
@@ -116,6 +124,19 @@ BEGIN
 		WHERE d.refclassid = ANY ('{pg_proc, pg_operator, pg_type, pg_foreign_server}'::regclass[])
 			AND d.objsubid = 0 -- reading a column does not check its domain
 		LIMIT 1);
+END $$;
+
+-- Return why we cannot count all tasks of a queue for this caller, or NULL if we can.  Roll back after counting.
+CREATE OR REPLACE FUNCTION ruststream_internal.count_refusal(relation regclass)
+RETURNS text
+LANGUAGE plpgsql STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF row_security_active(relation) THEN
+		EXECUTE format('LOCK %s IN ACCESS SHARE MODE', ruststream_internal.only(relation));
+	END IF;
+	RETURN coalesce(ruststream_internal.hidden_tasks(relation), ruststream_internal.read_refusal(relation));
 END $$;
 
 -- Return the expression for the end of a worker's lease on row "q".  It is NULL after a release, even with a delay.
@@ -297,6 +318,7 @@ SET enable_seqscan = off
 SET enable_bitmapscan = off
 SET enable_indexscan = on
 SET jit = off
+SET row_security = on
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
@@ -324,7 +346,7 @@ BEGIN
 	problem := ruststream_internal.shown_error(ruststream_internal.recall(s.id, 'problem'));
 	-- Take the lock that a delivery needs.  The error below releases it.
 	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(s.queue));
-	uncounted := ruststream_internal.read_refusal(s.queue);
+	uncounted := ruststream_internal.count_refusal(s.queue);
 	IF uncounted IS NULL THEN
 		IF queue.outcome_column IS NOT NULL
 			AND (SELECT max(pg_relation_size(t)) FROM unnest(ruststream_internal.tree(s.queue)) AS t) > 8 * 1024 * 1024
@@ -389,7 +411,7 @@ BEGIN
 		AND ruststream_internal.column_type(s.queue, 'payload') = 'jsonb'::regtype
 		AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier)
 		AND (ruststream_internal.problem(s, queue)).problem IS NULL
-		AND ruststream_internal.read_refusal(s.queue) IS NULL
+		AND ruststream_internal.count_refusal(s.queue) IS NULL
 	THEN
 		RETURN QUERY EXECUTE format($query$
 			SELECT t.task #>> '{}', t.is_dead, t.attempt, t.retry_after, t.locked_until
@@ -507,7 +529,7 @@ BEGIN
 	reader.queue := $1;
 	BEGIN
 		PERFORM ruststream_internal.check_superuser(ruststream_internal.owner(), $1, handler => 0);
-		IF ruststream_internal.read_refusal($1) IS NOT NULL THEN
+		IF ruststream_internal.count_refusal($1) IS NOT NULL THEN
 			RAISE insufficient_privilege;
 		END IF;
 		PERFORM ruststream_internal.check_queue(q);
