@@ -54,6 +54,7 @@ nav:
       - Testing: docs/queues/testing.md
       - Transactions: docs/queues/transactions.md
       - Order: docs/queues/order.md
+      - Tenants: docs/queues/tenants.md
       - Batches: docs/queues/batches.md
       - Speed: docs/queues/speed.md
       - Workers in other languages: docs/queues/workers.md

@@ -107,6 +107,7 @@ my $views = new_node('views', views => 1);
 my $superuser = $queues->safe_psql('postgres', 'SELECT current_user');
 
 $_->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor') for $queues, $views;
+$queues->safe_psql('postgres', 'CREATE ROLE jobs LOGIN; CREATE ROLE web; CREATE ROLE migrator LOGIN IN ROLE jobs, web');
 $queues->safe_psql('template1', sql_of($install));
 $views->safe_psql('template1', 'CREATE EXTENSION ruststream_derive CASCADE');
 
@@ -121,6 +122,15 @@ sub installation
 	my ($name, $database) = @_;
 	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
 
+	# The guide for tenants has its own roles.
+	return "CREATE DATABASE $database OWNER migrator STRATEGY file_copy;\n\\connect $database migrator\n"
+	  if $name eq 'tenants.md';
+	return
+		"CREATE DATABASE $database OWNER migrator STRATEGY file_copy TEMPLATE template0;\n"
+	  . "GRANT CREATE ON DATABASE $database TO jobs;\n"
+	  . "\\connect $database jobs\n\\include @{[ plain_script() ]}\n\\connect $database migrator\n"
+	  . "GRANT CREATE ON SCHEMA public TO jobs;\n"
+	  if $name eq 'tenants.md in the plain edition';
 	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n"
 	  if $name eq 'plain-sql.md' || $name eq 'follow-by-trigger.sql';
 	return "$create TEMPLATE template0;\n\\connect $database\n" if $name eq 'installing.md';
@@ -154,9 +164,10 @@ sub tidy { return ($_[0] // '') =~ s/ +$//mgr =~ s/\s+\z//r; }
 $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 
 my @with_tabs;
-foreach my $file (@files)
+my @runs = map { [ $_, m{/workers/(\w+/README\.md)\z} ? $1 : basename($_) ] } @files;
+foreach my $run (@runs, [ source_dir() . '/docs/queues/tenants.md', 'tenants.md in the plain edition' ])
 {
-	my $name = $file =~ m{/workers/(\w+/README\.md)\z} ? $1 : basename($file);
+	my ($file, $name) = @$run;
 	my $database = lc $name =~ s/\W/_/gr;
 	my $text = slurp_file($file);
 	my $sql = $name =~ /\.sql\z/ ? $text : sql_of($text);
