@@ -72,6 +72,15 @@ def test_a_rate_limit_leaves_no_task(db, url, is_counted):
     assert db.done() == list(range(5))
 
 
+def test_a_rate_limit_per_key_leaves_no_task(db, url):
+    pg_ruststream.queue(fair=True, rate_limit_per_key=2)
+    limited = task(insert)
+    pg_ruststream.apply(url)
+    limited.using(partition_key="a").enqueue_many(db.connection, [(0,), (1,), (2,)])
+    drain(url)
+    assert db.done() == [0, 1, 2]
+
+
 def test_a_task_that_keeps_snoozing_is_left(db, url, caplog):
     @task
     def restless():

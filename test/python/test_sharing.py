@@ -40,14 +40,31 @@ def test_free_slots_do_not_exceed_the_rate_limit(db, work):
     assert db.tasks(was_claimed) == [True, False, False]
 
 
+def test_a_throttled_key_delays_no_other(db, work):
+    pg_ruststream.queue(fair=True, rate_limit_per_key=1, rate_period="1 day")
+    task = pg_ruststream.task(insert)
+    pg_ruststream.apply(db.connection)
+    task.using(partition_key="a").enqueue_many(db.connection, [(1,), (2,), (3,)])
+    work(concurrency=10)
+    db.until(db.done)
+    task.using(partition_key="b").enqueue(db.connection, 4)
+    db.until("count(*) = 1 FROM done WHERE n = 4")
+    assert db.column("SELECT n FROM done ORDER BY n") == [1, 4]
+    db.execute("SELECT ruststream.alter_subscription('default', rate_period => '.2 s')")
+    db.until("count(*) = 4 FROM done")
+
+
 def test_run_pending_does_not_wait_for_the_rate_limit(db):
-    pg_ruststream.queue(rate_limit=1, rate_period="1 day")
+    pg_ruststream.queue(
+        rate_limit=1, rate_limit_per_key=2, rate_period="1 day", fair=True
+    )
     task = pg_ruststream.task(insert)
     pg_ruststream.apply(db.connection)
     for n in range(3):
-        task.enqueue(db.connection, n)
+        task.using(partition_key="a").enqueue(db.connection, n)
     assert pg_ruststream.run_pending(db.connection) == 3
-    assert db.column("SELECT rate_limit FROM ruststream.subscriptions") == [1]
+    query = "SELECT ARRAY[rate_limit, rate_limit_per_key] FROM ruststream.subscriptions"
+    assert db.column(query) == [[1, 2]]
 
 
 def test_workers_per_key_changes_for_all_queues(db, work):

@@ -27,8 +27,8 @@ typedef struct RsRate
 
 /*
  * Return 0 if a claim may begin now, and otherwise the time at which to ask again.  If it may
- * begin, reserve this many slots, which may be 0.  Errors: 55000 the subscription has a limit, and
- * the library was not preloaded.
+ * begin, reserve this many slots, which may be 0.  Errors: 55000 the subscription has a limit of
+ * either kind, and the library was not preloaded.
  */
 extern TimestampTz rs_rate_reserve(const RsSubscription *subscription, int slots);
 

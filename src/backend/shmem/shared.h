@@ -18,7 +18,7 @@
  *	- a process wakes the launcher because no worker is idle (at most once per 10 ms)
  *	- a transaction that has recorded a failure commits (wake_pruner in wake.c)
  *	- a delivery is cancelled, or has to stop the heartbeat from extending its lease
- *	- the subscription has a rate_limit (rate.c)
+ *	- the subscription has a rate_limit (rate.c) or a rate_limit_per_key (key_rate.c)
  *	- RsShared.crashes is not empty, so each delivery must look for its row there (crashes.c)
  *
  * Take RsShared.lock after any heavyweight lock, and take no other LWLock while you hold it.
@@ -30,6 +30,7 @@
 
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/histogram.h"
+#include "backend/shmem/key_rate.h"
 #include "backend/shmem/lease.h"
 #include "backend/shmem/rate.h"
 #include "backend/shmem/returns.h"
@@ -449,6 +450,7 @@ typedef struct RsShared
 	dsa_pointer handover[RS_MAX_SHARED_SUBS];
 
 	RsRate rate[RS_MAX_SHARED_SUBS];
+	RsKeyRate key_rate[RS_KEY_RATE_SETS][RS_KEY_RATE_WAYS];
 	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
 } RsShared;

@@ -22,6 +22,7 @@ extern void read_lease(worker *me, task *one, int row, int column);
 extern void note_failed_extension(const worker *me, task *one, int row);
 extern bool try_renewed_lease(const worker *me, task *one);
 extern bool is_leased(const task *one);
+extern bool has_rate_limit(const worker *me);
 extern bool is_throttled(worker *me);
 extern bool await_task(worker *me, const char *name);
 extern bool claim_tasks(worker *me, int most);

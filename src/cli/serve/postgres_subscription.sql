@@ -22,7 +22,9 @@ SELECT jsonb_build_object(
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
 		- CASE WHEN s.shares_rows THEN '{}' ELSE '{shares_rows}' END::text[]
-		- CASE WHEN s.rate_limit IS NULL THEN '{rate_limit, rate_period}' ELSE '{}' END::text[]
+		- CASE WHEN s.rate_limit IS NULL THEN '{rate_limit}' ELSE '{}' END::text[]
+		- CASE WHEN s.rate_limit_per_key IS NULL THEN '{rate_limit_per_key}' ELSE '{}' END::text[]
+		- CASE WHEN coalesce(s.rate_limit, s.rate_limit_per_key) IS NULL THEN '{rate_period}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}'
 			ELSE '{coalescing, fair, workers_per_key}' END::text[],
 	'schedule', (

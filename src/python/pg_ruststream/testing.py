@@ -188,14 +188,16 @@ class _Drain:
     async def without_rate_limits(self, names: list[str]) -> AsyncIterator[None]:
         """Lift the limits, under which a claim would find nothing although tasks are due."""
         limits = await self.query(
-            "SELECT name, rate_limit FROM ruststream.subscriptions"
-            f" WHERE name = ANY ({quote(names)}) AND rate_limit IS NOT NULL"
+            "SELECT name, setting, value FROM ruststream.subscriptions, LATERAL (VALUES"
+            " ('rate_limit', rate_limit), ('rate_limit_per_key', rate_limit_per_key)"
+            ") AS l (setting, value)"
+            f" WHERE name = ANY ({quote(names)}) AND value IS NOT NULL"
         )
         alter = "SELECT ruststream.alter_subscription"
-        for name, _ in limits:
-            await self.query(f"{alter}({quote(name)}, reset => '{{rate_limit}}')")
+        for name, setting, _ in limits:
+            await self.query(f"{alter}({quote(name)}, reset => '{{{setting}}}')")
         try:
             yield
         finally:
-            for name, limit in limits:
-                await self.query(f"{alter}({quote(name)}, rate_limit => {limit})")
+            for name, setting, limit in limits:
+                await self.query(f"{alter}({quote(name)}, {setting} => {limit})")

@@ -29,9 +29,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_work';
 
 /*
  * Run one time slice of a subscription, for "ruststream work" or the Python worker.  Return in wait_ms how long the
- * subscription needs no further slice, which is 0 if tasks may be left.  A worker that shuts down holds the advisory
- * lock stop_key in another session while it cancels this call, so that the task loses no attempt.  If the
- * subscription has a timeout, the call adds it to the session's statement_timeout.
+ * subscription needs no further slice, which is 0 if tasks may be left.  A poller prolongs the wait after many empty
+ * slices, so a slice that has passed a throttled key negates it.
+ *
+ * A worker that shuts down holds the advisory lock stop_key in another session while it cancels this call, so that the
+ * task loses no attempt.  If the subscription has a timeout, the call adds it to the session's statement_timeout.
  *
  * Errors: 57014 after a cancel, 42704 no such subscription, 42501 that of another role, 25001 inside a transaction
  * block, 25006 read-only.  If the subscription cannot deliver, that is a warning, as in work.

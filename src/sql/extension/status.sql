@@ -119,6 +119,12 @@ RETURNS text
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
 
+-- Return true if shared memory has no room for some further keys of a subscription with rate_limit_per_key.
+CREATE OR REPLACE FUNCTION ruststream_internal.lacks_key_room(subscription_id integer)
+RETURNS boolean
+LANGUAGE c STABLE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_lacks_key_room';
+
 -- Only the plain edition has a floor, and triggers that it could lack.
 CREATE OR REPLACE FUNCTION ruststream_internal.floor_problem(queue ruststream_internal.queue, min_age interval)
 RETURNS text

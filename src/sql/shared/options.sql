@@ -45,7 +45,8 @@ FROM (VALUES
 	('workers_per_key', 'integer', '1', '{1, 1000}', '{subscribe}'),
 	('max_wait', 'interval', '5 min', '{1 ms, 36500 d}', '{subscribe, schedule}'),
 	('min_interval', 'interval', NULL, '{0 us, 36500 d}', '{on_change}'),
-	('shares_rows', 'boolean', 'false', NULL, '{subscribe}')
+	('shares_rows', 'boolean', 'false', NULL, '{subscribe}'),
+	('rate_limit_per_key', 'integer', NULL, '{1, 1000000}', '{subscribe}')
 ) AS o (name, type, default_value, allowed, functions);
 $$;
 
@@ -127,6 +128,14 @@ BEGIN
 	IF s.kind <> 'queue' AND s.shares_rows THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'only a subscription to a queue has shares_rows', HINT = 'Leave out shares_rows.';
+	ELSIF s.kind <> 'queue' AND s.rate_limit_per_key IS NOT NULL THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'only a subscription to a queue has rate_limit_per_key', HINT = 'Leave out rate_limit_per_key.';
+	ELSIF s.rate_limit_per_key IS NOT NULL AND NOT s.fair THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'rate_limit_per_key needs fair',
+			DETAIL = 'Only the round robin can pass the tasks of a throttled key without reading them.',
+			HINT = 'Set fair to true, or leave out rate_limit_per_key.';
 	ELSIF s.kind <> 'queue' OR s.handler <> '' THEN
 		RETURN;
 	ELSIF s.timeout IS NOT NULL THEN

@@ -40,3 +40,5 @@ CREATE TABLE IF NOT EXISTS ruststream_internal.refused_row (
 	PRIMARY KEY (subscription_id, row_id)
 );
 COMMENT ON TABLE ruststream_internal.refused_row IS 'the tasks that cannot be claimed; ruststream.why explains them';
+
+ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS rate_limit_per_key integer;

@@ -148,6 +148,8 @@ on_each_engine
 	($url, $sql, my $server) = @_;
 	shared_rows();
 	shared_groups($server ? 'utf8mb4_general_ci' : 'NOCASE');
+	like(call(qw(subscribe a orders), split), qr/^2 .*needs PostgreSQL/, "$_ is refused")
+	  for '--fair', '--rate-limit 1', '--rate-limit-per-key 1', '--rate-period 1m';
 	$server ? row_locks() : reused_ids();
 };
 

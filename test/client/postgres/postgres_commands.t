@@ -339,6 +339,16 @@ for my $name (has_extension() ? 'postgres' : (), 'fresh')
 	sql(q{SELECT ruststream.unsubscribe('outside')}, 'DROP TABLE app.outside CASCADE');
 }
 
+gives(0, qr/\A\z/, qw(create-queue tenants --form lease --partition-key --retention 0));
+gives(4, qr/rate_limit_per_key needs fair/, qw(subscribe tenants tenants --rate-limit-per-key 1));
+gives(0, qr/\A\z/, qw(subscribe tenants tenants --fair --rate-limit-per-key 1 --rate-period 400ms));
+is(sql(q{SELECT fair, rate_limit_per_key, rate_period FROM ruststream.subscriptions WHERE name = 'tenants'}),
+	't|1|00:00:00.4', '.. stores the limit');
+sql(q{SELECT ruststream.publish('tenants', '1', partition_key => 'a') FROM generate_series(1, 3)});
+run('work', $url, qw(tenants --drain --exec true));
+is(sql('SELECT count(*) FROM tenants'), '0', '.. and a drain waits for the throttled key');
+gives(0, qr/\A\z/, qw(unsubscribe tenants));
+
 set_version('0.3');
 gives(0, qr/\Aupgraded the plain SQL edition from 0\.3 to \Q$version\E\n\z/, 'install');
 is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'),

@@ -332,12 +332,14 @@ $plain->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION ignore(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease', retention => '0'), 'ignore', workers => 0);
 SELECT ruststream.subscribe('limited', ruststream.create_queue('limited', retention => '0'), 'ignore', workers => 0, rate_limit => 1);
+SELECT ruststream.subscribe('keyed', ruststream.create_queue('keyed', partition_key => true), NULL, fair => true, rate_limit_per_key => 1);
 SELECT ruststream.publish('limited', '{}');
 SQL
 foreach my $case (
 	[ "CALL ruststream.drain('leased')", 'nothing extends its leases' ],
 	[ "CALL ruststream.drain('limited')", 'cannot enforce its rate_limit' ],
 	[ "SELECT ruststream.claim('limited')", 'cannot enforce its rate_limit' ],
+	[ "SELECT ruststream.claim('keyed')", 'cannot enforce its rate_limit_per_key' ],
 	[ "SELECT ruststream.cancel('ruststream.schedule', 'nightly')", 'cannot be cancelled on this server' ])
 {
 	my ($statement, $message) = @$case;

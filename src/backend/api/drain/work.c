@@ -37,6 +37,9 @@ RS_FUNCTION_INFO(rs_sql_work);
 #define IDLE_WAIT_MSEC 100
 #define BROKEN_WAIT_MSEC 1000
 
+/* After a slow search among throttled keys, serve waits this many times as long as it took. */
+#define THROTTLED_REST 5
+
 #define ERRCODE_CANNOT_DELIVER                                                                     \
 	MAKE_SQLSTATE('0', '1', 'R', '0', '2') /* RS_STATE_CANNOT_DELIVER                              \
 											*/
@@ -48,6 +51,7 @@ typedef struct Work
 	bool serves_others;
 	const char *polled_name; /* serve: the name that its caller has passed; NULL in work */
 	bool has_delivered;
+	bool is_throttled; /* the last claim has passed a key because of rate_limit_per_key */
 	TimestampTz deadline;
 	TimestampTz next_poll; /* when a row may be due, unless a transaction publishes earlier */
 	List *engines;         /* in PortalContext */
@@ -161,6 +165,7 @@ run_slice(Work *work, RsEngine *engine)
 			result.progress == RS_PROGRESS_DELIVERED || result.progress == RS_PROGRESS_TRANSIENT;
 	} while (is_busy && rs_steady_now() < end && may_claim());
 	rs_drain_prune_failures(engine);
+	work->is_throttled = result.remaining.key_free_at != 0;
 	if (result.progress == RS_PROGRESS_QUIET)
 		rs_engine_forget_subscription(engine);
 	if (is_busy)
@@ -332,6 +337,7 @@ static void
 serve_one(void *arg)
 {
 	Work *work = arg;
+	TimestampTz began = rs_steady_now();
 
 	if (!try_slice(work, linitial(work->engines)))
 		work->next_poll = TimestampTzPlusMilliseconds(rs_steady_now(), BROKEN_WAIT_MSEC);
@@ -339,8 +345,14 @@ serve_one(void *arg)
 	else if (work->has_delivered)
 		work->next_poll = rs_steady_now();
 	else
-		work->next_poll =
-			Min(work->next_poll, TimestampTzPlusMilliseconds(rs_steady_now(), IDLE_WAIT_MSEC));
+	{
+		TimestampTz now = rs_steady_now();
+		int64 wait = IDLE_WAIT_MSEC * INT64CONST(1000);
+
+		if (work->is_throttled)
+			wait = Max(wait, Min((now - began) * THROTTLED_REST, USECS_PER_SEC));
+		work->next_poll = Min(work->next_poll, now + wait);
+	}
 }
 
 int32
@@ -353,6 +365,7 @@ rs_work_slice(int32 id, const char *name, NullableDatum stop_key)
 				 .next_poll = DT_NOEND};
 	const RsRow *row = rs_subscription_row_by_id(id);
 	RsEngine *engine;
+	int32 wait_ms;
 
 	/* The subscription may have been paused since the caller's poll. */
 	if (row == NULL || !is_served(&work, row))
@@ -361,5 +374,7 @@ rs_work_slice(int32 id, const char *name, NullableDatum stop_key)
 	engine->stop_key = stop_key;
 	work.engines = list_make1(engine);
 	rs_drain_run(serve_one, &work, &work.engines, /* keeps_currval */ false);
-	return (int32) TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll);
+	wait_ms = (int32) TimestampDifferenceMilliseconds(rs_steady_now(), work.next_poll);
+	/* A throttled key always looks due, so a longer wait would delay the tasks of all keys. */
+	return work.is_throttled ? -wait_ms : wait_ms;
 }

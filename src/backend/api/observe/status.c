@@ -13,6 +13,7 @@
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/shmem/key_rate.h"
 #include "backend/shmem/subscriptions.h"
 
 #include "access/xlog.h"
@@ -22,6 +23,7 @@
 
 RS_ANY_VERSION_FUNCTION_INFO(rs_sql_is_here);
 RS_ANY_VERSION_FUNCTION_INFO(rs_sql_no_workers);
+RS_FUNCTION_INFO(rs_sql_lacks_key_room);
 
 /* ------------------------------------------------------------------ this server */
 
@@ -49,6 +51,24 @@ rs_sql_no_workers(PG_FUNCTION_ARGS)
 	if (obstacle != NULL)
 		PG_RETURN_TEXT_P(cstring_to_text(obstacle));
 	PG_RETURN_NULL();
+}
+
+/* lacks_key_room(subscription_id integer) returns boolean */
+Datum
+rs_sql_lacks_key_room(PG_FUNCTION_ARGS)
+{
+	RsSubscription subscription = {.id = PG_GETARG_INT32(0)};
+	const RsRow *row = rs_subscription_row_by_id(subscription.id);
+
+	if (!rs_preloaded() || row == NULL || !rs_option_is_set(row, "rate_limit_per_key") ||
+		rs_subscription_visibility(subscription.id) == RS_SEES_NOTHING)
+		PG_RETURN_BOOL(false);
+	/* Do not load the subscription, because that would lock its table. */
+	subscription.owner = rs_subscription_owner(row);
+	subscription.queue.relid = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
+	subscription.rate_limit_per_key = rs_option_integer(row, "rate_limit_per_key");
+	subscription.rate_period = rs_option_interval(row, "rate_period");
+	PG_RETURN_BOOL(rs_key_rate_is_full(&subscription));
 }
 
 /* ------------------------------------------------------------------- visibility */

@@ -721,6 +721,7 @@ static const struct
 	{"failed", has_failed},
 	{"no_workers", rs_why_is_unserved},
 	{"no_slot", rs_why_waits_for_slot},
+	{"rate_limit", rs_why_is_throttled},
 	{"rate_limit", rs_why_is_limited},
 	{"busy", is_behind_failed},
 	{"busy", rs_why_has_busy_workers},

@@ -26,6 +26,7 @@ extern bool rs_why_has_no_workers(RsWhy *why);
 extern bool rs_why_needs_drain(RsWhy *why);
 extern bool rs_why_is_unserved(RsWhy *why);
 extern bool rs_why_waits_for_slot(RsWhy *why);
+extern bool rs_why_is_throttled(RsWhy *why);
 extern bool rs_why_is_limited(RsWhy *why);
 extern bool rs_why_has_busy_workers(RsWhy *why);
 extern bool rs_why_is_ready(RsWhy *why);

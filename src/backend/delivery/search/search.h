@@ -293,6 +293,20 @@ extern int rs_claim_fair(RsClaim *claim, int limit);
 /* With "fair", move the round's position past the claim's first "count" rows. */
 extern void rs_advance_round(const RsClaim *claim, int count);
 
+/* -------------------------------------------------------------- throttle.c */
+
+/*
+ * Return true if a key must wait for rate_limit_per_key.  Otherwise reserve its next slot, unless
+ * "slot" is NULL or the claim only peeks.
+ */
+extern bool rs_is_throttled(RsClaim *claim, Datum key, RsKeySlot *slot);
+
+/* After an empty search, note when to search again for the throttled keys. */
+extern void rs_note_throttled(RsClaim *claim);
+
+/* Release the slots of the claim's rows from this index on, because no handler will get them. */
+extern void rs_release_key_slots(RsClaim *claim, int first);
+
 /* --------------------------------------------------------------- expired.c */
 
 /* Record a failure if the claim of this row has replaced the expired lease of a worker. */

@@ -62,7 +62,9 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
         coalescing: The queue is for tasks with debounce.  By default, False.
         rate_limit: The most attempts that start per rate_period, over all workers.
             By default, there is no limit.
-        rate_period: The duration for rate_limit.  By default, 1 second.
+        rate_limit_per_key: The same for each partition key.  It needs fair.
+            By default, there is no limit.
+        rate_period: The duration for both limits.  By default, 1 second.
         fair: Serve the partition keys in round robin.  By default, False.
         workers_per_key: The most running tasks of one partition key.  By default, 1.
             All queues must have the same number.

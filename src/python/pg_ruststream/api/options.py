@@ -57,6 +57,7 @@ class QueueSettings(TypedDict, total=False):
     poll_interval: str | timedelta
     coalescing: bool
     rate_limit: int | None
+    rate_limit_per_key: int | None
     rate_period: str | timedelta
     fair: bool
     workers_per_key: int

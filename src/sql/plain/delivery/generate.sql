@@ -110,6 +110,7 @@ BEGIN
 		'lease_seconds', ceil(ruststream_internal.seconds(s.lease)),
 		'coalescing', nullif(s.coalescing, false),
 		'fair', nullif(s.fair, false),
+		'key_slot', ruststream_internal.key_slot_length(s),
 		'overlap', nullif(s.workers_per_key > 1, false),
 		'workers_per_key', s.workers_per_key,
 		'dead_letter_group', quote_literal(s.dead_letter_group));

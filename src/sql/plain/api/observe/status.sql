@@ -641,6 +641,14 @@ AS $$
 SELECT 'plain'::pg_catalog.text;
 $$;
 
+-- This edition keeps the throttled keys in a table, so it always has room for a further one.
+CREATE OR REPLACE FUNCTION ruststream_internal.lacks_key_room(subscription_id integer)
+RETURNS boolean
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT false;
+$$;
+
 -- Return the records of a subscription's tasks whose handlers are running.  A batch has only that of its first task.
 CREATE OR REPLACE FUNCTION ruststream_internal.running_records(subscription_id integer)
 RETURNS SETOF ruststream_internal.claim_record
