@@ -61,6 +61,13 @@ needed_from(const rs_pool_facts *facts)
 		return RS_NEVER;
 	if (!waits && (facts->workers > 0 || demand->cooldown_until > facts->now))
 		return RS_NEVER;
+	/*
+	 * Many polls that wait only for each other are not worth a worker, which would have to load
+	 * each queue again.  But a slow delivery may begin, so ask again.
+	 */
+	if (facts->workers > 0 && demand->has_poll_budget && !demand->has_due_work &&
+		demand->shortest_delivery < GRACE_USEC)
+		return facts->now + GRACE_USEC;
 	if (facts->workers > 0 && demand->waits_since + GRACE_USEC > demand->start_after)
 		return demand->waits_since + GRACE_USEC;
 	return demand->start_after;

@@ -48,6 +48,7 @@ typedef struct rs_slot_request
 typedef struct rs_pool_demand
 {
 	bool has_subscriptions; /* that workers may serve */
+	bool has_poll_budget;   /* it has so many that their polls share a budget */
 	int64_t waits_since;    /* since then, work or a poll has had no free worker; or RS_NEVER */
 	int64_t start_after;    /* no worker starts earlier, for example after a failed start */
 	int64_t cooldown_until; /* until then, it needs a first worker only if it waits */

@@ -20,6 +20,7 @@
 #include "backend/compat.h"
 #include "backend/process/launcher.h"
 #include "backend/shmem/databases.h"
+#include "backend/shmem/poll_budget.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
 
@@ -47,7 +48,8 @@ typedef struct Owner
 	TimestampTz needs_heartbeat_since;
 
 	bool needs_workers;
-	List *workers; /* of RsChild */
+	int subscriptions; /* the number that workers may serve */
+	List *workers;     /* of RsChild */
 	Starts starts;
 	TimestampTz waits_since;    /* when it began to wait for a free worker, or DT_NOEND */
 	TimestampTz cooldown_until; /* until then, it needs a worker only if a row is due */
@@ -267,6 +269,7 @@ read_subs(TimestampTz now)
 
 		owner->has_leases = false;
 		owner->needs_workers = false;
+		owner->subscriptions = 0;
 	}
 	for (int i = 0; i < rs_shared->subs; i++)
 	{
@@ -280,6 +283,7 @@ read_subs(TimestampTz now)
 		owner = get_owner(database, role);
 		owner->has_leases |= sub->leases;
 		owner->needs_workers |= sub->permits > 0;
+		owner->subscriptions += sub->permits > 0;
 	}
 
 	foreach (cell, owners)
@@ -448,6 +452,7 @@ facts_of(const Owner *owner, TimestampTz now)
 		.now = now,
 		.workers = list_length(owner->workers),
 		.demand.has_subscriptions = owner->needs_workers,
+		.demand.has_poll_budget = rs_has_poll_budget(owner->subscriptions),
 		.demand.waits_since = owner->waits_since,
 		.demand.start_after = owner->starts.next,
 		.demand.cooldown_until = owner->cooldown_until,

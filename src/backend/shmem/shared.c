@@ -184,6 +184,7 @@ shmem_startup(void)
 		ConditionVariableInit(&rs_shared->settled);
 		ConditionVariableInit(&rs_shared->helper_wanted);
 		pg_atomic_init_u32(&rs_shared->lacks_helper, 0);
+		pg_atomic_init_u64(&rs_shared->polls_reserved_until, 0);
 		SpinLockInit(&rs_shared->derive.mutex);
 		rs_shared->worker_slots = rs_max_workers;
 		rs_shared->slots = slot_count();
@@ -247,6 +248,7 @@ shmem_startup(void)
 			pg_atomic_init_u64(&sub->cooldown_until, 0);
 			pg_atomic_init_u64(&sub->due_at, 0);
 			pg_atomic_init_u64(&sub->poll_at, 0);
+			pg_atomic_init_u64(&sub->poll_paid_at, 0);
 			pg_atomic_init_u64(&sub->next_slice_at, 0);
 			pg_atomic_init_u64(&sub->drains_until, 0);
 		}

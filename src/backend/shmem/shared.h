@@ -257,6 +257,7 @@ typedef struct RsSharedSub
 	pg_atomic_uint64 cooldown_until; /* do not serve it before this time */
 	pg_atomic_uint64 due_at;         /* the time at which the next known row is due */
 	pg_atomic_uint64 poll_at;        /* the time at which to poll for rows that woke no worker */
+	pg_atomic_uint64 poll_paid_at;   /* when the budget has paid for its last empty poll */
 	pg_atomic_uint64 next_slice_at;  /* the waiting one with the lowest value is served next */
 	pg_atomic_uint64 taken_at;       /* when a worker last took it; only if is_background */
 	pg_atomic_uint64 drains_until;   /* until then, a session is about to drain its leases */
@@ -411,6 +412,9 @@ typedef struct RsShared
 	ConditionVariable helper_wanted;
 
 	RsDeriveStats derive; /* of all databases; has its own lock */
+
+	/* The end of the last period that an empty poll has reserved (poll_budget.c). */
+	pg_atomic_uint64 polls_reserved_until;
 
 	/* Set at start, constant afterwards. */
 	int worker_slots;

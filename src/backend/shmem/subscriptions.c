@@ -24,6 +24,9 @@
  *
  * The round robin shares time, not deliveries.  After a delivery, each other waiting subscription
  * may use as much time as that delivery took, before the same subscription has its next time slice.
+ * All subscriptions that wait only for a poll count as one.  So a task does not wait for a round of
+ * polls, and a busy queue still leaves time for polls and pruning.  poll_budget.c limits how often
+ * idle queues are polled.
  *
  * A background subscription also needs one of its role's background permits (background.c).
  *
@@ -37,6 +40,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/background.h"
 #include "backend/shmem/databases.h"
+#include "backend/shmem/poll_budget.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
 
@@ -51,6 +55,15 @@ static bool is_poll;
  */
 static int others_waiting = 0;
 static TimestampTz next_at;
+
+/* True if only its poll was due.  Unlike is_poll, this also holds if a row is due later. */
+static bool is_slice_of_polls;
+
+/* The counterpart of RsSharedSub.next_slice_at for all polls of this worker. */
+static TimestampTz polls_next_slice_at = 0;
+
+/* True if the role has so many subscriptions that the budget applies to its polls. */
+static bool has_poll_budget;
 
 /* When the next time slice is computed, a delivery's duration is capped at this value. */
 #define LONGEST_SLICE USECS_PER_SEC
@@ -358,6 +371,7 @@ rs_sub_set(int32 subscription, Oid owner, Oid queue, int permits, bool leases, b
 	{
 		pg_atomic_write_u32(&sub->failures, 0);
 		pg_atomic_write_u64(&sub->cooldown_until, 0);
+		pg_atomic_write_u64(&sub->poll_paid_at, 0);
 	}
 	sub->database = MyDatabaseId;
 	sub->subscription = subscription;
@@ -587,6 +601,27 @@ give_up_at_exit(void)
 	registered = true;
 }
 
+static TimestampTz
+next_slice_at(RsSharedSub *sub)
+{
+	return (TimestampTz) pg_atomic_read_u64(&sub->next_slice_at);
+}
+
+/* Return the subscription whose time slice comes first.  "best" may be NULL. */
+static RsSharedSub *
+earlier_of(RsSharedSub *best, RsSharedSub *sub)
+{
+	return best == NULL || next_slice_at(sub) < next_slice_at(best) ? sub : best;
+}
+
+/* Return true if a subscription was announced, or a known row is due. */
+static bool
+has_work(RsSharedSub *sub, TimestampTz now)
+{
+	return pg_atomic_read_u32(&sub->announced) != 0 ||
+		   (TimestampTz) pg_atomic_read_u64(&sub->due_at) <= now;
+}
+
 /*
  * Return the subscription that is next, or NULL.  Lower *until to the time at which the next
  * subscription is due.
@@ -595,10 +630,13 @@ static RsSharedSub *
 choose_sub(TimestampTz now, TimestampTz *until)
 {
 	Oid owner = GetSessionUserId();
-	RsSharedSub *chosen = NULL;
+	RsSharedSub *work = NULL;
+	RsSharedSub *poll = NULL;
 	BackgroundPermit permit = PERMIT_UNKNOWN;
+	int served = 0;
+	int with_work = 0;
+	int polls = 0;
 
-	others_waiting = -1; /* the loop also counts the chosen one */
 	for (int i = 0; i < rs_shared->subs; i++)
 	{
 		RsSharedSub *sub = &rs_shared->sub[i];
@@ -606,6 +644,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 
 		if (!is_of(sub, MyDatabaseId, owner))
 			continue;
+		served += sub->permits > 0;
 		at = next_permitted_check(sub, /* polls */ true, now, &permit);
 		if (at > now)
 		{
@@ -614,12 +653,24 @@ choose_sub(TimestampTz now, TimestampTz *until)
 		}
 		if (!rs_sub_has_permit(sub))
 			continue;
-		others_waiting++;
-		if (chosen == NULL ||
-			pg_atomic_read_u64(&sub->next_slice_at) < pg_atomic_read_u64(&chosen->next_slice_at))
-			chosen = sub;
+		if (has_work(sub, now))
+		{
+			with_work++;
+			work = earlier_of(work, sub);
+		}
+		else
+		{
+			polls++;
+			poll = earlier_of(poll, sub);
+		}
 	}
-	return chosen;
+	has_poll_budget = rs_has_poll_budget(served);
+	is_slice_of_polls = poll != NULL && (work == NULL || polls_next_slice_at < next_slice_at(work));
+	others_waiting = with_work + (poll != NULL) - 1;
+	/* If this poll takes long, another worker must take the remaining ones. */
+	if (polls > 1)
+		*until = now;
+	return is_slice_of_polls ? poll : work;
 }
 
 RsSharedSub *
@@ -649,6 +700,7 @@ rs_sub_take(TimestampTz now, TimestampTz *until)
 		is_poll = pg_atomic_exchange_u64(&sub->due_at, (uint64) DT_NOEND) == (uint64) DT_NOEND;
 		is_poll &= pg_atomic_exchange_u32(&sub->announced, 0) == 0;
 		pg_memory_barrier();
+		rs_poll_budget_begin_slice(/* is_metered */ has_poll_budget && is_slice_of_polls);
 		return sub;
 	}
 	return NULL;
@@ -658,6 +710,21 @@ bool
 rs_sub_is_poll(void)
 {
 	return is_poll;
+}
+
+TimestampTz
+rs_sub_earliest_poll(bool is_empty)
+{
+	TimestampTz paid_at = (TimestampTz) pg_atomic_read_u64(&my_sub->poll_paid_at);
+
+	if (!has_poll_budget)
+		return 0;
+	if (is_empty && is_slice_of_polls && paid_at <= taken_at)
+	{
+		paid_at = rs_poll_budget_charge(rs_steady_now());
+		pg_atomic_write_u64(&my_sub->poll_paid_at, (uint64) paid_at);
+	}
+	return paid_at;
 }
 
 /* Lower a time, unless another worker has found an earlier one in the meantime. */
@@ -702,6 +769,8 @@ release(bool check_again, TimestampTz due_at, TimestampTz poll_at)
 	lower(&sub->due_at, due_at);
 	lower(&sub->poll_at, poll_at);
 	pg_atomic_write_u64(&sub->next_slice_at, (uint64) (now + spent * others_waiting));
+	if (is_slice_of_polls)
+		polls_next_slice_at = now + spent * others_waiting;
 	(void) pg_atomic_fetch_sub_u32(&sub->taken, 1);
 	if (sub->is_background)
 		pass_background_permit(now);

@@ -59,6 +59,12 @@ extern RsSharedSub *rs_sub_take(TimestampTz now, TimestampTz *until);
 extern bool rs_sub_is_poll(void);
 
 /*
+ * Return the earliest time at which the budget allows another poll of the taken subscription.  If
+ * this time slice was a poll and is_empty is true, charge it to the budget first.
+ */
+extern TimestampTz rs_sub_earliest_poll(bool is_empty);
+
+/*
  * Release the taken subscription.  If check_again is true, more rows may be due now.  Otherwise,
  * workers check again at due_at or poll_at, whichever is earlier.
  */
