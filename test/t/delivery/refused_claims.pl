@@ -197,6 +197,8 @@ sub test_single_arrivals
 	{
 		my ($state, $cause) = @{ $causes{$name} };
 
+		# The CHECK must let new bad tasks in.
+		$cause =~ s/\) NOT VALID/ OR attempt = 1)/;
 		define(tasks => ['bad'], cause => $cause, options => 'max_attempts => 1');
 		serve();
 		$publish->('bad');
