@@ -278,6 +278,14 @@ SQL
 	sql("SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'hopeless'");
 	shows('mail', qr/^ok\b/, 'a cancel of its dead letters does, although other groups have tasks');
 
+	sql("INSERT INTO job (group_name) VALUES ('mail'), ('mail'), ('mail')");
+	settle('mail', "dead_letter('no')", 3);
+	pass_minutes(2);
+	sql("SELECT ruststream.cancel_waiting('job', group_name => 'later', every_key => true)");
+	shows('mail', qr/^failing/, 'cancel_waiting in another group ends no outage');
+	sql("SELECT ruststream.cancel_waiting('job', every_key => true)");
+	shows('mail', qr/^ok\b/, 'cancel_waiting for the whole queue does');
+
 	sql('INSERT INTO job (group_name) SELECT generate_series(1, 300)');
 	is(sql($groups) =~ tr/,//, 99, "$edition: the list has at most 100 groups");
 	sql("SELECT 'DROP INDEX ' || indexrelid::regclass FROM pg_index

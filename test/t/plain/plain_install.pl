@@ -196,6 +196,7 @@ for my $statement (
 	map { "SELECT ruststream.$_" } q{claim('bait')},
 	q{settle('bait', '1', lease => now()::text)},
 	q{extend('bait', '1', now()::text)},
+	q{cancel_waiting('bait', every_key => true)},
 	q{retry_now('bait')},
 	q{redrive('bait')})
 {

@@ -54,6 +54,9 @@ extern RsClaimed *rs_claimed_find(const RsEngine *engine, const char *id);
 /* Return true if this transaction has claimed a row with a row lock, and must still settle it. */
 extern bool rs_claimed_is_unsettled(Oid queue, const char *id);
 
+/* Return the ids of all such rows of a queue, as strings. */
+extern List *rs_claimed_unsettled_ids(Oid queue);
+
 /* Sets of this transaction's deliveries.  Each includes the ones above it. */
 typedef enum RsClaimedSet
 {

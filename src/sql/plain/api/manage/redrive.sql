@@ -5,6 +5,21 @@
  * Twin: src/backend/api/observe/dead_letters.c
  */
 
+-- Return the condition that no other session holds the advisory key of row "q", or NULL if no session can hold one.
+CREATE OR REPLACE FUNCTION ruststream_internal.key_is_free(queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF queue.lock_key IS NULL THEN
+		RETURN NULL;
+	END IF;
+	RETURN (SELECT format('pg_catalog.hashtextextended(%s, 0) OPERATOR(pg_catalog.<>) ALL (%L)',
+			ruststream_internal.lock_key($1), ruststream_internal.busy_keys(s))
+		FROM ruststream_internal.subscription AS s WHERE s.queue = ($1).relation LIMIT 1);
+END $$;
+
 -- Implement redrive and retry_now.  The statements run with the caller's search path, which triggers may expect.
 CREATE OR REPLACE FUNCTION ruststream_internal.redrive(
 	path text, relation regclass, id text, group_name text, is_retry boolean)
@@ -15,8 +30,6 @@ AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	queue ruststream_internal.queue;
-	busy_keys bigint[];
-	key_is_free pg_catalog.text;
 	statements pg_catalog.text[];
 	changed bigint;
 	done bigint := 0;
@@ -30,20 +43,12 @@ BEGIN
 	PERFORM ruststream_internal.check_schema_usage(relation);
 	PERFORM ruststream_internal.check_queue(queue);
 	PERFORM ruststream_internal.check_caller(relation);
-	IF queue.lock_key IS NOT NULL THEN
-		SELECT ruststream_internal.busy_keys(s) INTO busy_keys
-		FROM ruststream_internal.subscription AS s WHERE s.queue = relation LIMIT 1;
-		IF FOUND THEN
-			key_is_free := format('pg_catalog.hashtextextended(%s, 0) OPERATOR(pg_catalog.<>) ALL (%L)',
-				ruststream_internal.lock_key(queue), busy_keys);
-		END IF;
-	END IF;
 	statements := ruststream_internal.redrive_statements(relation, group_name,
 		ruststream_internal.column_type(relation, queue.headers_column) = 'jsonb'::regtype,
 		concat(ruststream_internal.is_named(relation),
 			CASE WHEN id <> '*' THEN format(' AND q.%I OPERATOR(pg_catalog.=) %L::%s',
 				queue.id_column, id, ruststream_internal.type_name(queue, queue.id_column)) END),
-		key_is_free, id <> '*', is_retry);
+		ruststream_internal.key_is_free(queue), id <> '*', is_retry);
 	PERFORM set_config('ruststream_session.reopen', 'on', true); -- see shared/reopening.sql
 	PERFORM set_config('search_path', path, true);
 	FOR i IN 1 .. 3 LOOP
