@@ -88,6 +88,17 @@ class Options(TestCase):
         self.assertIsNone(once.enqueue("second"))
         self.assertRaisesRegex(ValueError, "unique_key", once.enqueue_many, [("a",)])
 
+    def test_replace_key(self):
+        latest = write.using(replace_key=7)
+        first = latest.enqueue("first")
+        async_to_sync(latest.aenqueue)("second")
+        write.using(replace_key=8).enqueue("other")
+        self.assertRaisesRegex(ValueError, "replace_key", latest.enqueue_many, [("a",)])
+        run_pending()
+        self.assertEqual(texts(), ["second", "other"])
+        [error] = write.get_result(first.id).errors
+        self.assertIn("replaced by a newer task", error.traceback)
+
     def test_enqueue_many(self):
         with self.assertNumQueries(1):
             results = write.enqueue_many([("a",), {"text": "b"}])

@@ -61,6 +61,7 @@ async def calls(c: Connection, id: UUID) -> None:
 
 def declared_options(of_django: backend.Task) -> None:
     task(max_attempts=3, timeout=0.5, delay=60, unique_key=7)
+    task(replace_key=7)
     task(max_retries=3)  # type: ignore[call-overload]
     task(timeout="1 min")  # type: ignore[call-overload]
     cron("5 min", queue="mail", atomic=True)

@@ -33,6 +33,7 @@ class DjangoOptions(HandlerOptions, total=False):
     delay: float | timedelta | None
     partition_key: str | int | None
     unique_key: str | int | None
+    replace_key: str | int | None
     debounce: float | None
 
 

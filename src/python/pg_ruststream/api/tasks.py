@@ -18,7 +18,16 @@ from psycopg import sql
 from ..database import callers
 from ..database.adapters import execute, sqlstate
 from ..logs import printable
-from . import arguments, bulk, debouncing, definitions, hooks, limits, schedules
+from . import (
+    arguments,
+    bulk,
+    debouncing,
+    definitions,
+    hooks,
+    limits,
+    replacing,
+    schedules,
+)
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .options import FunctionOptions, HandlerOptions, TaskOptions
 from .running import Delivery
@@ -120,10 +129,15 @@ class Task(Handler, Generic[P]):
     run_at: datetime | None = None
     partition_key: str | int | None = None
     unique_key: str | int | None = None
+    replace_key: str | int | None = None
     debounce: float | None = None  # the seconds of a window
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.replace_key is not None:
+            for other in "partition_key", "unique_key", "debounce":
+                if getattr(self, other) is not None:
+                    raise ValueError(f"pass either replace_key or {other}")
         if self.debounce is not None:
             debouncing.check(self.debounce)
             if self.unique_key is not None:
@@ -161,6 +175,7 @@ class Task(Handler, Generic[P]):
         run_at: datetime | None = None,
         partition_key: str | int | None = None,
         unique_key: str | int | None = None,
+        replace_key: str | int | None = None,
     ) -> Self:
         """Return a copy that enqueues with these options.  The others stay as they are.
 
@@ -170,12 +185,17 @@ class Task(Handler, Generic[P]):
             run_at: The time of the first attempt, with a time zone.
             partition_key: The tasks of one key run one at a time.
             unique_key: enqueue returns None if the function has a task with this key.
+            replace_key: enqueue cancels the function's waiting task with this key.
 
-        Raise ValueError for a unique_key on a debounced task.  enqueue raises
-        ValueError if you pass both delay and run_at, or if run_at has no time zone.
+        Raise ValueError for a unique_key on a debounced task, and for a replace_key with
+        another key or with debounce.  enqueue raises ValueError if you pass both delay
+        and run_at, or if run_at has no time zone.
         """
         options: dict[str, Any] = dict(
-            priority=priority, partition_key=partition_key, unique_key=unique_key
+            priority=priority,
+            partition_key=partition_key,
+            unique_key=unique_key,
+            replace_key=replace_key,
         )
         options = {k: v for k, v in options.items() if v is not None}
         if delay is not None or run_at is not None:  # Each replaces the other.
@@ -203,7 +223,8 @@ class Task(Handler, Generic[P]):
     def enqueue_many(self, connection: Any, items: Iterable[Arguments]) -> list[str]:
         """Add a task for each dict or tuple of arguments, in one statement.
 
-        Return the ids in the same order.  Raise ValueError if there is a unique key.
+        Return the ids in the same order.  Raise ValueError if there is a unique_key or a
+        replace_key.
         """
         return self._publish(connection, self._payloads(items))
 
@@ -272,6 +293,7 @@ class Task(Handler, Generic[P]):
             "run_at": self.run_at,
             "partition_key": self.partition_key,
             "unique_key": self.unique_key,
+            "replace_key": self.replace_key,
             "debounce": payload.get("debounce"),
         }
         for option, value in options.items():
@@ -335,8 +357,9 @@ class Task(Handler, Generic[P]):
         return [None] if self.takes_connection else []
 
     def _payloads(self, items: Iterable[Arguments]) -> list[Any]:
-        if self.unique_key is not None:
-            raise ValueError("a unique_key belongs to one task: call enqueue for each")
+        for key in "unique_key", "replace_key":
+            if getattr(self, key) is not None:
+                raise ValueError(f"a {key} belongs to one task: call enqueue for each")
         return [self.payload(*split(item)) for item in items]
 
     def _publish(self, connection: Any, payloads: list[Any]) -> list[Any]:
@@ -362,6 +385,8 @@ class Task(Handler, Generic[P]):
             return self._ids(payloads, rows)
 
     def _statement(self) -> str:
+        if self.replace_key is not None:
+            return replacing.PUBLISH
         return PUBLISH if self.debounce is None else debouncing.PUBLISH
 
     def _values(self, payloads: list[Any], headers: dict[str, str]) -> callers.Values:
@@ -376,6 +401,8 @@ class Task(Handler, Generic[P]):
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
         partition_key = None if self.partition_key is None else str(self.partition_key)
+        if self.replace_key is not None:
+            partition_key = f"{self.name} {self.replace_key}"
         # Without the name, the mail for user 7 would suppress the invoice for order 7.
         unique_key = (
             None if self.unique_key is None else f"{self.name} {self.unique_key}"
@@ -676,12 +703,15 @@ def task(function: Function | None = None, /, **options: Unpack[TaskOptions]) ->
         partition_key: The tasks of one key run one at a time.  By default, none.
         unique_key: enqueue returns None if the function has a task with this key,
             even a finished one.  By default, none.
+        replace_key: enqueue cancels the function's waiting task with this key.  By
+            default, none.
         debounce: Equal calls within a window of this many seconds run once.  By
             default, each call runs.
 
     Raise TypeError for an unknown option, or if atomic, retry_delay, timeout or debounce
     has the wrong type.  Raise ValueError if another function has the name, if
-    retry_delay or debounce is out of range, or if you pass debounce and unique_key.
+    retry_delay or debounce is out of range, or if you combine debounce with unique_key,
+    or replace_key with another key or with debounce.
     """
 
     def decorate(function: Function) -> Task:

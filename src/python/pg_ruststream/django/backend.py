@@ -58,6 +58,7 @@ class Task(base.Task):
 
     partition_key: str | None = None
     unique_key: str | None = None
+    replace_key: str | None = None
     run_in: float | timedelta | None = None  # the option "delay"
 
     def using(
@@ -69,6 +70,7 @@ class Task(base.Task):
         backend: str | None = None,
         partition_key: str | int | None = None,
         unique_key: str | int | None = None,
+        replace_key: str | int | None = None,
         delay: float | timedelta | None = None,
     ) -> Self:
         """Return a copy that enqueues with these options.  The others stay as they are.
@@ -80,12 +82,17 @@ class Task(base.Task):
             backend: An alias in the setting TASKS.
             partition_key: The tasks of one key run one at a time.
             unique_key: enqueue returns None if the function has a task with this key.
+            replace_key: enqueue cancels the function's waiting task with this key.
             delay: Seconds or a timedelta before the first attempt.
 
         Raise ValueError if you pass both delay and run_after.  Django raises its own
         errors for the first four options.
         """
-        keys = {"partition_key": partition_key, "unique_key": unique_key}
+        keys = {
+            "partition_key": partition_key,
+            "unique_key": unique_key,
+            "replace_key": replace_key,
+        }
         changes: dict[str, Any] = {k: str(v) for k, v in keys.items() if v is not None}
         if delay is not None:
             if run_after:
@@ -102,7 +109,8 @@ class Task(base.Task):
     def enqueue_many(self, items: Iterable[tasks.Arguments]) -> list[Any]:
         """Add a task for each dict or tuple of arguments, in one statement.
 
-        Return the results in the same order.  Raise ValueError if there is a unique key.
+        Return the results in the same order.  Raise ValueError if there is a unique_key
+        or a replace_key.
         """
         return self.get_backend().enqueue_many(self, items)
 
@@ -148,6 +156,8 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
         partition_key: The tasks of one key run one at a time.  By default, none.
         unique_key: enqueue returns None if the function has a task with this key,
             even a finished one.  By default, none.
+        replace_key: enqueue cancels the function's waiting task with this key.  By
+            default, none.
         debounce: Equal calls within a window of this many seconds run once.  By
             default, each call runs.
 
@@ -193,7 +203,7 @@ def _fields_of(task: Any) -> dict[str, Any]:
         "max_attempts": defaults.get("max_attempts"),
         "timeout": defaults.get("timeout"),
     } | _fields.get(task.module_path, {})
-    for name in "partition_key", "unique_key", "run_in":
+    for name in "partition_key", "unique_key", "replace_key", "run_in":
         # A task that was defined for another backend lacks these.
         if (value := getattr(task, name, None)) is not None:
             fields[name] = value
