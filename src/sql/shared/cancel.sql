@@ -220,8 +220,12 @@ BEGIN
 			THEN format('pg_catalog.concat(q.%I) OPERATOR(pg_catalog.<>) ALL (%L::pg_catalog.text[])',
 				queue.id_column, own_ids) END);
 
-	-- An id can repeat in another partition.  A ctid would miss a row that has changed since our snapshot.
+	/*
+	 * A ctid would miss a row that has changed since our snapshot.  But in a partitioned table, an id can repeat, even
+	 * in one partition.  So we test each row again.  CASE keeps the planner from searching by that test for each id.
+	 */
 	RETURN format('%s WHERE (q.%2$I, q.tableoid) OPERATOR(pg_catalog.=) ANY (
-			SELECT q.%2$I, q.tableoid FROM %3$s WHERE %4$s AND %5$s FOR UPDATE SKIP LOCKED)',
+			SELECT q.%2$I, q.tableoid FROM %3$s WHERE %4$s AND %5$s FOR UPDATE SKIP LOCKED)
+			AND CASE WHEN %4$s AND %5$s THEN true END',
 		ruststream_internal.cancel_change(queue, target, reason), queue.id_column, target, is_chosen, is_waiting);
 END $$;

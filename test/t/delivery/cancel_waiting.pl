@@ -99,6 +99,11 @@ SQL
 	is(cancel_waiting(q{'it''s'}) . '|' . cancel_waiting(q{''}), '1|0', "$edition: a key is only text");
 	is(cancel_waiting(q{group_name => 'mail', every_key => true}) . '|' . open_ids(), '1|8', "$edition: a group");
 	is(cancel_waiting('every_key => true') . '|' . open_ids(), '1|', "$edition: the whole queue");
+	for my $key (q{'acme'::char(8)}, q{'10.0.0.1'::inet}, 'true')
+	{
+		ask("SELECT ruststream.publish('job', '1', 'mail', partition_key => $key)");
+		is(cancel_waiting($key), 1, "$edition: the key $key is converted as by publish");
+	}
 
 	new_queue('groups => true, fifo => true', q{NULL, group_name => '*', dead_letter => 'lost', on_error => 'retry'});
 	ask(q{INSERT INTO job (group_name, payload) VALUES ('mail', '1'), ('lost', '1')});
@@ -129,6 +134,15 @@ SQL
 		ask(q{SELECT state_of($$SELECT ruststream.cancel('own', 2)$$) WHERE EXISTS (TABLE own)}),
 		"$edition: a cascade is refused as by cancel");
 	is(ask('SELECT count(*) FROM own'), 5, "$edition: .. and deletes nothing");
+
+	ask(<<'SQL');
+CREATE TABLE twin (id serial, tenant text, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant);
+CREATE TABLE twin_0 PARTITION OF twin DEFAULT;
+INSERT INTO twin VALUES (1, 'a'), (1, 'b');
+SELECT ruststream.attach_queue('twin', 'id', partition_key_column => 'tenant', delete_finished => true)
+SQL
+	is(ask(q{SELECT ruststream.cancel_waiting('twin', 'a')}) . '|' . ask('SELECT tenant FROM twin'),
+		'1|b', "$edition: a task of another key stays, even if it has the same id");
 	return;
 }
 
