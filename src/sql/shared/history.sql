@@ -133,6 +133,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off -- status calls this for each subscription, and would read all of pg_trigger
 SET jit = off
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	tree pg_catalog.oid[] := ruststream_internal.tree(relation);

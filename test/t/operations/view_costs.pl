@@ -71,6 +71,12 @@ SELECT string_agg(DISTINCT state, ','), blocks_of_status() FROM ruststream.statu
 SQL
 	is($state, 'ok', "$edition: the ten queues are healthy");
 	cmp_ok($blocks, '<=', 1.2 * $earlier_blocks{$edition}, "$edition: status reads few blocks for them ($blocks)");
+
+	my $cost = $node->safe_psql($edition, q{SELECT cost_of('ruststream.stat_queue')});
+	cmp_ok(
+		$cost, '<',
+		$node->safe_psql($edition, 'SHOW jit_above_cost') / 20,
+		"$edition: stat_queue would not start JIT for 200 queues ($cost for ten)");
 }
 
 done_testing();
