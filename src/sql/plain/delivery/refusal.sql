@@ -52,6 +52,8 @@ BEGIN
 	IF d.id IS NULL THEN
 		PERFORM ruststream_internal.operate(state, s, 'stamp', d);
 	ELSE
+		-- This raises an error if another row has the same id.
+		PERFORM ruststream_internal.operate(state, s, 'visible', d);
 		PERFORM ruststream_internal.stamp(state, s, queue, ARRAY[d]);
 	END IF;
 	IF checks THEN
@@ -218,6 +220,8 @@ BEGIN
 	d.status := 'claim_error';
 	d.lease := NULL;
 	BEGIN
+		-- A duplicate stays unchanged.
+		PERFORM ruststream_internal.operate(state, s, 'visible', d);
 		d := ruststream_internal.settle(state, s, queue, d);
 	EXCEPTION
 		WHEN OTHERS OR assert_failure THEN
