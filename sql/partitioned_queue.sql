@@ -172,6 +172,11 @@ CALL begin_again(lock_key => 'job-{tenant}');
 :duplicates;
 CALL ruststream.drain('job', 1);
 TABLE open_job;
+-- With leases, the task behind two due duplicates is claimed.
+CALL begin_again(lease => 'lease');
+INSERT INTO job (id, tenant) VALUES (100, 1), (100, 11), (101, 1);
+SELECT id FROM ruststream.claim('job', 10);
+SELECT id, tenant, attempt FROM job WHERE id = 100 ORDER BY tenant;
 -- An older row with a duplicate is not replaced.  Both stay, and the newest row is delivered.
 CALL begin_again(key => 'key');
 INSERT INTO job (id, tenant, key, due) VALUES (100, 1, 'a', DEFAULT), (101, 1, 'a', DEFAULT), (100, 4, 'b', 'infinity');
