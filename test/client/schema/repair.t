@@ -59,7 +59,8 @@ sub restores
 sub repairs
 {
 	my ($url, $sql, $objects, $of_table) = @_;
-	my @tables = map { "ruststream_$_" } qw(subscription queue version schedule failure counter worker state mark);
+	my @tables =
+	  map { "ruststream_$_" } qw(subscription queue version schedule failure counter worker state mark refusal);
 	my $drop_tables = join '', map { "DROP TABLE IF EXISTS $_;" } @tables;
 	my $state = sub { $sql->("$objects; SELECT * FROM ruststream_version; SELECT * FROM ruststream_status") };
 

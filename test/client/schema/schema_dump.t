@@ -51,7 +51,7 @@ RUBY
 	{
 		my $dump = $reload->();
 		is( scalar(() = $dump =~ /create_table "ruststream_/g),
-			$server ? 9 : 8,
+			$server ? 10 : 9,
 			'without a filter, ActiveRecord dumps and loads our tables');
 		is_deeply([ grep { !/^ruststream_\w+$/ } $dump =~ /\bname: "(.*?)"/g ], [], '.. whose names are plain');
 		deploy($url);
