@@ -6,6 +6,7 @@ import logging
 import multiprocessing
 import os
 import runpy
+import socket
 import subprocess
 import sys
 import tempfile
@@ -230,6 +231,12 @@ def rotating(db):
         yield Rotating(admin)
 
 
+def is_listening(path):
+    """Try a socket, because its file appears before its server accepts connections."""
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(path) == 0
+
+
 @pytest.fixture
 def pooler(db):
     """Provide the URL of a PgBouncer in transaction mode, with three connections."""
@@ -242,7 +249,7 @@ def pooler(db):
         )
         process = subprocess.Popen(["/usr/sbin/pgbouncer", "-q", f"{directory}/ini"])
         try:
-            db.until(Path(directory, ".s.PGSQL.6432").exists)
+            db.until(lambda: is_listening(f"{directory}/.s.PGSQL.6432"))
             yield f"host={directory} port=6432 user=app dbname={info.dbname}"
         finally:
             process.terminate()

@@ -5,6 +5,7 @@ use strict;
 use warnings;
 
 use Exporter 'import';
+use IO::Socket::UNIX;
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use Time::HiRes qw(usleep);
@@ -33,8 +34,10 @@ default_pool_size = $size
 INI
 	push @started, IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$directory/ini" ]);
 	my $deadline = time() + $PostgreSQL::Test::Utils::timeout_default;
-	usleep(10_000) until -S "$directory/.s.PGSQL.6432" || time() > $deadline;
-	-S "$directory/.s.PGSQL.6432" or die 'PgBouncer has not started';
+	# The socket's file appears before PgBouncer accepts connections.
+	my $is_listening = sub { IO::Socket::UNIX->new(Peer => "$directory/.s.PGSQL.6432") };
+	usleep(10_000) until $is_listening->() || time() > $deadline;
+	$is_listening->() or die 'PgBouncer has not started';
 	return $directory;
 }
 
