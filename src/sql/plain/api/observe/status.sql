@@ -172,14 +172,14 @@ BEGIN
 END $$;
 
 -- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
+-- "label" is the result of only(), which a caller looks up once for this query and the next.
 CREATE OR REPLACE FUNCTION ruststream_internal.counting(
-	s ruststream_internal.subscription, queue ruststream_internal.queue)
+	s ruststream_internal.subscription, queue ruststream_internal.queue, label text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label pg_catalog.text := ruststream_internal.only(s.queue);
 	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
 	RETURN format($query$
@@ -215,14 +215,14 @@ END $$;
 
 -- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group, and names one.
 CREATE OR REPLACE FUNCTION ruststream_internal.counting_dead(
-	s ruststream_internal.subscription, queue ruststream_internal.queue)
+	s ruststream_internal.subscription, queue ruststream_internal.queue, label text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	rows pg_catalog.text := format('SELECT pg_catalog.concat(q.%I) AS id FROM %s AS q WHERE %s',
-		queue.id_column, ruststream_internal.only(s.queue), ruststream_internal.is_named(s.queue));
+		queue.id_column, label, ruststream_internal.is_named(s.queue));
 	and_group pg_catalog.text := ' AND q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ';
 	total pg_catalog.text := 'SELECT pg_catalog.count(*), (pg_catalog.array_agg(d.id))[1]';
 	and_end pg_catalog.text := ' AND q.' || quote_ident(queue.processed_at_column);
@@ -354,9 +354,10 @@ BEGIN
 		THEN
 			uncounted := 'dead tasks need the index that attach_queue suggests';
 		END IF;
-		query := format('SELECT c.*, d.* FROM (%s) AS d, (%s) AS c',
-			CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue) ELSE 'SELECT NULL, NULL' END,
-			ruststream_internal.counting(s, queue));
+		SELECT format('SELECT c.*, d.* FROM (%s) AS d, (%s) AS c',
+				CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue, label)
+					ELSE 'SELECT NULL, NULL' END, ruststream_internal.counting(s, queue, label))
+			INTO query FROM ruststream_internal.only(s.queue) AS label;
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
 		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task, dead, dead_task
 			USING now;
@@ -537,14 +538,15 @@ BEGIN
 		is_small := max(pg_relation_size(t)) <= 8 * 1024 * 1024 FROM unnest(ruststream_internal.tree($1)) AS t;
 		has_index := i.is_present FROM ruststream_internal.indexes(q) AS i WHERE i.number = 1;
 		IF is_small OR has_index THEN
-			EXECUTE ruststream_internal.counting(reader, q) INTO ready, waiting, since USING now;
+			EXECUTE ruststream_internal.counting(reader, q, ruststream_internal.only($1))
+				INTO ready, waiting, since USING now;
 			-- Without the index, this search would read the whole table hundreds of times.
 			IF ready + waiting > 10000 AND has_index THEN
 				EXECUTE ruststream_internal.finding_oldest(reader, q) INTO beyond USING now;
 			END IF;
 			IF is_small OR 'dead' NOT IN (SELECT m.purpose FROM ruststream_internal.missing_history_indexes(q) AS m)
 			THEN
-				EXECUTE ruststream_internal.counting_dead(reader, q) INTO dead;
+				EXECUTE ruststream_internal.counting_dead(reader, q, ruststream_internal.only($1)) INTO dead;
 			END IF;
 		END IF;
 		RAISE SQLSTATE 'RS000'; -- release the locks
