@@ -343,7 +343,7 @@ wait_for_empty($roles, 'shaky.jobs', 'a task is delivered after a failed claim')
 $roles->safe_psql('postgres', "INSERT INTO shaky.jobs (payload) VALUES ('{}')");
 wait_until_empty($roles, 'shaky.jobs');
 is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
-	'ok', 'the subscription is no longer shown as broken');
+	'unknown', 'the subscription is no longer shown as broken, though its policy prevents counts');
 $roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
 
 my $many = long_run() ? 40 : 12;
