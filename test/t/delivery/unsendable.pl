@@ -98,7 +98,7 @@ sub test_sizes
 		queue => ', groups => true, fifo => true',
 		options => q{, group_name => '*', on_error => 'retry', on_decode_error => 'retry'});
 	sql(<<"SQL");
-SELECT ruststream.publish('job', p::jsonb, g) FROM (VALUES ($EXPLODING, 'a'), ('2', 'a'), ('3', 'b')) AS v (p, g);
+INSERT INTO job (payload, group_name) VALUES (($EXPLODING)::jsonb, 'a'), ('2', 'a'), ('3', 'b');
 SQL
 	is(sql('SELECT claim_ids(1); SELECT claim_ids(10) IS NULL'),
 		"3\nt", "$label: only its FIFO group waits for the row");
