@@ -99,6 +99,7 @@ SQL
 	is(cancel_waiting(q{'it''s'}) . '|' . cancel_waiting(q{''}), '1|0', "$edition: a key is only text");
 	is(cancel_waiting(q{group_name => 'mail', every_key => true}) . '|' . open_ids(), '1|8', "$edition: a group");
 	is(cancel_waiting('every_key => true') . '|' . open_ids(), '1|', "$edition: the whole queue");
+
 	for my $key (q{'acme'::char(8)}, q{'10.0.0.1'::inet}, 'true')
 	{
 		ask("SELECT ruststream.publish('job', '1', 'mail', partition_key => $key)");

@@ -16,7 +16,7 @@ typedef struct RsAwaited
 	const char *name;
 	bool is_due;
 	bool must_prune;
-	bool is_cancelled; /* a cancel has ended its pruning */
+	bool is_cancelled;     /* a cancel has ended its pruning */
 	TimestampTz next_poll; /* unless a publisher comes first */
 } RsAwaited;
 
