@@ -16,6 +16,7 @@
 
 #include "backend/compat.h"
 #include "derive/delta/delta.h"
+#include "backend/shortcut.h"
 #include "backend/utility.h"
 
 #include "catalog/namespace.h"
@@ -129,6 +130,5 @@ rs_partial_init(void)
 	rs_utility_wrap(skip_refresh);
 	previous_hook = rs_relation_hook;
 	rs_relation_hook = check_planning;
-	previous_check_hook = ExecutorCheckPerms_hook;
-	ExecutorCheckPerms_hook = check_execution;
+	previous_check_hook = rs_add_permission_hook(check_execution);
 }

@@ -18,6 +18,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/settle/settle.h"
+#include "backend/shortcut.h"
 
 #include "access/heapam.h"
 #include "access/table.h"
@@ -126,7 +127,7 @@ rs_ack_in_place(const RsDelivery *delivery)
 	}
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
 	if (rs_table_keeps_ended(&queue->table) || delivery->row.table_oid != queue->relid ||
-		rs_engine_is_outdated(engine))
+		rs_engine_is_outdated(engine) || !rs_allows_shortcuts())
 		return false;
 
 	/* rs_engine_begin_claim has taken RowExclusiveLock. */
