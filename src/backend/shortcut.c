@@ -14,7 +14,7 @@
 
 #include "backend/shortcut.h"
 
-/* Our hook, unless it calls one of another library.  A later library replaces it in the server. */
+/* The value that the server's hook has while no other library uses it. */
 static ExecutorCheckPerms_hook_type harmless_hook = NULL;
 
 bool
@@ -23,13 +23,10 @@ rs_allows_shortcuts(void)
 	return ExecutorCheckPerms_hook == harmless_hook;
 }
 
-ExecutorCheckPerms_hook_type
-rs_add_permission_hook(ExecutorCheckPerms_hook_type hook)
+void
+rs_declare_harmless_hook(ExecutorCheckPerms_hook_type hook)
 {
-	ExecutorCheckPerms_hook_type previous = ExecutorCheckPerms_hook;
-
+	/* Otherwise our hook will call that of another library. */
 	if (rs_allows_shortcuts())
 		harmless_hook = hook;
-	ExecutorCheckPerms_hook = hook;
-	return previous;
 }

@@ -18,8 +18,7 @@
  */
 extern bool rs_allows_shortcuts(void);
 
-/* Install an ExecutorCheckPerms_hook that need not see queues, and return the previous hook. */
-extern RS_EXPORT ExecutorCheckPerms_hook_type
-rs_add_permission_hook(ExecutorCheckPerms_hook_type hook);
+/* Call this just before installing an ExecutorCheckPerms_hook that need not see queues. */
+extern RS_EXPORT void rs_declare_harmless_hook(ExecutorCheckPerms_hook_type hook);
 
 #endif /* RUSTSTREAM_SHORTCUT_H */

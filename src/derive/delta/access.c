@@ -130,5 +130,7 @@ rs_partial_init(void)
 	rs_utility_wrap(skip_refresh);
 	previous_hook = rs_relation_hook;
 	rs_relation_hook = check_planning;
-	previous_check_hook = rs_add_permission_hook(check_execution);
+	rs_declare_harmless_hook(check_execution);
+	previous_check_hook = ExecutorCheckPerms_hook;
+	ExecutorCheckPerms_hook = check_execution;
 }
