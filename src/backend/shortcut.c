@@ -15,12 +15,12 @@
 #include "backend/shortcut.h"
 
 /* The value that the server's hook has while no other library uses it. */
-static ExecutorCheckPerms_hook_type harmless_hook = NULL;
+static ExecutorCheckPerms_hook_type harmless = NULL;
 
 bool
 rs_allows_shortcuts(void)
 {
-	return ExecutorCheckPerms_hook == harmless_hook;
+	return ExecutorCheckPerms_hook == harmless;
 }
 
 void
@@ -28,5 +28,5 @@ rs_declare_harmless_hook(ExecutorCheckPerms_hook_type hook)
 {
 	/* Otherwise our hook will call that of another library. */
 	if (rs_allows_shortcuts())
-		harmless_hook = hook;
+		harmless = hook;
 }
