@@ -94,15 +94,18 @@ copy_integer(rs_arena *arena, int64_t number)
 char *
 rs_print(rs_arena *arena, const char *format, ...)
 {
+	char short_text[256]; /* most texts fit, and need not be formatted twice */
 	va_list arguments;
 	int length;
 	char *result;
 
 	va_start(arguments, format);
-	length = vsnprintf(NULL, 0, format, arguments);
+	length = vsnprintf(short_text, sizeof(short_text), format, arguments);
 	va_end(arguments);
 	if (length < 0)
 		return NULL;
+	if ((size_t) length < sizeof(short_text))
+		return rs_copy_bytes(arena, short_text, (size_t) length);
 	result = rs_alloc(arena, (size_t) length + 1);
 	if (result == NULL)
 		return NULL;

@@ -110,6 +110,7 @@ void
 rs_name_mysql_limit(rs_session *session, const ruststream_task *task)
 {
 	rs_error *error = session->error;
+	size_t ignored;
 
 	if (session->driver->dialect != RS_DIALECT_MYSQL)
 		return;
@@ -123,4 +124,9 @@ rs_name_mysql_limit(rs_session *session, const ruststream_task *task)
 		(void) rs_raise(session, RUSTSTREAM_REFUSED, PROGRAM_LIMIT_EXCEEDED,
 						"Flatten the payload, or create the queue with --payload-type LONGTEXT.",
 						"on MariaDB, a JSON payload must not exceed %d levels", MARIADB_MAX_LEVELS);
+	else if (strstr(error->message, MARIADB_CHECK_FAILED) != NULL && task->payload != NULL &&
+			 !rs_is_json(task->payload, task->payload_length, &ignored))
+		(void) snprintf(error->hint, sizeof(error->hint), "%s",
+						"If the payload's column has the type JSON, publish valid JSON. "
+						"A string needs double quotes.");
 }

@@ -1,10 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * publish.c
- *	  Insert a task into a queue.
+ *	  Insert tasks into a queue.
  *
  *-------------------------------------------------------------------------
  */
+#include "client/catalog/publish.h"
 #include "client/catalog/catalog.h"
 #include "client/catalog/check_size.h"
 
@@ -149,12 +150,15 @@ bind_due_time(rs_binding *with, const ruststream_task *task)
 	return rs_bind_now(with) && rs_bind_due(with, rs_microseconds(task->run_at) - with->now);
 }
 
-/* This also accepts an earlier version of our tables, so an application works before the upgrade.
+/*
+ * Load the task's queue into the binding's plan, and bind the task's values.  This also accepts an
+ * earlier version of our tables, so an application works before the upgrade.
  */
 static bool
-publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows *id)
+bind_task(rs_binding *with, const ruststream_task *task)
 {
-	rs_binding with = rs_binding_of(session, plan);
+	rs_session *session = with->session;
+	rs_plan *plan = with->plan;
 	int version = 0;
 
 	if (!rs_check_installed(session, &version))
@@ -173,23 +177,31 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 		return false;
 	if (task->headers != NULL && !check_headers(session, task->headers))
 		return false;
-	with.value[RS_PARAM_GROUP] = rs_text(task->group_name);
-	with.value[RS_PARAM_PARTITION_KEY] = rs_text(task->partition_key);
-	with.value[RS_PARAM_UNIQUE_KEY] = rs_text(task->unique_key);
-	with.value[RS_PARAM_HEADERS] = rs_text(task->headers != NULL ? task->headers : "{}");
-	with.value[RS_PARAM_PRIORITY] = rs_integer(task->has_priority ? task->priority : 0);
+	with->value[RS_PARAM_GROUP] = rs_text(task->group_name);
+	with->value[RS_PARAM_PARTITION_KEY] = rs_text(task->partition_key);
+	with->value[RS_PARAM_UNIQUE_KEY] = rs_text(task->unique_key);
+	with->value[RS_PARAM_HEADERS] = rs_text(task->headers != NULL ? task->headers : "{}");
+	with->value[RS_PARAM_PRIORITY] = rs_integer(task->has_priority ? task->priority : 0);
 	if (task->payload != NULL)
-		with.value[RS_PARAM_PAYLOAD] =
+		with->value[RS_PARAM_PAYLOAD] =
 			(rs_value){.kind = plan->payload_is_bytes ? RS_BYTES : RS_TEXT,
 					   .text = task->payload,
 					   .length = task->payload_length};
-	if (!trim_json(session, &with.value[RS_PARAM_PAYLOAD]))
+	if (!trim_json(session, &with->value[RS_PARAM_PAYLOAD]))
+		return false;
+	return plan->table.column[RS_ROLE_RETRY_AFTER] == NULL || bind_due_time(with, task);
+}
+
+static bool
+publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows *id)
+{
+	rs_binding with = rs_binding_of(session, plan);
+
+	if (!bind_task(&with, task))
 		return false;
 	/* Reserve the memory for the id, because the call must not fail after the row is inserted. */
 	(void) rs_alloc(id->arena, 1);
 	if (!rs_check_memory(session, id->arena))
-		return false;
-	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL && !bind_due_time(&with, task))
 		return false;
 	if (task->unique_key != NULL ? insert_once(&with, id) : rs_run(&with, RS_OP_PUBLISH, id))
 		return true;
@@ -213,6 +225,142 @@ ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, si
 	rs_arena_free(&plan.arena);
 	return rs_leave(handle, &arena, done);
 }
+
+/* ------------------------------------------------------------- many tasks */
+
+typedef struct many_tasks
+{
+	rs_binding with;
+	ruststream_task task;
+	rs_payload_source *source;
+} many_tasks;
+
+static void
+bind_payload(rs_binding *with, const rs_value *payload)
+{
+	with->value[RS_PARAM_PAYLOAD].text = payload->text;
+	with->value[RS_PARAM_PAYLOAD].length = payload->length;
+}
+
+/* Return the list of values at the end of MySQL's INSERT.  All parameters are in that list. */
+static const char *
+find_value_list(const rs_command *insert)
+{
+	static const char keyword[] = " VALUES ";
+	const char *at = insert->text + insert->statement.positions[0];
+
+	while (strncmp(at, keyword, strlen(keyword)) != 0)
+		at--;
+	return at + strlen(keyword);
+}
+
+/* MySQL: insert several rows with one statement, which repeats its list of values. */
+static bool
+insert_together(rs_binding *with, const rs_value *payloads, int count)
+{
+	rs_value unused[RS_MAX_PARAMETERS];
+	const rs_command *insert = rs_bind(with, RS_OP_PUBLISH, 0, unused);
+	rs_arena arena = {0};
+	const char *list;
+	rs_value *values;
+	char *text;
+	int width;
+	bool done;
+
+	if (insert == NULL)
+		return false;
+	list = find_value_list(insert);
+	width = insert->statement.parameter_count;
+	values = rs_alloc(&arena, sizeof(rs_value) * (size_t) (count * width + RS_MAX_PARAMETERS));
+	text = rs_alloc(&arena, insert->statement.length + (size_t) count * (strlen(list) + 1));
+	done = rs_check_memory(with->session, &arena);
+	if (done)
+	{
+		rs_sql sql = {.text = text,
+					  .stays_prepared = true,
+					  .uses_session_offset = insert->statement.uses_session_offset};
+		char *end = stpcpy(text, insert->text);
+
+		for (int i = 1; i < count; i++)
+			end = stpcpy(stpcpy(end, ","), list);
+		for (int i = 0; i < count; i++)
+		{
+			bind_payload(with, &payloads[i]);
+			(void) rs_bind(with, RS_OP_PUBLISH, 0, &values[i * width]);
+		}
+		done = rs_execute_sql(with->session, NULL, sql, values, count * width);
+	}
+	rs_arena_free(&arena);
+	return done;
+}
+
+/* Insert the rows of a chunk from number "first" to before "end", each with its own statement. */
+static bool
+insert_singly(many_tasks *all, const rs_value *payloads, int first, int end)
+{
+	rs_session *session = all->with.session;
+
+	for (int i = first; i < end; i++)
+	{
+		bind_payload(&all->with, &payloads[i]);
+		if (rs_run(&all->with, RS_OP_PUBLISH, NULL))
+			continue;
+		all->task.payload = payloads[i].text;
+		all->task.payload_length = payloads[i].length;
+		rs_name_mysql_limit(session, &all->task);
+		all->source->is_blamed = session->error->kind == RS_FAILED;
+		all->source->blamed = i;
+		return false;
+	}
+	return true;
+}
+
+static bool
+insert_chunks(rs_session *session, void *arg)
+{
+	many_tasks *all = arg;
+	bool has_round_trips = session->driver->dialect == RS_DIALECT_MYSQL;
+	const rs_value *payloads;
+	int count;
+
+	/* Without a strict SQL mode, MySQL refuses a missing value only in an INSERT of one row. */
+	for (int first = 1; (count = all->source->next(all->source->arg, &payloads)) > 0; first = 0)
+	{
+		if (!insert_singly(all, payloads, 0, first))
+			return false;
+		if (has_round_trips && count > first)
+		{
+			if (insert_together(&all->with, payloads + first, count - first))
+				continue;
+			/* An ordinary error undoes only its statement.  Single rows then show the cause. */
+			if (session->error->kind != RS_FAILED || !session->driver->check_failure(session) ||
+				session->driver->left_open(session) == NULL)
+				return false;
+		}
+		if (!insert_singly(all, payloads, first, count))
+			return false;
+	}
+	return true;
+}
+
+ruststream_code
+rs_publish_many(ruststream *handle, const ruststream_task *task, rs_payload_source *source)
+{
+	rs_plan plan = {0};
+	many_tasks all = {.task = *task, .source = source};
+	bool done = rs_enter(handle, RS_NEEDS_NO_HANDLER);
+
+	assert(task->unique_key == NULL);
+	all.task.payload = "";
+	all.task.payload_length = 0;
+	all.with = rs_binding_of(handle->session, &plan);
+	/* The source cannot begin again, so try only once. */
+	done = done && bind_task(&all.with, &all.task) &&
+		   rs_transact(handle->session, 1, insert_chunks, &all);
+	return rs_leave(handle, &plan.arena, done);
+}
+
+/* ------------------------------------------------------------------ times */
 
 int64_t
 ruststream_parse_time(const char *text)
