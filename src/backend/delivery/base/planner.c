@@ -84,7 +84,10 @@ assume_relation(RS_RELATION_PARAMETERS)
 	}
 }
 
-/* Hide a column's statistics.  Returning true keeps the planner from looking for them. */
+/*
+ * Hide a column's statistics.  Returning true keeps the planner from looking for them.  For a BRIN
+ * index, the planner has not initialized the result.
+ */
 static bool
 assume_column(PlannerInfo *root, RangeTblEntry *entry, AttrNumber attnum,
 			  VariableStatData *statistics)
@@ -96,6 +99,7 @@ assume_column(PlannerInfo *root, RangeTblEntry *entry, AttrNumber attnum,
 
 		if (name != NULL && strcmp(name, rs_own_statement->id) == 0)
 			statistics->isunique = true;
+		statistics->statsTuple = NULL;
 		return true;
 	}
 	return previous_relation_stats_hook &&
@@ -106,7 +110,10 @@ static bool
 assume_index_column(PlannerInfo *root, Oid index, AttrNumber attnum, VariableStatData *statistics)
 {
 	if (planning_own)
+	{
+		statistics->statsTuple = NULL;
 		return true;
+	}
 	return previous_index_stats_hook && previous_index_stats_hook(root, index, attnum, statistics);
 }
 
