@@ -36,24 +36,34 @@
 static needs_fmgr_hook_type previous_needs_fmgr_hook;
 static fmgr_hook_type previous_fmgr_hook;
 
-/* Return true if a function is in a library whose path has this suffix. */
-static bool
-is_in_library(Oid function, const char *suffix)
+/* The libraries whose functions need our attention. */
+typedef enum Library
+{
+	OTHER_LIBRARY,
+	CONNECTING_LIBRARY, /* dblink or postgres_fdw */
+	SSLINFO_LIBRARY
+} Library;
+
+static Library
+library_of(Oid function)
 {
 	HeapTuple tuple = SearchSysCache1(PROCOID, ObjectIdGetDatum(function));
 	bool isnull;
 	Datum value;
-	bool result = false;
+	Library result = OTHER_LIBRARY;
 
 	if (!HeapTupleIsValid(tuple))
-		return false;
+		return OTHER_LIBRARY;
 	value = SysCacheGetAttr(PROCOID, tuple, Anum_pg_proc_probin, &isnull);
 	if (!isnull)
 	{
-		char *library = TextDatumGetCString(value);
+		char *path = TextDatumGetCString(value);
 
-		result = pg_str_endswith(library, suffix);
-		pfree(library);
+		if (pg_str_endswith(path, "/dblink") || pg_str_endswith(path, "/postgres_fdw"))
+			result = CONNECTING_LIBRARY;
+		else if (pg_str_endswith(path, "/sslinfo"))
+			result = SSLINFO_LIBRARY;
+		pfree(path);
 	}
 	ReleaseSysCache(tuple);
 	return result;
@@ -76,10 +86,11 @@ report_connections(void)
 static bool
 inspect_function(Oid function)
 {
-	if (rs_shared != NULL &&
-		(is_in_library(function, "/dblink") || is_in_library(function, "/postgres_fdw")))
+	Library library = library_of(function);
+
+	if (rs_shared != NULL && library == CONNECTING_LIBRARY)
 		report_connections();
-	return is_in_library(function, "/sslinfo") ||
+	return library == SSLINFO_LIBRARY ||
 		   (previous_needs_fmgr_hook != NULL && previous_needs_fmgr_hook(function));
 }
 
@@ -101,7 +112,8 @@ lend_port(FmgrHookEventType event, FmgrInfo *function, Datum *private_data)
 		MyProcPort = NULL;
 	if (previous_fmgr_hook != NULL)
 		previous_fmgr_hook(event, function, private_data);
-	if (event == FHET_START && MyProcPort == NULL && is_in_library(function->fn_oid, "/sslinfo"))
+	if (event == FHET_START && MyProcPort == NULL &&
+		library_of(function->fn_oid) == SSLINFO_LIBRARY)
 		MyProcPort = (struct Port *) &no_client;
 }
 
