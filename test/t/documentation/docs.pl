@@ -199,11 +199,13 @@ foreach
 	is($status, 0, "a superuser can paste $what into an ordinary role's database") or diag($error);
 }
 
-# Let a task fail once and then succeed, and collect the statements that SPI executes.
+# Let a task fail once and then succeed, and collect the statements that SPI executes.  The handler updates its row, so
+# that the ack needs its statement.
 my ($simple_queue, $shown) =
   (slurp_file(source_dir() . '/src/README.md') =~ /^### The statements\n(.*?)^#/ms)[0] =~ /^```sql\n(.*?)^```$/msg;
 my (undef, undef, $notices) = $queues->psql('pasted', $simple_queue . <<'SQL', on_error_die => 1);
-CREATE FUNCTION fail_once(task job) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM 1 / (task.attempt - 1); END';
+CREATE FUNCTION fail_once(task job) RETURNS void LANGUAGE plpgsql
+AS 'BEGIN PERFORM 1 / (task.attempt - 1); UPDATE job SET id = id; END';
 SELECT ruststream.subscribe('job', 'job', 'fail_once', workers => 0, retry_delay => '1 ms');
 INSERT INTO job VALUES (1);
 LOAD 'auto_explain';

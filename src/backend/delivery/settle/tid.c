@@ -6,7 +6,7 @@
  * A DELETE statement costs about as much as a small handler, because it starts the executor and
  * searches an index.  In the row lock form, the claim has already found and locked the row.  So an
  * ack deletes the row directly, if the statement would do nothing else.  If the table keeps ended
- * rows, an ack needs an UPDATE, but the rows of a batch can share it.
+ * rows, complete.c updates the row directly, or the rows of a batch share one UPDATE.
  *
  * Only a rewrite of the table can give the TID to another row.  The claim's lock keeps other
  * sessions from that, but a handler can TRUNCATE its queue.  So a TID is valid only in the
@@ -17,6 +17,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/delivery/settle/complete.h"
 #include "backend/delivery/settle/settle.h"
 #include "backend/shortcut.h"
 
@@ -26,6 +27,7 @@
 #include "executor/executor.h"
 #include "miscadmin.h"
 #include "storage/bufmgr.h"
+#include "storage/lmgr.h"
 #include "utils/acl.h"
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
@@ -108,16 +110,32 @@ rs_ack_batch(const RsClaim *claim)
 		claim->deliveries[i].is_acked = false;
 }
 
+/* Delete a locked row of the queue.  Return false if that needs a statement. */
+static bool
+delete_in_place(const RsDelivery *delivery, Relation relation)
+{
+	ItemPointerData tid = delivery->row.tid;
+
+	if (!has_plain_delete(relation) || !is_at_tid(relation, tid))
+		return false;
+	rs_trace_step(delivery->engine, RS_STEP_SETTLE, rs_outcome_word(RS_OUTCOME_ACK));
+	CheckCmdReplicaIdentity(relation, CMD_DELETE);
+	/* Deleting a value in the TOAST table needs a snapshot. */
+	PushActiveSnapshot(GetTransactionSnapshot());
+	simple_heap_delete(relation, &tid);
+	PopActiveSnapshot();
+	return true;
+}
+
 bool
 rs_ack_in_place(const RsDelivery *delivery)
 {
 	const RsEngine *engine = delivery->engine;
 	const RsQueue *queue = engine->table;
-	ItemPointerData tid = delivery->row.tid;
 	Relation relation;
-	bool deletes;
+	bool is_done;
 
-	Assert(engine->form->locks_rows && ItemPointerIsValid(&tid));
+	Assert(engine->form->locks_rows && ItemPointerIsValid(&delivery->row.tid));
 
 	if (delivery->is_acked)
 	{
@@ -126,25 +144,25 @@ rs_ack_in_place(const RsDelivery *delivery)
 		return true;
 	}
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
-	if (rs_table_keeps_ended(&queue->table) || delivery->row.table_oid != queue->relid ||
-		rs_engine_is_outdated(engine) || !rs_allows_shortcuts())
+	if (delivery->row.table_oid != queue->relid || !rs_allows_shortcuts())
+		return false;
+	/* Let the ack be a command of its own, which sees all changes of the handler. */
+	CommandCounterIncrement();
+	/* After rs_engine_renew, the transaction has only weaker locks, which allow CREATE INDEX. */
+	LockRelationOid(queue->relid, RowExclusiveLock);
+	if (rs_engine_is_outdated(engine))
 		return false;
 
-	/* rs_engine_begin_claim has taken RowExclusiveLock. */
 	relation = table_open(queue->relid, NoLock);
-	deletes = has_plain_delete(relation) && is_at_tid(relation, tid);
-	if (deletes)
-	{
-		rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(RS_OUTCOME_ACK));
-		CheckCmdReplicaIdentity(relation, CMD_DELETE);
-		/* Deleting a value in the TOAST table needs a snapshot. */
-		PushActiveSnapshot(GetTransactionSnapshot());
-		simple_heap_delete(relation, &tid);
-		PopActiveSnapshot();
-		/* Hide the row from the next handler of a shared commit. */
-		CommandCounterIncrement();
-		RS_FAILPOINT("after_settle");
-	}
+	if (rs_table_keeps_ended(&queue->table))
+		is_done = rs_complete_in_place(delivery, relation);
+	else
+		is_done = delete_in_place(delivery, relation);
 	table_close(relation, NoLock);
-	return deletes;
+	if (!is_done)
+		return false;
+	/* Hide the row from the next handler of a shared commit. */
+	CommandCounterIncrement();
+	RS_FAILPOINT("after_settle");
+	return true;
 }
