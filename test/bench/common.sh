@@ -82,6 +82,38 @@ run_file() {
 		-f "$WORK/source/test/bench/$2" "${@:3}"
 }
 
+# start_counted TITLE WORKERS COMMAND..: run a command that starts workers, and fail unless exactly so many handlers run
+# at a time.  The queue needs enough tasks, whose handlers write to the table result.
+#
+# A lock on that table stops each handler at its first write, until the waiting sessions are counted.  So the check adds
+# no cost per task, and all workers have started when this function returns.
+start_counted() {
+	local count session
+	coproc LOCKER { sql -At -v workers="$2"; }
+	session=$!
+	say "BEGIN; LOCK result IN SHARE MODE; SELECT 'locked';" >&"${LOCKER[1]}"
+	read -r -u "${LOCKER[0]}"
+	"${@:3}"
+	say "$(<"$TOP/test/bench/count_workers.sql")" >&"${LOCKER[1]}"
+	read -r -u "${LOCKER[0]}" count
+	say 'COMMIT; \q' >&"${LOCKER[1]}"
+	wait "$session"
+	[ "$count" -eq "$2" ] || die "$1: $count handlers run at a time instead of $2" \
+		"$(tail "$WORK/tmp/worker.log" 2>/dev/null)"
+}
+
+# Print the ticks of CPU time of the server, including its processes that have exited.
+server_ticks() {
+	local postmaster pid fields children=() sum=0
+	read -r postmaster <"$WORK/data/postmaster.pid"
+	read -ra children <"/proc/$postmaster/task/$postmaster/children" || true
+	for pid in "$postmaster" "${children[@]}"; do
+		read -ra fields 2>/dev/null <"/proc/$pid/stat" || continue
+		sum=$((sum + fields[13] + fields[14] + fields[15] + fields[16]))
+	done
+	say "$sum"
+}
+
 # Turn lines of cells with | between them into the rows of a table.
 print_rows() { sed 's/|/ | /g; s/.*/| & |/'; }
 

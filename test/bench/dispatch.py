@@ -38,12 +38,30 @@ class Progress:
 
     def __init__(self):
         self.done = processes.RawValue("q")
+        self.waiting = processes.RawValue("q")
+        self.is_counted = processes.RawValue("b")
 
     async def handle(self, kind, insert):
         """Do the work of one task, which is the same on each side."""
+        if kind == "wait":
+            self.waiting.value += 1
+            while not self.is_counted.value:
+                await asyncio.sleep(0.01)
+            return
         if kind != "empty":
             await insert("INSERT INTO result VALUES (1)")
         self.done.value += 1
+
+    def check_concurrency(self, side: str, expected: int) -> None:
+        """Fail unless exactly so many tasks of the kind "wait" run.  Then let them finish."""
+        deadline = time.monotonic() + 30
+        while self.waiting.value < expected and time.monotonic() < deadline:
+            time.sleep(0.005)
+        # Give surplus tasks the time to start.
+        time.sleep(0.1)
+        count = self.waiting.value
+        self.is_counted.value = True
+        assert count == expected, f"{side} runs {count} tasks instead of {expected}"
 
     def wait_for(self, tasks):
         """Wait until so many tasks are done, and return their actual number."""
@@ -152,9 +170,11 @@ def measure_burst(side, kind, concurrency, tasks):
     """Return the tasks per second, and the server's microseconds per task."""
     tasks = int(tasks * SCALE)
     databases[side].execute(f"TRUNCATE {table_of(side)}, result")
+    publish(side, "wait", 2 * concurrency)
     publish(side, kind, tasks + 800)
     databases[side].execute(f"VACUUM (ANALYZE) {table_of(side)}")
     with worker(side, concurrency) as progress:
+        progress.check_concurrency(side, concurrency)
         # By then, the sessions have started and made their plans.
         first = progress.wait_for(400)
         cpu, began = server_cpu(), time.monotonic()

@@ -15,13 +15,14 @@ from uuid import uuid4
 import celery
 import django
 import ours
+import psycopg
 import redis
 import theirs
 import work
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils.module_loading import import_string
-from programs import running, wait_until, worker
+from programs import CONCURRENCY, running, wait_until, worker
 
 ROUNDS, SCALE = (1, 0.1) if "--quick" in sys.argv else (3, 1)
 TASKS = {"empty": 3000, "insert": 2000, "compute": 300, "create": 1600}
@@ -94,6 +95,23 @@ class Celery:
         return not self.broker.exists("celery", "unacked")
 
 
+def check_concurrency(side: Ours | Celery, kind: str) -> None:
+    """Fail unless exactly CONCURRENCY tasks run, while a lock stops their writes."""
+    waiting = (
+        "SELECT count(*) FROM pg_locks WHERE mode = 'RowExclusiveLock' AND NOT granted"
+    )
+    tasks = 2 * CONCURRENCY
+    before = work.reported()
+    with psycopg.connect(dbname=side.database) as locker:
+        locker.execute("LOCK result IN SHARE MODE")
+        side.publish(kind, tasks)
+        wait_until(lambda: ask(waiting) >= CONCURRENCY)
+        # Give surplus tasks the time to start.
+        time.sleep(0.1)
+        assert ask(waiting) == CONCURRENCY, "too many tasks run at a time"
+    wait_until(lambda: work.reported() >= before + tasks and side.is_idle())
+
+
 def measure_rate(side, kind):
     """Return the tasks per second.  The first fifth starts processes and connections."""
     tasks = int(TASKS[kind] * SCALE)
@@ -119,6 +137,7 @@ def measure_round(side):
     ask("TRUNCATE ruststream_tasks.task")
     figures = {}
     with worker(side.command, PGDATABASE=side.database):
+        check_concurrency(side, "insert")
         for kind in "compute", "empty", "insert":
             figures[kind] = measure_rate(side, kind)
     with worker(
@@ -126,6 +145,7 @@ def measure_round(side):
         DJANGO_SETTINGS_MODULE=side.settings,
         PGDATABASE=side.database,
     ) as process:
+        check_concurrency(side, "create")
         figures["create"] = measure_rate(side, "create")
         family = [process, *process.children(recursive=True)]
         figures["memory"] = (

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 
 import psutil
 
+CONCURRENCY = 10
+
 # The workers without Django must not inherit the settings that compare.py chooses.
 ENVIRONMENT = {**os.environ, "PYTHONPATH": sys.path[0]}
 
@@ -39,5 +41,5 @@ def running(command, **environment):
 
 
 def worker(command, **environment):
-    words = [sys.executable, "-m", *command.split(), "--concurrency", "10"]
+    words = [sys.executable, "-m", *command.split(), "--concurrency", str(CONCURRENCY)]
     return running(words, **environment)
