@@ -233,6 +233,8 @@ shmem_startup(void)
 			SpinLockInit(&rs_shared->lease[i].mutex);
 			rs_shared->lease[i].slot = i < rs_shared->slots ? i : RS_NO_SLOT;
 		}
+		for (int i = 0; i < RS_DUE_LISTS; i++)
+			SpinLockInit(&rs_shared->due_list[i].mutex);
 		for (int i = 0; i < RS_CLAIMANT_SETS; i++)
 			SpinLockInit(&rs_shared->claimants[i].mutex);
 		for (int i = 0; i < RS_MAX_SHARED_SUBS; i++)

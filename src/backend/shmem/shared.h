@@ -29,6 +29,7 @@
 #define RUSTSTREAM_SHARED_H
 
 #include "backend/shmem/claimants.h"
+#include "backend/shmem/due_list.h"
 #include "backend/shmem/histogram.h"
 #include "backend/shmem/key_rate.h"
 #include "backend/shmem/lease.h"
@@ -455,6 +456,7 @@ typedef struct RsShared
 
 	RsRate rate[RS_MAX_SHARED_SUBS];
 	RsKeyRate key_rate[RS_KEY_RATE_SETS][RS_KEY_RATE_WAYS];
+	RsDueList due_list[RS_DUE_LISTS];
 	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
 } RsShared;

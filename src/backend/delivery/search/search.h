@@ -6,7 +6,8 @@
  * If the queue has partitions or shards, leaves.c first chooses one of them.  Then one of three
  * searches runs in the claim's transaction:
  *
- * - claim.c takes the first due rows of the claim index.
+ * - claim.c takes the first due rows of the claim index.  During a backlog, workers share that
+ *	 search (listed.c).
  * - ordering_group.c takes the first rows of FIFO groups or partition keys.
  * - fair.c serves the partition keys in round robin.
  *
