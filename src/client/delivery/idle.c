@@ -17,6 +17,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
+#include "client/driver/priority_walk.h"
 
 /* A task often follows another one.  So at first, pauses are a fraction of the idle time. */
 #define PAUSE_DIVISOR 10
@@ -28,19 +29,6 @@
 
 /* Frequent polls compare the settings only this often, which notices a change within a second. */
 #define COMPARISON_INTERVAL (RS_RELOAD_INTERVAL / 2)
-
-/* The statements of RS_OP_PEEK, and their columns. */
-enum
-{
-	FIRST_PRIORITY,
-	NEXT_PRIORITY
-};
-
-enum
-{
-	PEEKED_DUE,
-	PEEKED_PRIORITY
-};
 
 /* -------------------------------------------------------------- due times */
 
@@ -79,17 +67,14 @@ find_next_expiry(rs_binding *with, rs_arena *arena, int64_t *wait)
 }
 
 /*
- * Lower *wait to the time until a row of one priority comes due.  "first" is its row of RS_OP_PEEK.
+ * Lower *wait to the time until a row of one priority comes due.  "due" is its earliest time.
  * See look_ahead for step_began.
  */
 static bool
-look_at_priority(rs_binding *with, rs_arena *arena, const rs_value *first, int64_t step_began,
-				 int64_t *wait)
+look_at_priority(rs_binding *with, rs_arena *arena, int64_t due, int64_t step_began, int64_t *wait)
 {
-	int64_t due = 0; /* a row without a time has always been due */
 	int64_t elapsed;
 
-	(void) read_time(&first[PEEKED_DUE], &due);
 	if (!rs_bind_now(with))
 		return false;
 	elapsed = rs_monotonic() - step_began;
@@ -113,23 +98,24 @@ static int64_t
 look_ahead(ruststream_worker *worker, int64_t step_began)
 {
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	rs_priority_walk walk = {0};
 	int64_t wait = INT64_MAX;
 
 	rs_arena_reset(&worker->arena);
-	for (int which = FIRST_PRIORITY; wait > 0; which = NEXT_PRIORITY)
+	while (wait > 0)
 	{
-		rs_rows first = {.arena = &worker->arena};
-
-		if (!rs_run_one(&with, RS_OP_PEEK, which, &first))
-			return 0;
-		if (first.count == 0)
+		if (!rs_next_priority(&with, &walk))
+			wait = 0;
+		else if (walk.is_over)
 			break;
-		with.value[RS_PARAM_PRIORITY] = first.row[0][PEEKED_PRIORITY];
-		if (!look_at_priority(&with, &worker->arena, first.row[0], step_began, &wait))
-			return 0;
-		if (with.value[RS_PARAM_PRIORITY].kind == RS_NULL)
-			break;
+		else
+		{
+			with.value[RS_PARAM_PRIORITY] = walk.priority;
+			if (!look_at_priority(&with, &worker->arena, walk.due, step_began, &wait))
+				wait = 0;
+		}
 	}
+	rs_end_walk(&walk);
 	return wait;
 }
 

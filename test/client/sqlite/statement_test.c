@@ -172,7 +172,7 @@ takes(const rs_table *table, int id)
 	{
 		if (rendered.parameters[i] == RS_PARAM_ID)
 			(void) sqlite3_bind_int(statement, i + 1, id);
-		else
+		else if (rendered.parameters[i] != RS_PARAM_LOWER_BOUND_PRIORITY)
 			(void) sqlite3_bind_text(statement, i + 1,
 									 rendered.parameters[i] == RS_PARAM_KEY   ? key
 									 : rendered.parameters[i] == RS_PARAM_NOW ? "2026-01-01"

@@ -51,22 +51,36 @@ static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_COME_DUE};
 static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_COME_DUE};
 static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_COME_DUE};
 
-/* Read the due rows by priority.  Start with the first priority, or the next after :priority. */
 static bool
-read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_rows *rows)
+is_number(const rs_value *value)
+{
+	return value->kind == RS_INTEGER || value->kind == RS_REAL || value->is_number;
+}
+
+/*
+ * Read the due rows by priority.  Start with the first priority, or the next after :priority.  Once
+ * a priority has had no row to take, expect more of that kind, and pass them without reading rows.
+ */
+static bool
+read_each_priority(rs_binding *with, const ranges of, int start, int wanted, rs_rows *rows)
 {
 	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
 	rs_cursor *cursor = &with->plan->cursor;
 	rs_value *first_priority = &rs_mysql_of(with->session)->first_priority;
+	bool is_exact = of.due == RS_OP_HEAD_COME_DUE;
+	bool passes = start == FIRST_PRIORITY && with->plan->delayed.count > 0;
 
 	cursor->empty_priorities = 0;
 	*first_priority = RS_VALUE_NULL;
+	if (passes)
+		*priority = RS_VALUE_NULL;
 	for (int which = start; rows->count < wanted; which = NEXT_PRIORITY)
 	{
 		rs_rows level = {.arena = rows->arena};
 		int found_before = rows->count;
 
-		if (!rs_run_one(with, RS_OP_LEVEL, which, &level))
+		if (passes ? !rs_mysql_find_due_priority(with, is_exact, &level)
+				   : !rs_run_one(with, RS_OP_LEVEL, which, &level))
 			return false;
 		if (level.count == 0)
 			break;
@@ -79,10 +93,29 @@ read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_row
 			return false;
 		if (rows->count == found_before)
 			cursor->empty_priorities++;
-		else if (which == FIRST_PRIORITY && priority->kind == RS_INTEGER)
+		else if (which == FIRST_PRIORITY && priority->kind == RS_INTEGER && !passes)
 			*first_priority = *priority;
+		passes = rows->count == found_before && is_number(priority);
 	}
 	return true;
+}
+
+/* Do the same.  If that jumps over priorities (delays.c) and finds no row, read them too. */
+static bool
+read_priorities(rs_binding *with, const ranges of, int start, int wanted, rs_rows *rows)
+{
+	rs_delayed_ranges *delayed = &with->plan->delayed;
+	rs_value after = with->value[RS_PARAM_PRIORITY];
+	int found_before = rows->count;
+
+	delayed->has_jumped = false;
+	if (!read_each_priority(with, of, start, wanted, rows))
+		return false;
+	if (!delayed->has_jumped || rows->count > found_before)
+		return true;
+	delayed->count = 0;
+	with->value[RS_PARAM_PRIORITY] = after;
+	return read_each_priority(with, of, start, wanted, rows);
 }
 
 /* Read the range of each priority in claim order, so that rows due later are never read. */

@@ -294,6 +294,15 @@ check_none_is_due(rs_binding *with)
 	return with->session->found == 0 || rs_fail_skipped_lease(with->session);
 }
 
+static bool
+find_row(rs_binding *with, rs_operation operation, rs_rows *rows)
+{
+	if (!rs_run_one(with, operation, 0, rows))
+		return false;
+	rs_sqlite_note_search(with->session);
+	return true;
+}
+
 /*
  * Each statement finds one row, and skips rows already found.  Without batches, one candidate is
  * enough, because the statement skips held advisory keys, and no other process can lock a key.
@@ -304,13 +313,17 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 {
 	bool leases = with->plan->form == RS_FORM_LEASE && !with->plan->table.coalescing;
 
+	if (with->session->only_looks && !rs_sqlite_check_file_if_due(with->session))
+		return false;
+	if (!rs_sqlite_skip_delays(with))
+		return false;
 	if (with->session->only_looks)
-		return rs_sqlite_check_file_if_due(with->session) && rs_run(with, RS_OP_CANDIDATES, rows);
+		return find_row(with, RS_OP_CANDIDATES, rows);
 	do
 	{
 		if (!leases)
 			with->session->passed = *rows;
-		if (!rs_run_one(with, leases ? RS_OP_CLAIM_ROW : RS_OP_CANDIDATES, 0, rows))
+		if (!find_row(with, leases ? RS_OP_CLAIM_ROW : RS_OP_CANDIDATES, rows))
 			return false;
 		if (with->session->reads_ahead && with->session->found > 0)
 		{

@@ -197,6 +197,7 @@ rs_sqlite_execute(rs_session *base, void **prepared, rs_sql sql, const rs_value 
 	rs_sqlite_of(base)->runs_own_statement = false;
 	if (statement == NULL)
 		return false;
+	rs_sqlite_of(base)->steps = sqlite3_stmt_status(statement, SQLITE_STMTSTATUS_VM_STEP, true);
 	(void) sqlite3_reset(statement);
 	(void) sqlite3_clear_bindings(statement);
 	return done;
