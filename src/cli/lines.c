@@ -82,6 +82,23 @@ copy_standard_input(const request *asked)
 	return copy;
 }
 
+/*
+ * Read all lines once, so that a bad one ends the program before its transaction begins.  A later
+ * exit would leave SQLite's journal behind, and read-only connections cannot roll that back.
+ */
+static void
+check_lines(line_reader *me)
+{
+	off_t start = ftello(me->file);
+
+	while (read_chunk(me))
+		continue;
+	if (fseeko(me->file, start, SEEK_SET) != 0)
+		complain(me->asked, "standard input cannot be read");
+	me->lines_read = 0;
+	me->total = 0;
+}
+
 void
 open_lines(line_reader *me, const request *asked)
 {
@@ -96,6 +113,7 @@ open_lines(line_reader *me, const request *asked)
 	*me = (line_reader){.asked = asked, .file = stdin};
 	if (fstat(STDIN_FILENO, &input) != 0 || !S_ISREG(input.st_mode))
 		me->file = copy_standard_input(asked);
+	check_lines(me);
 }
 
 /* Make room for a byte at this offset of the chunk's text. */

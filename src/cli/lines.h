@@ -33,8 +33,8 @@ typedef struct line_reader
 /*
  * lines.c.  These functions exit after an error, which makes the database roll back.
  *
- * open_lines checks the usage, and waits for the end of the input.  read_chunk returns false if no
- * line is left.  finish_lines closes the reader, and prints the total if the code is EXIT_DONE.
+ * open_lines checks the usage and the whole input.  read_chunk returns false if no line is left.
+ * finish_lines closes the reader, and prints the total if the code is EXIT_DONE.
  */
 extern void open_lines(line_reader *me, const request *asked);
 extern bool read_chunk(line_reader *me);

@@ -101,6 +101,20 @@ on_each_engine
 	test_lines(!$server);
 };
 
+subtest 'SQLite without WAL' => sub {
+	my $file = "$place/journal.db";
+	# These lines exceed SQLite's cache, so their inserts would reach the file.
+	my $input = ('x' x 300_000 . "\n") x 20 . "\xE4\n";
+	my $output;
+
+	plan(skip_all => 'this build does not support sqlite') if must('--version') !~ /\bsqlite\b/;
+	must('install', "sqlite:$file?mode=rwc");
+	must('create-queue', "sqlite:$file", 'jobs');
+	IPC::Run::run([ program(), 'publish', "sqlite:$file", qw(jobs --lines) ], '<', \$input, '>&', \$output);
+	like($output, qr/line 21: .*UTF-8/, 'a late line is refused');
+	ok(!-e "$file-journal", '.. and leaves no journal, which would lock out read-only connections');
+};
+
 subtest 'PostgreSQL' => sub {
 	($url, $sql) = (server()->url =~ s/postgres@/app@/r, \&app);
 	test_lines();
