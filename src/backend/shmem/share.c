@@ -42,6 +42,25 @@ rs_share_of_workers(int heartbeats)
 	return Min(rs_share_of(rs_shared->worker_slots), processes - heartbeats);
 }
 
+void
+rs_note_lack_of_workers(const char *subscription, int workers)
+{
+	int available = Max(rs_share_of_workers(/* heartbeats */ 0), 0);
+	int slots = workers;
+
+	if (workers <= available)
+		return;
+	while (rs_share_of(slots) < workers)
+		slots++;
+	/* By default, the workers get half of the processes.  That leaves enough for a heartbeat. */
+	ereport(NOTICE,
+			errmsg("subscription \"%s\" can get only %d of its %d workers on this server",
+				   subscription, available, workers),
+			errhint("Set max_worker_processes to at least %d, and ruststream.max_workers, if you "
+					"have set it, to at least %d. Then restart the server.",
+					Max(2 * slots, LAUNCHERS + PROCESSES_OF_DELIVERY), slots));
+}
+
 static bool
 is_of(const RsEntry *entry, Oid role)
 {

@@ -87,4 +87,7 @@ extern bool rs_share_allows(Oid role, RsKind kind);
 /* Return how many workers one role can have beside this many heartbeats, if no other has any. */
 extern int rs_share_of_workers(int heartbeats);
 
+/* Raise a notice with the necessary settings if one role cannot have this many workers. */
+extern void rs_note_lack_of_workers(const char *subscription, int workers);
+
 #endif /* RUSTSTREAM_SLOTS_H */

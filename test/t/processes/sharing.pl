@@ -70,6 +70,17 @@ wait_for_empty($node, 'leased', 'it gets a heartbeat afterwards');
 wait_until_empty($node, 'slow');
 sql("SELECT ruststream.unsubscribe('leased')");
 
+sub notice_of
+{
+	return ($node->psql('postgres', "SELECT ruststream.alter_subscription('quick', workers => $_[0])"))[2];
+}
+
+like(
+	notice_of(16),
+	qr/NOTICE: .* only 3 of its 16 workers.*HINT: .*max_worker_processes to at least 42, .* at least 21\./s,
+	'a notice names the settings for more workers');
+is(notice_of($_), '', "$_ workers need no notice") for 3, 1;
+
 # ------------------------------------------------------------------- shared memory
 
 # The role gets one subscription more than its share.  Copies of a row are much cheaper than calls.
