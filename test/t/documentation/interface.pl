@@ -76,6 +76,18 @@ like(
 	qr/needs the name of a subscription.*HINT:  Pass a name/s,
 	'plain: wait_for asks for a name');
 
+# The database "postgres" gets no ruststream_derive.
+$node->safe_psql('postgres', 'CREATE EXTENSION ruststream');
+for my $database ('postgres', sort keys %install)
+{
+	my (undef, undef, $error) = $node->psql($database, <<'SQL');
+BEGIN;
+SELECT ruststream.subscribe('t', ruststream.create_queue('task'), NULL);
+SELECT ruststream.why(subscription => 't');
+SQL
+	like($error, qr/HINT:  Name its queue instead/, "$database: why asks for the queue of a subscription");
+}
+
 # ------------------------------------------------------ the duration of retries
 
 # The backoff doubles by default, and the jitter shortens each delay by up to a quarter.
