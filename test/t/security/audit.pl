@@ -37,8 +37,10 @@ sub deliver
 
 deliver();
 my $statements = q{SELECT coalesce(sum(rows), 0) FROM pg_stat_statements WHERE query ~};
-is(sql(qq{$statements '^INSERT INTO "?public"?."?deleted'}), $TASKS, 'pg_stat_statements sees our statements');
+is(sql(qq{$statements '^INSERT INTO "?public'}), 2 * $TASKS, 'pg_stat_statements sees our statements');
 is(sql(qq{$statements '^DELETE FROM ONLY "public"."deleted"'}), 0, 'an ack still deletes its row directly');
+is(sql(qq{$statements '^UPDATE ONLY "public"."kept"'}), 0, '.. or updates it directly');
+cmp_ok(sql(qq{$statements 'FROM ONLY "public".*SKIP LOCKED'}), '<', $TASKS, 'most claims need no statement');
 
 # Our library for views has the same hook as pgaudit, and either of them can be the outer one.
 for my $libraries ('ruststream, pgaudit', 'pgaudit, ruststream, ruststream_derive',
