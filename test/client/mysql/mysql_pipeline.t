@@ -104,6 +104,57 @@ for my $queue ([qw(row_lock 1h)], [qw(lease 0)], [ 'lease', '1h', 'CALL nothing(
 	}
 }
 
+# Deliver five tasks with row locks, so that the third is in the middle of a chain.  Replace command number n after the
+# second task's commit.  Return that command, or nothing if it follows the claim of the fourth task.
+sub disturb_chain
+{
+	my ($n, $replacement) = @_;
+	my $COMMIT = qr/autocommit = .*ROW_COUNT/;
+	my ($commits, $position) = (0, 0);
+	local $ENV{RUSTSTREAM_ENDLESS_CHAINS} = 1;
+	my $proxy = CountingProxy->new(
+		$server,
+		change => sub {
+			my $is_due = $commits >= 2 && $position++ == $n;
+			$commits += $_[0] =~ $COMMIT;
+			return $is_due ? $replacement : undef;
+		});
+
+	sql('DELETE FROM effect; DELETE FROM jobs; DELETE FROM other');
+	publish(5);
+	run('work', $proxy->url, '--drain');
+	my @commands = map { split /\t/ } $proxy->take;
+	for (1 .. 2) { 1 while @commands && shift(@commands) !~ $COMMIT }
+	return if grep({ /LIMIT 1 FOR UPDATE SKIP LOCKED/ } @commands[ 0 .. $n - 1 ]) >= 2;
+	return $commands[$n];
+}
+
+sql('CREATE PROCEDURE whole (task BIGINT) INSERT INTO effect (id) VALUES (task)');
+for my $queue ([ '1h', $HANDLER, qr/GET DIAGNOSTICS/ ], [ 0, 'CALL whole(:id)', qr/EXECUTE ruststream_call/ ])
+{
+	my ($retention, $handler, $expected) = @$queue;
+
+	make_queue('row_lock', $retention);
+	subscribe($handler, @SOON);
+	for my $case ([ 'fails', $KILLED ], [ 'is cut off', $CountingProxy::CUT ])
+	{
+		my ($name, $replacement) = @$case;
+		my (@commands, @wrong);
+
+		while (defined(my $command = disturb_chain(scalar @commands, $replacement)))
+		{
+			push @commands, $command;
+			$server->wait_until_alone;
+			push @wrong, $command if count_wrong();
+			next if count_waiting() == 0;
+			deliver_rest('row_lock');
+			push @wrong, "after $command" if count_wrong() || count_waiting();
+		}
+		is(join("\n", @wrong), '', "a chain, retention $retention: each task has one effect, whichever command $name");
+		like("@commands", qr/$expected.*autocommit = .*reset/, '.. from the handler to the next claim');
+	}
+}
+
 # On MariaDB, KILL QUERY can also make a DELETE succeed without changing its row, and on 11.8 an UPDATE too.  Return a
 # proxy that does this to the first statements that match a pattern.
 sub skipping

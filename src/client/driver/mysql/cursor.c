@@ -154,6 +154,18 @@ measure_round_trip(rs_session *base, rs_cursor *cursor)
 	return true;
 }
 
+/* Return true if the last search was slow for another reason than the server's distance. */
+bool
+rs_mysql_has_slow_searches(rs_session *base, rs_cursor *cursor)
+{
+	if (cursor->is_set)
+		return true;
+	/* If this fails, the next statement reports the lost connection. */
+	if (is_slow(cursor, cursor->latest) && cursor->round_trip == 0)
+		(void) measure_round_trip(base, cursor);
+	return is_slow(cursor, cursor->latest);
+}
+
 /* Decide after a full search whether the next searches begin at a cursor, and for how long. */
 bool
 rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration)
@@ -164,7 +176,7 @@ rs_mysql_renew_cursor(rs_binding *with, const rs_rows *claimed, int64_t duration
 	if (lost >= TOLERATED_LOSS && cursor->round_trip == 0 &&
 		!measure_round_trip(with->session, cursor))
 		return false;
-	duration = without_empty_priorities(cursor, duration);
+	duration = cursor->latest = without_empty_priorities(cursor, duration);
 	if (!is_slow(cursor, duration))
 	{
 		/* Forget gradually, because a search that finds an urgent task is fast during a dump. */

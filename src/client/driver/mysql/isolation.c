@@ -30,6 +30,12 @@ static const char *const level_names[RS_ISOLATION_COUNT] = {
 	[RS_ISOLATION_SERIALIZABLE] = "SERIALIZABLE",
 };
 
+const char *
+rs_mysql_level_name(rs_isolation level)
+{
+	return level_names[level];
+}
+
 static bool
 equals(const char *text, size_t length, const char *word)
 {
