@@ -1,13 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * mysql_loop.c
-  *	  A hand-written loop that delivers from a lease queue, for comparison with the
-  *	  client library.
+ *	  The least work with which a task can commit together with its write, as a floor for workers.
  *
  *	  mysql_loop SOCKET DATABASE
  *
-  * test/bench/mysql_schema.sql creates the table.  The loop prepares its statements once,
-  * and sends them one by one.  Unlike the library, it does not reset its session.
+ * test/bench/mysql_schema.sql creates the tables.  Each request inserts a row, deletes its task,
+ * commits, and locks the next task.  The loop is no queue: it has no priorities or delays, does not
+ * reset its session, and would commit the DELETE even if the INSERT had failed.
  *
  *-------------------------------------------------------------------------
  */
@@ -17,141 +17,69 @@
 #include <stdlib.h>
 #include <string.h>
 
-static MYSQL *db;
+#define CLAIM "SELECT id, HEX(payload) FROM jobs ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 
 static void
-fail(const char *what, const char *message)
+check(MYSQL *db, bool is_done)
 {
-	fprintf(stderr, "%s: %s\n", what, message);
+	if (is_done)
+		return;
+	fprintf(stderr, "mysql_loop: %s\n", mysql_error(db));
 	exit(1);
 }
 
+/* Send a statement without waiting for its answer. */
 static void
-run(const char *text)
+send_statement(MYSQL *db, const char *text)
 {
-	if (mysql_real_query(db, text, strlen(text)) != 0)
-		fail(text, mysql_error(db));
+	check(db, mysql_send_query(db, text, strlen(text)) == 0);
 }
 
-static MYSQL_STMT *
-prepare(const char *text)
+/* Read this many answers, and return the rows of the last one. */
+static MYSQL_RES *
+read_answers(MYSQL *db, int count)
 {
-	MYSQL_STMT *statement = mysql_stmt_init(db);
+	MYSQL_RES *result;
 
-	if (statement == NULL || mysql_stmt_prepare(statement, text, strlen(text)) != 0)
-		fail(text, mysql_error(db));
-	return statement;
-}
-
-static void
-execute(MYSQL_STMT *statement, MYSQL_BIND *values)
-{
-	if ((values != NULL && mysql_stmt_bind_param(statement, values) != 0) ||
-		mysql_stmt_execute(statement) != 0)
-		fail("execute", mysql_stmt_error(statement));
-}
-
-/* Read one row into columns.  Return false if there is none. */
-static bool
-fetch(MYSQL_STMT *statement, MYSQL_BIND *columns)
-{
-	bool found;
-
-	if (mysql_stmt_store_result(statement) != 0 || mysql_stmt_bind_result(statement, columns) != 0)
-		fail("fetch", mysql_stmt_error(statement));
-	found = mysql_stmt_fetch(statement) == 0;
-	(void) mysql_stmt_free_result(statement);
-	return found;
-}
-
-static MYSQL_BIND
-text_of(char *text, unsigned long size, unsigned long *length)
-{
-	MYSQL_BIND bind = {
-		.buffer_type = MYSQL_TYPE_STRING, .buffer = text, .buffer_length = size, .length = length};
-
-	return bind;
+	for (int i = 0; i < count; i++)
+		check(db, mysql_read_query_result(db) == 0);
+	result = mysql_store_result(db);
+	check(db, result != NULL);
+	return result;
 }
 
 int
 main(int argc, char **argv)
 {
-	MYSQL_STMT *now;
-	MYSQL_STMT *claim;
-	MYSQL_STMT *stamp;
-	MYSQL_STMT *handler;
-	MYSQL_STMT *answer;
-	MYSQL_STMT *ack;
-	long long id = 0;
-	long long attempt;
-	char clock[64];
-	char token[64];
-	char payload[256];
-	char answers[4][256];
-	unsigned long clock_length;
-	unsigned long token_length;
-	unsigned long payload_length;
-	unsigned long lengths[4];
-	MYSQL_BIND integer = {.buffer_type = MYSQL_TYPE_LONGLONG, .buffer = &id};
-	MYSQL_BIND null = {.buffer_type = MYSQL_TYPE_NULL};
-	MYSQL_BIND nothing = {.buffer_type = MYSQL_TYPE_NULL};
+	MYSQL *db = mysql_init(NULL);
+	MYSQL_RES *claimed;
+	MYSQL_ROW task;
 
-	if (argc != 3)
-		fail("usage", "mysql_loop SOCKET DATABASE");
-	db = mysql_init(NULL);
-	if (db == NULL ||
-		mysql_real_connect(db, NULL, "root", NULL, argv[2], 0, argv[1], CLIENT_FOUND_ROWS) == NULL)
-		fail("connect", db != NULL ? mysql_error(db) : "out of memory");
-	run("SET SESSION time_zone = '+00:00'");
-	run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED");
-	now = prepare("SELECT SYSDATE(6)");
-	claim = prepare("SELECT id, COALESCE(attempt, 1), NULL, payload FROM jobs FORCE INDEX (PRIMARY)"
-					" WHERE (locked_until IS NULL OR locked_until <= ?) AND NOT (id <=> ?)"
-					" ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED");
-	stamp = prepare("UPDATE jobs SET locked_until = ?, attempt = COALESCE(attempt, 1) + 1"
-					" WHERE id = ?");
-	handler = prepare("INSERT INTO effect (job, payload) VALUES (?, ?)");
-	answer = prepare("SELECT @outcome, @delay, @reason, CONCAT_WS(' ', DATABASE(),"
-					 " @@SESSION.autocommit, @@SESSION.time_zone, @@SESSION.sql_mode,"
-					 " @@SESSION.character_set_client, @@SESSION.character_set_results,"
-					 " @@SESSION.tx_isolation, @@SESSION.completion_type)");
-	ack = prepare("DELETE FROM jobs WHERE id = ? AND (locked_until = ? OR locked_until = ?)");
-
-	for (;;)
+	if (argc != 3 || db == NULL)
 	{
-		MYSQL_BIND clock_column = text_of(clock, sizeof(clock), &clock_length);
-		MYSQL_BIND row[4] = {integer,
-							 {.buffer_type = MYSQL_TYPE_LONGLONG, .buffer = &attempt},
-							 nothing,
-							 text_of(payload, sizeof(payload), &payload_length)};
-		MYSQL_BIND columns[4];
-
-		run("START TRANSACTION");
-		execute(now, NULL);
-		(void) fetch(now, &clock_column);
-		/* The lease never expires, to keep this program short. */
-		token_length = 19;
-		memcpy(token, clock, token_length);
-		memcpy(token, "2999-01-01", 10);
-		execute(claim, (MYSQL_BIND[]){text_of(clock, clock_length, &clock_length), null});
-		if (!fetch(claim, row))
-			break;
-		execute(stamp, (MYSQL_BIND[]){text_of(token, token_length, &token_length), integer});
-		run("COMMIT");
-
-		run("START TRANSACTION");
-		execute(handler,
-				(MYSQL_BIND[]){integer, text_of(payload, payload_length, &payload_length)});
-		execute(answer, NULL);
-		for (int i = 0; i < 4; i++)
-			columns[i] = text_of(answers[i], sizeof(answers[i]), &lengths[i]);
-		(void) fetch(answer, columns);
-		execute(ack, (MYSQL_BIND[]){integer, text_of(token, token_length, &token_length),
-									text_of(token, token_length, &token_length)});
-		if (mysql_stmt_affected_rows(ack) != 1)
-			fail("ack", "the lease is lost");
-		run("COMMIT");
+		fputs("usage: mysql_loop SOCKET DATABASE\n", stderr);
+		return 2;
 	}
+	check(db, mysql_real_connect(db, NULL, "root", NULL, argv[2], 0, argv[1], 0) != NULL);
+	send_statement(db, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED");
+	send_statement(db, "SET autocommit = 0");
+	send_statement(db, CLAIM);
+	claimed = read_answers(db, 3);
+	while ((task = mysql_fetch_row(claimed)) != NULL)
+	{
+		char text[512];
+
+		(void) snprintf(text, sizeof(text), "INSERT INTO effect (job, payload) VALUES (%s, X'%s')",
+						task[0], task[1]);
+		send_statement(db, text);
+		(void) snprintf(text, sizeof(text), "DELETE FROM jobs WHERE id = %s", task[0]);
+		send_statement(db, text);
+		send_statement(db, "COMMIT");
+		send_statement(db, CLAIM);
+		mysql_free_result(claimed);
+		claimed = read_answers(db, 4);
+	}
+	mysql_free_result(claimed);
 	mysql_close(db);
 	return 0;
 }
