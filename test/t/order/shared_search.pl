@@ -43,10 +43,11 @@ SQL
 # Subscribe one worker, and let it wait in the fifth task.  It has listed the following rows by then.
 sub stop_at_gate
 {
-	my ($queue, $options) = @_;
+	my ($queue, $handler, $options) = @_;
 
+	$handler //= 'note';
 	$gate->do('SELECT pg_advisory_lock(1, 1)');
-	sql("SELECT ruststream.subscribe('$queue', '$queue', 'note', workers => 1" . ($options // '') . ')');
+	sql("SELECT ruststream.subscribe('$queue', '$queue', '$handler', workers => 1" . ($options // '') . ')');
 	wait_until($node, q{SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
 	return;
 }
@@ -54,10 +55,10 @@ sub stop_at_gate
 sub open_gate { return $gate->do('SELECT pg_advisory_unlock(1, 1)'); }
 sub order { return sql(q{SELECT string_agg(task ->> 'id', ' ' ORDER BY number) FROM handled}); }
 
-# Return how often the workers have scanned the claim index.  Each reports its counts when it exits.
-sub claim_scans
+# Return how often the workers have scanned these indexes.  Each reports its counts when it exits.
+sub index_scans
 {
-	my ($queue) = @_;
+	my ($queue, $which) = @_;
 
 	wait_until($node, "SELECT count(*) = $tasks FROM handled");
 	sql("SELECT ruststream.unsubscribe('$queue')");
@@ -65,7 +66,7 @@ sub claim_scans
 		q{SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'});
 	return sql(<<"SQL");
 SELECT sum(idx_scan) FROM pg_stat_user_indexes JOIN pg_index USING (indexrelid)
-WHERE relname = '$queue' AND NOT indisprimary
+WHERE relname = '$queue' AND $which
 SQL
 }
 
@@ -75,12 +76,26 @@ foreach my $form (qw(row_lock lease advisory_lock))
 {
 	create_queue($form, $form, $tasks);
 	sql("SELECT ruststream.subscribe('$form', '$form', 'note', workers => 8)");
-	my $scans = claim_scans($form);
+
+	# The other forms write their claims and acks by the primary key.
+	my $scans = index_scans($form, $form eq 'row_lock' ? 'true' : 'NOT indisprimary');
 
 	note "$form: $scans scans";
-	ok($scans > 0 && $scans < $tasks, "$form: eight workers scan the claim index less than once per task");
+	ok($scans > 0 && $scans < $tasks, "$form: eight workers search less than once per task");
 	is(sql('SELECT count(DISTINCT task) FROM handled'), $tasks, "$form: and handle each task once");
 }
+
+sql(<<"SQL");
+TRUNCATE handled;
+CREATE TABLE guarded (id int PRIMARY KEY, body jsonb, done_at timestamptz);
+INSERT INTO guarded SELECT i, '{}' FROM generate_series(1, $tasks) AS i;
+CREATE INDEX ON guarded (id) WHERE done_at IS NULL;
+SELECT ruststream.attach_queue('guarded', id_column => 'id', payload_column => 'body', processed_at_column => 'done_at');
+SELECT ruststream.subscribe('guarded', 'guarded', 'note', workers => 8)
+SQL
+is(sql(q{SELECT count(*) FROM pg_trigger WHERE tgrelid = 'guarded'::regclass AND tgname = 'ruststream_reopened'}),
+	1, 'an own table has the trigger against stale saves');
+cmp_ok(index_scans('guarded', 'true'), '<', $tasks, 'and still needs less than one index scan per task');
 
 # -------------------------------------------------------------------------------------------------------- the order
 
@@ -103,18 +118,45 @@ SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY urgent.number - cause.number)
 WHERE (urgent.task ->> 'id')::int > 990 AND (cause.task ->> 'id')::int = ((urgent.task ->> 'id')::int - 990) * 67
 SQL
 
-# These workers use no list, but follow their own cursors.
+# These workers use no list, but follow their own cursors.  The first claim is slow, so that its cursor lasts long.
+sub order_with_urgent_task
+{
+	my ($queue, $count, @subscription) = @_;
+
+	stop_at_gate($queue, @subscription);
+	$gate->do(qq{INSERT INTO $queue (priority, payload) VALUES (-1, '{"id": 21}'); SELECT pg_sleep(0.01)});
+	open_gate();
+	wait_until($node, "SELECT count(*) = $count FROM handled");
+	return order();
+}
+
 create_queue('secured', 'row_lock', 20);
 sql(<<'SQL');
 ALTER TABLE secured ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-CREATE POLICY slow ON secured USING (id <> 9 AND (id > 1 OR pg_sleep(0.02)::text = '')) WITH CHECK (true)
+CREATE POLICY slow ON secured USING (id <> 9 AND (id > 1 OR pg_sleep(0.02)::text = '')) WITH CHECK (true);
+CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.02); RETURN NULL; END'
 SQL
-stop_at_gate('secured');
-$gate->do(q{INSERT INTO secured (priority, payload) VALUES (-1, '{"id": 21}'); SELECT pg_sleep(0.01)});
-open_gate();
-wait_until($node, 'SELECT count(*) = 20 FROM handled');
-is(order(), join(' ', 1 .. 5, 21, 6 .. 8, 10 .. 20),
-	'a policy hides a row, and a cursor hides an urgent row for 10 ms');
+is( order_with_urgent_task('secured', 20),
+	join(' ', 1 .. 5, 21, 6 .. 8, 10 .. 20),
+	'a policy hides a row, and a cursor hides an urgent row for only 10 ms');
+
+my $linger = 'FOR EACH ROW WHEN (NEW.id = 1 AND OLD.locked_until IS NULL) EXECUTE FUNCTION linger()';
+create_queue('batched', 'lease', 20);
+sql(<<"SQL");
+CREATE TRIGGER linger AFTER UPDATE ON batched $linger;
+CREATE FUNCTION note_batch(tasks batched[]) RETURNS void RETURN note((tasks[1]).payload)
+SQL
+is( order_with_urgent_task('batched', 21, 'note_batch', ', batch_size => 1, transactional => false'),
+	join(' ', 1 .. 5, 21, 6 .. 20),
+	'so does the cursor of batches');
+
+create_queue('crowded', 'lease', 20);
+sql(<<"SQL");
+CREATE TRIGGER linger AFTER UPDATE ON crowded $linger;
+INSERT INTO crowded (priority, retry_after, payload) SELECT -i, 'infinity', '{}' FROM generate_series(2, 150) AS i
+SQL
+is(order_with_urgent_task('crowded', 21), join(' ', 1 .. 5, 21, 6 .. 20),
+	'and a cursor behind many delayed priorities');
 
 # ------------------------------------------------------------------------------------------ what a statement would do
 

@@ -88,6 +88,13 @@ claims_first_row(const RsEngine *engine)
 		   skipped->yield.lower_bound == NULL && subscription->quarantined_count == 0;
 }
 
+/* Return true if a statement would see the same rows, and no other library needs to see it. */
+static bool
+may_read_directly(Relation table)
+{
+	return !table->rd_rel->relrowsecurity && rs_allows_shortcuts();
+}
+
 /* Return true if a statement would do nothing but lock and read the stored row. */
 static bool
 has_plain_claim(Relation table)
@@ -96,8 +103,8 @@ has_plain_claim(Relation table)
 	if (table->rd_att->constr != NULL && table->rd_att->constr->has_generated_virtual)
 		return false;
 #endif
-	return !table->rd_rel->relrowsecurity && table->rd_tableam == GetHeapamTableAmRoutine() &&
-		   !IsolationUsesXactSnapshot() && !XactReadOnly && rs_allows_shortcuts();
+	return may_read_directly(table) && table->rd_tableam == GetHeapamTableAmRoutine() &&
+		   !IsolationUsesXactSnapshot() && !XactReadOnly;
 }
 
 static Oid
@@ -359,32 +366,45 @@ rs_claim_listed(RsEngine *engine, RsDelivery *delivery)
 
 /* ---------------------------------------------------- workers without a list */
 
+/* Return false if the claim index shows that no row is more urgent than the cursor. */
+static bool
+may_have_urgent_row(RsEngine *engine)
+{
+	RsDueSearch search = {.engine = engine,
+						  .due_by = rs_claim_time(engine),
+						  .limit = 1,
+						  .more_urgent_than = &engine->claims.cursor.position.priority};
+	int count = -1;
+
+	search.table = table_open(engine->table->relid, NoLock);
+	if (engine->table->table.only && may_read_directly(search.table))
+	{
+		search.index = claim_index(engine);
+		PushActiveSnapshot(GetTransactionSnapshot());
+		count = rs_find_due_rows(&search, NULL);
+		PopActiveSnapshot();
+	}
+	table_close(search.table, NoLock);
+	return count != 0;
+}
+
 bool
 rs_cursor_is_overtaken(RsEngine *engine)
 {
-	const RsQueue *queue = engine->table;
 	const RsSkipList *skipped = &engine->claims.skipped;
-	RsCursor *cursor = &engine->claims.cursor;
-	RsDueSearch search = {
-		.engine = engine, .limit = 1, .more_urgent_than = &cursor->position.priority};
+	RsProbes *probes = &engine->claims.cursor.probes;
 	TimestampTz now = rs_steady_now();
-	int count;
 
-	if (!engine->session->is_process || queue->attnum[RS_ROLE_PRIORITY] == InvalidAttrNumber ||
-		!queue->table.only || !rs_probe_is_due(&cursor->probes, now))
+	if (!engine->session->is_process ||
+		engine->table->attnum[RS_ROLE_PRIORITY] == InvalidAttrNumber ||
+		!rs_probe_is_due(probes, now))
 		return false;
 	/* During a round, skip.c deliberately lets less urgent rows go first. */
 	if (skipped->rows != NIL || skipped->lower_bound != NULL)
 		return false;
-	cursor->probes.began = now;
-	search.due_by = rs_claim_time(engine);
-	search.index = claim_index(engine);
-	search.table = table_open(queue->relid, NoLock);
-	PushActiveSnapshot(GetTransactionSnapshot());
-	count = rs_find_due_rows(&search, NULL);
-	PopActiveSnapshot();
-	table_close(search.table, NoLock);
-	rs_probe_has_taken(&cursor->probes, rs_steady_now() - now);
-	/* If the probe has given up, a statement is expensive too, so let the cursor expire. */
-	return count > 0;
+	if (may_have_urgent_row(engine))
+		return true;
+	probes->began = now;
+	rs_probe_has_taken(probes, rs_steady_now() - now);
+	return false;
 }

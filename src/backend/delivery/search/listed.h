@@ -21,7 +21,10 @@
  */
 extern bool rs_claim_listed(RsEngine *engine, RsDelivery *delivery);
 
-/* Return true if a worker must not follow its cursor, because a more urgent row may be due. */
+/*
+ * Return true if a worker must not follow its cursor, because a more urgent row may be due.  The
+ * claim from the beginning then counts as the probe, so pass its duration to rs_probe_has_taken.
+ */
 extern bool rs_cursor_is_overtaken(RsEngine *engine);
 
 /* -------------------------------------------------------------- due_rows.c */
