@@ -200,10 +200,20 @@ my %change = (
 		ask('VACUUM (INDEX_CLEANUP) job');
 		insert(150, 'other', 0, 0);
 	},
-	'a rewrite' => sub {
-		migrate(pick('VACUUM FULL job', "ALTER TABLE job ADD added_@{[ ++$clock ]} float DEFAULT random()"));
-		compare();
+	'a vacuum that moves the rows' => sub { rewrite('VACUUM FULL job') },
+	'a new type' => sub {
+		my $type = ask('SELECT pg_typeof(priority) FROM job LIMIT 1') eq 'bigint' ? 'smallint' : 'bigint';
+
+		rewrite("ALTER TABLE job ALTER priority TYPE $type");
 	});
+
+sub rewrite
+{
+	my ($command) = @_;
+
+	migrate($command);
+	return compare();
+}
 
 # A running task may commit before the TRUNCATE, or be lost with its row.
 sub truncate_queue
