@@ -199,6 +199,9 @@ my %change = (
 		finish_each() foreach 1 .. 2;
 		ask('VACUUM (INDEX_CLEANUP) job');
 		insert(150, 'other', 0, 0);
+
+		# After a VACUUM, each worker loads the queue again, and uses the list only for its second claim.
+		finish_each() foreach 1 .. 2;
 	},
 	'a vacuum that moves the rows' => sub { rewrite('VACUUM FULL job') },
 	'a new type' => sub {
