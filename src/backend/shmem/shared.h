@@ -11,8 +11,8 @@
  * lock, the first time that they find their array full.
  *
  * Inserts and deliveries normally do not take this lock.  Wake-ups and counters use atomics,
- * the description of a running delivery uses a change count, and each lease has a spinlock.
- * Inserts and deliveries do take RsShared.lock in these cases:
+ * the description of a running delivery uses a change count, and each lease and each due list has
+ * a spinlock.  Inserts and deliveries do take RsShared.lock in these cases:
  *
  *	- a worker loads a subscription, or switches to another one
  *	- a process wakes the launcher because no worker is idle (at most once per 10 ms)
