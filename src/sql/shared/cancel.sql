@@ -42,17 +42,6 @@ BEGIN
 	RETURN queue;
 END $$;
 
--- Return the FROM item that names the rows of a queue "q".
-CREATE OR REPLACE FUNCTION ruststream_internal.cancel_target(relation regclass)
-RETURNS text
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN (SELECT concat(CASE WHEN c.relkind <> 'p' THEN 'ONLY ' END, $1, ' AS q')
-		FROM pg_class AS c WHERE c.oid = $1);
-END $$;
-
 -- Return the UPDATE or DELETE that cancels rows of "target" at the time $2, without its WHERE clause.
 CREATE OR REPLACE FUNCTION ruststream_internal.cancel_change(queue ruststream_internal.queue, target text, reason text)
 RETURNS text
@@ -89,7 +78,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_to_cancel_in(relation);
-	target pg_catalog.text := ruststream_internal.cancel_target(relation);
+	target pg_catalog.text := ruststream_internal.only(relation) || ' AS q';
 
 	-- Each of these is NULL if the queue lacks the column.
 	is_open pg_catalog.text := 'q.' || quote_ident(queue.processed_at_column) || ' IS NULL';
@@ -195,7 +184,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_to_cancel_in(relation);
-	target pg_catalog.text := ruststream_internal.cancel_target(relation);
+	target pg_catalog.text := ruststream_internal.only(relation) || ' AS q';
 	own_ids pg_catalog.text[];
 	is_chosen pg_catalog.text;
 	is_waiting pg_catalog.text;

@@ -2,6 +2,17 @@
  * The rules of both editions for creating a queue, and for changing it while it has subscriptions.
  */
 
+-- Return a table's name for a statement.  The rows of inheritance children are not part of a queue.
+CREATE OR REPLACE FUNCTION ruststream_internal.only(relation oid)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || c.oid::regclass
+		FROM pg_class AS c WHERE c.oid = relation);
+END $$;
+
 -- Return 0 if the server does not show its identifier to the caller.
 CREATE OR REPLACE FUNCTION ruststream_internal.system_identifier()
 RETURNS bigint

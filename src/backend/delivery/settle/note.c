@@ -13,41 +13,41 @@
 #include "postgres.h"
 
 #include "backend/delivery/settle/settle.h"
+#include "backend/subtransaction.h"
 
-#include "access/xact.h"
 #include "utils/builtins.h"
+
+/* One try of a delivery's statement. */
+typedef struct Statement
+{
+	const RsDelivery *delivery;
+	const RsValues *values;
+	int64 changed;
+} Statement;
+
+static bool
+execute_statement(void *arg)
+{
+	Statement *statement = arg;
+	const RsDelivery *delivery = statement->delivery;
+
+	statement->changed =
+		rs_execute(delivery->engine->plans, delivery->settlement.operation, statement->values);
+	return true;
+}
 
 /* Execute the statement below a savepoint.  Return -1 if it fails for a lasting reason. */
 static int64
 try_statement(const RsDelivery *delivery, const RsValues *values)
 {
-	RsEngine *engine = delivery->engine;
-	MemoryContext save_context = CurrentMemoryContext;
-	ResourceOwner save_owner = CurrentResourceOwner;
-	ErrorData *volatile error = NULL;
-	volatile int64 changed = -1;
+	Statement statement = {.delivery = delivery, .values = values};
+	ErrorData *error = rs_in_subtransaction(execute_statement, &statement);
 
-	BeginInternalSubTransaction(NULL);
-	MemoryContextSwitchTo(save_context);
-	PG_TRY();
-	{
-		changed = rs_execute(engine->plans, delivery->settlement.operation, values);
-		ReleaseCurrentSubTransaction();
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(engine->claim_context);
-		error = CopyErrorData();
-		FlushErrorState();
-		RollbackAndReleaseCurrentSubTransaction();
-	}
-	PG_END_TRY();
-	MemoryContextSwitchTo(save_context);
-	CurrentResourceOwner = save_owner;
 	if (error == NULL)
-		return changed;
+		return statement.changed;
 	if (rs_may_be_temporary(error))
 		ReThrowError(error);
+	FreeErrorData(error);
 	return -1;
 }
 
