@@ -65,8 +65,9 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_release';
 
 /*
- * Record the failure of an attempt whose row another claim has taken, although its lease had not expired.  So the
- * lease was cleared.  Our workers call this after settle has refused the failure.  The row remains unchanged.
+ * Record the failure of an attempt whose lease was cleared before it expired, if another claim has taken the row since,
+ * or the handler has also delayed the row.  Our workers call this after settle has refused the failure, and only if
+ * they have surely not settled the attempt.  The row remains unchanged.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.record_overtaken(
 	subscription text, id text, attempt bigint, lease text, worker text)

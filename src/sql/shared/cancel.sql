@@ -48,6 +48,10 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	-- The row may belong to a running delivery.  This is NULL with row locks, because no delivery can have the row.
+	is_taken pg_catalog.text := CASE WHEN queue.lock_key IS NOT NULL THEN 'true'
+		ELSE 'q.' || quote_ident(queue.locked_until_column) || ' IS NOT NULL' END;
 BEGIN
 	IF queue.processed_at_column IS NULL OR queue.retention = '0' THEN
 		RETURN 'DELETE FROM ' || target;
@@ -56,9 +60,13 @@ BEGIN
 		format('UPDATE %s SET %I = $2, %I = ''cancelled''::pg_catalog.text',
 			target, queue.processed_at_column, queue.outcome_column),
 		quote_ident(queue.locked_until_column) || ' = NULL',
-		-- Take the row from its delivery, even if the application reopens it.  See STILL_TAKEN in the core.
-		CASE WHEN queue.lock_key IS NOT NULL
-			THEN format('%1$I = GREATEST(q.%1$I, 2) OPERATOR(pg_catalog.-) 1', queue.attempt_column) END,
+		-- Take the row from its delivery, even if the application reopens it.  See STILL_TAKEN and RS_OP_RESTORE_LEASE
+		-- in the core.  A worker outside the server passes no attempt, so only the due time can refuse its lease.
+		CASE WHEN is_taken IS NOT NULL AND queue.attempt_column IS NOT NULL THEN
+			format('%1$I = CASE WHEN %2$s THEN GREATEST(q.%1$I, 2) OPERATOR(pg_catalog.-) 1 ELSE q.%1$I END',
+				queue.attempt_column, is_taken) END,
+		CASE WHEN queue.locked_until_column IS NOT NULL AND queue.retry_after_column IS NOT NULL THEN
+			format('%1$I = CASE WHEN %2$s THEN $2 ELSE q.%1$I END', queue.retry_after_column, is_taken) END,
 		quote_ident(queue.unique_key_column) || ' = NULL',
 		ruststream_internal.store_reason(queue, reason));
 END $$;

@@ -116,6 +116,19 @@ sub check_attempts
 	return;
 }
 
+sub check_delayed_row
+{
+	my $due = "'2037-01-01 00:00:00'";
+
+	fresh('url', qw(--max-attempts 2));
+	my $worker = work();
+	serve_until(sub { failures('attempt') ne '' }, sub { set_lease("NULL, retry_after = $due"); answer($_[0], 200) });
+	is(failures('attempt') . ' ' . ask("SELECT id FROM $name WHERE retry_after = $due"),
+		'1 1', 'a row that was delayed meanwhile keeps its due time, and the attempt has failed');
+	stop_workers($worker);
+	return;
+}
+
 # Two processes take the task from each other: each start answers only when the next one has begun.
 sub check_overtaking
 {
@@ -159,6 +172,7 @@ sub check_leases
 	# Only on PostgreSQL does a worker stop a program that has lost its lease.
 	check_attempts('program', "'2001-01-01 00:00:00'", $is_postgres ? 0 : 200);
 	check_attempts('url', 'NULL', $_) for 200, 0;
+	check_delayed_row();
 	check_overtaking();
 	return;
 }

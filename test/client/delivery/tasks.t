@@ -461,7 +461,7 @@ sub reused_ids
 		reuses_id($form, $insert, '--delete-finished');
 		reuses_id(
 			$form,
-			q{UPDATE jobs SET ended = NULL, outcome = NULL, attempt = 1, payload = 'fresh' WHERE id = 1},
+			q{UPDATE jobs SET ended = NULL, outcome = NULL, payload = 'fresh' WHERE id = 1},
 			qw(--processed-at ended --outcome outcome --no-guard));
 	}
 	# This row looks as if the holder of its own key had taken it.  "row_lock" adds no option.

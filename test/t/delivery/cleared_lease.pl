@@ -146,6 +146,81 @@ sub check_own_worker
 	return;
 }
 
+# Return the lease of task 1 at its second attempt, after the first one has ended with an outcome.
+sub second_claim
+{
+	my ($outcome) = @_;
+
+	settle(claim(), $outcome);
+	sql("UPDATE $name SET retry_after = now() - interval '1 h' WHERE id = 1");
+	return claim();
+}
+
+# A lease that has ended in an orderly way does not count as cleared.
+sub check_ended_leases
+{
+	my $settle = "SELECT FROM ruststream.settle('NAME', '1', ruststream.%s, 'LEASE')";
+	my $cancel = "SELECT FROM ruststream.cancel('NAME', '1'); UPDATE NAME SET processed_at = NULL, outcome = NULL";
+	my $state = sub { sql("SELECT q FROM $name AS q WHERE id = 1") . failures() };
+
+	for my $case (
+		[ 'a delay', undef, sprintf($settle, "retry_after('1 day')") ],
+		[ 'a delay that is over', undef, sprintf($settle, "retry_after('1 ms')") . '; SELECT pg_sleep(0.01)' ],
+		[ 'a snooze', "retry_after('1 h')", sprintf($settle, "snooze('1 day')") ],
+		[ 'a release', "failed('first')", "SELECT ruststream.release('NAME', '1', 'LEASE')" ],
+		[ 'a reopened cancel', undef, "$cancel, retry_after = 'epoch'" ],
+		[ 'a reopened cancel of a retry', "failed('first')", "$cancel, retry_after = 'epoch'" ],
+		[ 'a reopened cancel of a delayed task', "retry_after('1 h')", $cancel ])
+	{
+		my ($what, $first, $end) = @$case;
+
+		fresh(undef, 'max_attempts => 3');
+		my $lease = $first ? second_claim($first) : claim();
+		sql($end =~ s/NAME/$name/gr =~ s/LEASE/$lease/r);
+		my $before = $state->();
+		is(settle($lease, "failed('no')") . ' ' . $state->(), "lost $before", "$database: no failure follows $what");
+	}
+
+	fresh(undef, 'max_attempts => 3');
+	my $lease = second_claim("failed('first')");
+	sql("UPDATE $name SET locked_until = NULL");
+	is(settle($lease, "failed('no')") . ' ' . failures(), "f 1 first, 2 $CLEARED", '.. but it follows a cleared retry');
+
+	for my $case (
+		[ 'UPDATE NAME SET locked_until = NULL, retry_after = now()', "1 $CLEARED" ],
+		[ $cancel, '' ],
+		[ "$cancel; SELECT FROM ruststream.claim('NAME', 2)", '' ])
+	{
+		fresh(undef, 'max_attempts => 3');
+		$lease = claim();
+		sql($case->[0] =~ s/NAME/$name/gr);
+		sql("SELECT ruststream_internal.record_overtaken('$name', '1', 1, '$lease', 'here:1')");
+		is(failures(), $case->[1], "$database: our workers record a delay by the handler, but no cancel");
+	}
+	return;
+}
+
+# The handler waits for an advisory lock while its task is cancelled and reopened.
+sub check_reopened_cancel
+{
+	fresh("FUNCTION NAME_run(payload jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock(1)'",
+		'workers => 0, max_attempts => 1, transactional => false');
+	my $blocker = $node->background_psql($database);
+	my $worker = $node->background_psql($database, on_error_stop => 0);
+	$blocker->query_safe('SELECT pg_advisory_lock(1)');
+	$worker->query_until(qr/started/, "\\echo started\nCALL ruststream.drain('$name');\n");
+	$node->poll_query_until($database, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+	  or die 'the handler has not started';
+	sql("BEGIN; SELECT FROM ruststream.cancel('$name', '1');
+		UPDATE $name SET processed_at = NULL, outcome = NULL WHERE id = 1; COMMIT");
+	$blocker->quit;
+	$worker->query('SELECT 1');
+	$worker->quit;
+	sql("CALL ruststream.drain('$name')");
+	is(tasks(), 'completed completed', "$database: a cancelled and reopened task runs again");
+	return;
+}
+
 sub check_headers
 {
 	my ($type, $form, $dead_letter) = @_;
@@ -182,6 +257,8 @@ for (qw(postgres plain))
 	check_function("now() - interval '1 s'", 'ack()');
 	check_procedure() if $database eq 'postgres';
 	check_own_worker();
+	check_ended_leases();
+	check_reopened_cancel();
 	check_headers('jsonb', 'row_lock', 0);
 	check_headers('json', 'lease', 0);
 	check_headers('jsonb', 'lease', 1);

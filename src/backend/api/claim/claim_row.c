@@ -60,6 +60,30 @@ rs_lease_of(const char *text)
 	return pg_strtoint64(text) - UNIX_EPOCH;
 }
 
+bool
+rs_read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
+{
+	RsEngine *engine = delivery->engine;
+	const rs_table *table = &engine->subscription->queue.table;
+	RsValues values;
+
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_ID, id);
+	values.clock = GetCurrentTimestamp();
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(values.clock));
+	if (rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0)
+		return false;
+	rs_read_delivery(engine, &values, 0, delivery);
+	SPI_freetuptable(SPI_tuptable);
+	delivery->lease.token = delivery->lease.announced = token;
+	if (table->column[RS_ROLE_ATTEMPT] != NULL)
+		delivery->row.attempt--; /* the claim has counted it */
+	if (rs_table_ordering(table) != RS_ORDERING_NONE)
+		delivery->row.has_ordering_group = rs_claimed_column(
+			delivery, rs_ordering_group_role(table), &delivery->row.ordering_group);
+	return true;
+}
+
 static Datum
 as_json(Datum value, Oid type)
 {

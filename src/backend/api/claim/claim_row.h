@@ -27,4 +27,7 @@ extern ErrorData *rs_claimed_put(ReturnSetInfo *result, const RsDelivery *delive
 extern Datum rs_lease_text(TimestampTz token);
 extern TimestampTz rs_lease_of(const char *text);
 
+/* Lock a leased row, and read it like a claim.  Return false if it is locked or gone. */
+extern bool rs_read_leased(RsDelivery *delivery, Datum id, TimestampTz token);
+
 #endif /* RUSTSTREAM_CLAIM_ROW_H */

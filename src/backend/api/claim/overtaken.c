@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * overtaken.c
- *	  Record the failure of an attempt whose cleared lease has let another claim take its row.
+ *	  Record the failure of an attempt whose lease was cleared, and cannot be put back.
  *
  * delivery/settle/cleared.c says why a cleared lease is a failure.
  *
@@ -24,23 +24,21 @@
 
 RS_FUNCTION_INFO(rs_sql_record_overtaken);
 
-/* Read a row, and return true if claims have counted a later attempt than this one. */
+/*
+ * Return true if claims have counted a later attempt than this one, or if the row still has this
+ * attempt, and is neither leased nor finished.
+ */
 static bool
-has_later_attempt(RsDelivery *delivery, Datum id, int64 attempt)
+is_unsettled(const RsDelivery *delivery, int64 attempt)
 {
-	RsEngine *engine = delivery->engine;
-	RsValues values;
+	Datum processed_at;
 
-	rs_values_init(&values);
-	rs_value_set(&values, RS_PARAM_ID, id);
-	values.clock = GetCurrentTimestamp();
-	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(values.clock));
-	if (rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0)
+	if (delivery->engine->subscription->queue.attnum[RS_ROLE_ATTEMPT] == 0)
 		return false;
-	rs_read_delivery(engine, &values, 0, delivery);
-	SPI_freetuptable(SPI_tuptable);
-	/* The row has the number of its next attempt. */
-	return delivery->row.attempt - 1 > attempt;
+	if (delivery->row.attempt != attempt)
+		return delivery->row.attempt > attempt;
+	return delivery->row.old_lease <= GetCurrentTimestamp() &&
+		   !rs_claimed_column(delivery, RS_ROLE_PROCESSED_AT, &processed_at);
 }
 
 /*
@@ -57,10 +55,9 @@ RS_QUEUE_FUNCTION(rs_sql_record_overtaken)
 	TimestampTz token = rs_lease_of(TextDatumGetCString(PG_GETARG_DATUM(3)));
 	RsDelivery delivery = {.engine = engine};
 	bool is_overtaken = rs_has_leases(engine) && token > GetCurrentTimestamp() &&
-						has_later_attempt(&delivery, id, attempt);
+						rs_read_leased(&delivery, id, token) && is_unsettled(&delivery, attempt);
 
 	delivery.row.attempt = attempt;
-	delivery.lease.token = token;
 	delivery.ran.worker = TextDatumGetCString(PG_GETARG_DATUM(4));
 	if (is_overtaken && rs_may_have_cleared_lease(&delivery))
 	{

@@ -5,11 +5,12 @@
  *
  * The row is then due although nobody has settled the attempt, so the task would start again
  * immediately, and for ever.  The worker therefore puts its token back, and settles the attempt as
- * a failure.  The row must be unchanged otherwise: a cancel finishes the row, and a redrive or
- * another claim changes its attempt.
+ * a failure.  The row must be unchanged otherwise, because each orderly end of a lease leaves a
+ * trace: it finishes the row, changes its attempt, moves its due time, or records a failure.
  *
- * If another claim was faster, the worker can only record the failure.  That record stops the task
- * at its first claim above max_attempts (give_up.c).
+ * If another claim was faster, or the handler has also moved the due time, the worker can only
+ * record the failure.  That record stops the task at its first claim above max_attempts
+ * (give_up.c).
  *
  * Twin: src/sql/plain/delivery/settle/cleared.sql
  *
@@ -25,6 +26,14 @@
 #include "utils/builtins.h"
 #include "utils/snapmgr.h"
 
+/* Return the time at which the delivery's token was written, unless the setting has changed. */
+static TimestampTz
+written_at(const RsDelivery *delivery)
+{
+	return Min(delivery->lease.token - delivery->engine->subscription->lease,
+			   GetCurrentTimestamp());
+}
+
 /*
  * Return true if the attempt has failed since its lease was last written, or if a claim has found
  * that lease expired.  Older failures with the same attempt are from before a redrive.
@@ -36,7 +45,7 @@ has_recorded_end(const RsDelivery *delivery)
 	Oid types[] = {INT4OID, TEXTOID, INT8OID, TIMESTAMPTZOID, TIMESTAMPTZOID};
 	Datum values[] = {Int32GetDatum(subscription->id), CStringGetTextDatum(delivery->row.id_text),
 					  Int64GetDatum(delivery->row.attempt),
-					  TimestampTzGetDatum(delivery->lease.token - subscription->lease),
+					  TimestampTzGetDatum(written_at(delivery)),
 					  TimestampTzGetDatum(delivery->lease.token)};
 	uint64 found;
 
@@ -45,6 +54,25 @@ has_recorded_end(const RsDelivery *delivery)
 							   "WHERE subscription_id = $1 AND row_id = $2 "
 							   "AND (attempt = $3 AND at >= $4 OR worker IS NULL AND at >= $5)",
 							   lengthof(types), types, values, NULL);
+	PopActiveSnapshot();
+	return found > 0;
+}
+
+bool
+rs_is_newest_failure(const RsDelivery *delivery)
+{
+	Oid types[] = {INT4OID, TEXTOID, INT8OID};
+	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id),
+					  CStringGetTextDatum(delivery->row.id_text),
+					  Int64GetDatum(delivery->row.attempt)};
+	uint64 found;
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	found =
+		rs_catalog_execute("SELECT WHERE $3 = (SELECT attempt "
+						   "FROM ruststream_internal.failure_history "
+						   "WHERE subscription_id = $1 AND row_id = $2 ORDER BY id DESC LIMIT 1)",
+						   lengthof(types), types, values, NULL);
 	PopActiveSnapshot();
 	return found > 0;
 }
@@ -90,6 +118,7 @@ rs_restore_lease(const RsDelivery *delivery)
 	if (!rs_may_have_cleared_lease(delivery))
 		return false;
 	rs_delivery_values(delivery->engine, delivery, &values);
+	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(written_at(delivery)));
 	return rs_execute(delivery->engine->plans, RS_OP_RESTORE_LEASE, &values) > 0;
 }
 

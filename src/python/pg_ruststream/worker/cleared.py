@@ -22,7 +22,7 @@ def fail_attempt(session: Session, job: Job) -> bool:
     """Settle a job that has lost its lease as failed, and return true.
 
     The server accepts that only if the lease was cleared, and nothing else has changed.
-    If another claim has taken the row since, only record the failure.
+    If the row has been claimed again or delayed since, only record the failure.
     Raise an error only if the connection is lost.
     """
     is_settled = False

@@ -4,6 +4,28 @@
  * Twin: src/backend/delivery/settle/cleared.c
  */
 
+-- Return the time at which a delivery's token was written, unless the setting has changed.
+CREATE OR REPLACE FUNCTION ruststream_internal.lease_written_at(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS timestamptz
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT least(d.lease - make_interval(secs => ceil(ruststream_internal.seconds(s.lease))), clock_timestamp());
+$$;
+
+-- Return true if the newest failure of a delivery's task has the delivery's attempt.
+CREATE OR REPLACE FUNCTION ruststream_internal.is_newest_failure(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN d.attempt IS NOT DISTINCT FROM (SELECT f.attempt FROM ruststream_internal.failure_history AS f
+		WHERE f.subscription_id = s.id AND f.row_id = d.id ORDER BY f.id DESC LIMIT 1);
+END $$;
+
 /*
  * Return false if the end of a delivery's attempt is known: it has failed since its lease was last written, or a claim
  * has found that lease expired.  Older failures with the same attempt are from before a redrive.
@@ -15,7 +37,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	written_at pg_catalog.timestamptz := d.lease - make_interval(secs => ceil(ruststream_internal.seconds(s.lease)));
+	written_at pg_catalog.timestamptz := ruststream_internal.lease_written_at(s, d);
 BEGIN
 	-- Without attempts, only a live token shows that no other claim can have had the row.
 	IF queue.attempt_column IS NULL AND d.lease <= clock_timestamp() THEN
@@ -40,7 +62,7 @@ BEGIN
 	THEN
 		RETURN false;
 	END IF;
-	RETURN ruststream_internal.operate(state, s, 'restore_lease', d) > 0;
+	RETURN ruststream_internal.operate(state, s, 'restore_lease', d, ruststream_internal.lease_written_at(s, d)) > 0;
 END $$;
 
 -- Return the error for a cleared lease.  Its detail quotes the delivery's own error, which lose() may have replaced.
