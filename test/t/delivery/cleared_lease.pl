@@ -86,6 +86,31 @@ sub check_procedure
 	return;
 }
 
+# Each session starts the task, whose lease is cleared while the handler waits for an advisory lock.
+sub check_sessions
+{
+	fresh(
+		"FUNCTION NAME_run(payload jsonb) RETURNS void LANGUAGE sql AS \$\$
+			SELECT pg_advisory_xact_lock_shared(1)
+			WHERE CASE payload WHEN '1' THEN nextval('NAME_starts') <= 2 END \$\$",
+		'workers => 0, max_attempts => 2, transactional => false');
+	my ($blocker, @workers) = map { $node->background_psql($database, on_error_stop => 0) } 0 .. 2;
+	$blocker->query_safe('SELECT pg_advisory_lock(1)');
+	for my $count (1, 2)
+	{
+		$workers[ $count - 1 ]->query_until(qr/started/, "\\echo started\nCALL ruststream.drain('$name');\n");
+		$node->poll_query_until($database, "SELECT count(*) = $count FROM pg_locks WHERE NOT granted")
+		  or die 'the handler has not started';
+		sql("UPDATE $name SET locked_until = NULL WHERE id = 1");
+	}
+	sql("CALL ruststream.drain('$name')");
+	is( tasks() . ' ' . sql("SELECT last_value FROM ${name}_starts"),
+		'dead completed 2',
+		"$database: max_attempts holds while all earlier attempts still run");
+	$_->quit for $blocker, @workers;
+	return;
+}
+
 sub claim { return sql("SELECT lease FROM ruststream.claim('$name')"); }
 
 # Settle task 1, and return "lost" if that is refused.
@@ -256,6 +281,7 @@ for (qw(postgres plain))
 	check_function('NULL', "retry('no')");
 	check_function("now() - interval '1 s'", 'ack()');
 	check_procedure() if $database eq 'postgres';
+	check_sessions();
 	check_own_worker();
 	check_ended_leases();
 	check_reopened_cancel();

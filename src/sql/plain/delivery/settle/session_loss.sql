@@ -444,10 +444,12 @@ BEGIN
 		END IF;
 		/*
 		 * The claim of another task of the ordering group clears an expired lease, so only the attempt shows that the
-		 * last one was lost.  A shutdown also uses an attempt, but the record shows that.
+		 * last one was lost.  A shutdown also uses an attempt, but the record shows that.  If the last attempt still
+		 * has its record, it is unsettled, and may still run with a lease that its handler has cleared.
 		 */
 		IF d.attempt > s.max_attempts AND d.lease IS NOT NULL AND coalesce(fate, 'lost') = 'lost'
-			AND (d.ordering_group IS NOT NULL OR ruststream_internal.has_lost_lease(s, d))
+			AND (d.ordering_group IS NOT NULL OR fate IS NOT NULL AND d.attempt = earlier.attempt + 1
+				OR ruststream_internal.has_lost_lease(s, d))
 		THEN
 			PERFORM ruststream_internal.operate(state, s, 'stamp', d);
 			d.status := 'answer';
