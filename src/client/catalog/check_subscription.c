@@ -108,13 +108,19 @@ bind_handler(rs_session *session, rs_plan *plan)
 	return refuse_if_lasting(session);
 }
 
-/* Refuse shared commits, unless a worker can interrupt the handler and undo all its work. */
+/*
+ * Deliveries can share commits only if a worker can interrupt the handler and undo all its work.
+ * Otherwise, refuse a subscription that asks for shared commits.
+ */
 static bool
-check_sharing(rs_session *session, const rs_plan *plan)
+bind_sharing(rs_session *session, rs_plan *plan)
 {
 	const ruststream_subscription *from = &plan->subscription;
 
-	if (from->deliveries_per_commit <= 1)
+	plan->can_share = session->driver->dialect == RS_DIALECT_SQLITE && from->schedule == NULL &&
+					  from->batch_size <= 0 && from->handler != NULL &&
+					  plan->policy.transactional && plan->form == RS_FORM_LEASE;
+	if (plan->can_share || from->deliveries_per_commit <= 1)
 		return true;
 	if (session->driver->dialect != RS_DIALECT_SQLITE)
 		return rs_refuse(
@@ -132,11 +138,8 @@ check_sharing(rs_session *session, const rs_plan *plan)
 			session,
 			"Omit deliveries_per_commit, or give a handler in SQL and leave transactional on.",
 			"deliveries_per_commit needs a transactional SQL handler");
-	if (plan->form != RS_FORM_LEASE)
-		return rs_refuse(session,
-						 "Use create-queue with --form lease, or attach with --locked-until.",
-						 "deliveries_per_commit needs a queue of the lease form");
-	return true;
+	return rs_refuse(session, "Use create-queue with --form lease, or attach with --locked-until.",
+					 "deliveries_per_commit needs a queue of the lease form");
 }
 
 static bool
@@ -211,7 +214,7 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 	if (!tolerates_missing_indexes(session, plan) && !rs_require_indexes(session, plan))
 		return false;
 
-	if (!bind_handler(session, plan) || !check_sharing(session, plan))
+	if (!bind_handler(session, plan) || !bind_sharing(session, plan))
 		return false;
 	/* The default policies depend on the dead letter. */
 	if (!bind_dead_letter(session, plan) || !bind_policy(session, plan))

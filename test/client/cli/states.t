@@ -178,7 +178,7 @@ on_each_engine
 	is($sql->(q{SELECT id FROM jobs WHERE kind IN ('grave', 'tomb')}), 11,
 		'failing advises a redrive of its own group');
 
-	$subscribe->(qw(quick jobs --handler), 'SELECT 1');
+	$subscribe->(qw(quick jobs --deliveries-per-commit 1 --handler), 'SELECT 1');
 	$add->('quick', 12);
 	$sql->(q{UPDATE jobs SET due = '2001-01-01 00:00:00' WHERE id = 12});
 	# Lend the hanging worker to this subscription.  Its next heartbeat may take it back.

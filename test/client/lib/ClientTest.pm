@@ -43,7 +43,7 @@ sub url { return "sqlite:$database"; }
 # Create a queue in each form, and a table for the handlers' writes.
 sub new_database
 {
-	unlink map { "$database$_" } '', '-wal', '-shm', '-journal', '-ruststream', '-go';
+	unlink map { "$database$_" } '', '-wal', '-shm', '-journal', '-ruststream', '-ruststream-started', '-go';
 	sql(    'PRAGMA journal_mode = wal; '
 		  . 'CREATE TABLE leased (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT);'
 		  . 'CREATE TABLE keyed (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER);'

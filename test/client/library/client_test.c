@@ -106,7 +106,8 @@ must(ruststream *db, ruststream_code code)
 static ruststream *
 begin(void)
 {
-	static const char *const suffixes[] = {"", "-wal", "-shm", "-journal", "-ruststream"};
+	static const char *const suffixes[] = {"",         "-wal",        "-shm",
+										   "-journal", "-ruststream", "-ruststream-started"};
 	const ruststream_queue leased = {.table = "leased",
 									 .id_column = "id",
 									 .retry_after_column = "retry_after",

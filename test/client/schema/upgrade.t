@@ -11,9 +11,9 @@ use Releases qw(releases unpack_release);
 use Test::More;
 
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
-my $VERSION = 4;
+my $VERSION = 5;
 my %DIGEST =
-  (sqlite => '8c420e1a71b3f9ce3bb335efad4c37f4c3dfa903', mysql => '65a3f1d6200ec56ad732c33c1735271be63cd9f0');
+  (sqlite => 'd9d873598d99031bc4f413d01d6c20bc632d91d1', mysql => 'ae78cb513b8f2896228782deebaaca93e251433d');
 
 my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
 
@@ -48,7 +48,12 @@ sub output_of
 sub fill
 {
 	my ($db, $program) = @_;
-	my $command = sub { my ($name, @rest) = @_; output_of($program, $name, $db->{url}, @rest) };
+	my $command = sub {
+		my ($name, @rest) = @_;
+		# A stored subscription keeps the default of its release.
+		push @rest, qw(--deliveries-per-commit 1) if $name eq 'subscribe' && $program eq program();
+		output_of($program, $name, $db->{url}, @rest);
+	};
 
 	$db->{empty}->();
 	$command->('install');
@@ -263,6 +268,35 @@ sub mysql_schema
 	return split /\n/, $mysql->sql(join ';', map { "SELECT $_ = 'app'" } @queries);
 }
 
+# No release has the versions 2 to 4, so imitate their column.  The last one is from a copy by a schema tool.
+sub keeps_deliveries_per_commit
+{
+	my $values = 'SELECT group_concat(quote(deliveries_per_commit)) FROM ruststream_subscription';
+	my $ours = 'deliveries_per_commit INTEGER NOT NULL DEFAULT 1';
+	my $version_3 = 'DROP TABLE ruststream_refusal;';
+
+	for my $case (
+		[ 2, $ours, "$version_3 ALTER TABLE ruststream_subscription ADD pause_reason TEXT;" ],
+		[ 3, $ours, $version_3 ],
+		[ 4, $ours, '' ],
+		[ 4, '"deliveries_per_commit" int DEFAULT (1) NOT NULL', '' ])
+	{
+		my ($version, $column, $differences) = @$case;
+
+		new_database();
+		must('subscribe', url(), qw(a leased --deliveries-per-commit 7 --handler), 'SELECT 1');
+		must('subscribe', url(), qw(b keyed --deliveries-per-commit 1 --handler), 'SELECT 1');
+		sql(    "UPDATE ruststream_version SET version = $version; $differences PRAGMA writable_schema = on;"
+			  . " UPDATE sqlite_schema SET sql = replace(sql, 'deliveries_per_commit INTEGER', '$column')");
+		must('install', url());
+		is(sql("$values; PRAGMA integrity_check"), "7,1\nok", "version $version, $column: the values stay");
+		must('subscribe', url(), qw(a leased --handler), 'SELECT 1');
+		sql(q{INSERT INTO ruststream_subscription (name, queue) VALUES ('c', 'leased')});
+		is(sql($values), 'NULL,1,NULL', '.. and new subscriptions get the default');
+	}
+	return;
+}
+
 subtest sqlite => sub {
 	my $file = url() =~ s/^sqlite://r;
 	my $empty = sub { unlink $file, "$file-wal", "$file-shm"; sql('PRAGMA journal_mode = wal') };
@@ -293,6 +327,7 @@ subtest sqlite => sub {
 			},
 			check => sub { is(sql('PRAGMA integrity_check'), 'ok', "$_[0]: the file is intact") },
 		});
+	keeps_deliveries_per_commit();
 };
 
 subtest mysql => sub {

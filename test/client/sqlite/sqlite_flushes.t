@@ -56,11 +56,20 @@ sub levels
 
 for my $queue (qw(leased keyed))
 {
-	prepare($queue, 1000, '--handler', $insert);
+	prepare($queue, 1000, '--handler', $insert, qw(--deliveries-per-commit 1));
 	my $flushes = count_flushes();
 	is(sql('SELECT count(*) FROM effect'), 1000, "a worker delivers 1,000 tasks of the queue \"$queue\"");
 	cmp_ok($flushes, '>=', 1000, '.. and flushes each ack');
 	cmp_ok($flushes, '<=', 1050, '.. but little else');
+}
+
+{
+	local $ENV{RUSTSTREAM_SHARES_LONGER} = 1;
+	prepare('leased', 1000, '--handler', $insert);
+	my $flushes = count_flushes();
+	is(sql('SELECT count(*) FROM effect'), 1000, 'by default, a worker delivers them with shared commits');
+	cmp_ok($flushes, '>=', 50 + 950 / 50, '.. and flushes each commit');
+	cmp_ok($flushes, '<=', 200, '.. so it needs far fewer flushes');
 }
 
 my @later = qw(--retry-delay 1h);

@@ -20,6 +20,7 @@ my $HANDLER = q{
 	DELETE FROM child WHERE :payload = 'adopt'};
 my @GOOD = ('good') x 3;
 my @SHARE = qw(--deliveries-per-commit 4);
+my @SINGLY = qw(--deliveries-per-commit 1);
 
 # Create the queue "jobs" with these options and payloads.  The ack of "late orphan" violates a foreign key.
 sub prepare
@@ -100,8 +101,8 @@ for my $case (
 {
 	my ($what, $handler) = @$case;
 	prepare([], @MIXED);
-	subscribe($handler);
-	is(scalar(grep { is_shared($_) } drain()), 0, "$what: by default, no commit is shared");
+	subscribe($handler, @SINGLY);
+	is(scalar(grep { is_shared($_) } drain()), 0, "$what: with one task per commit, none is shared");
 	my $expected = results();
 
 	prepare([], @MIXED);
@@ -116,15 +117,32 @@ for my $case (
 
 # Each key has two rows.  A rollback must also bring back the rows that its claims have replaced.
 my @coalesced;
-for my $options ([], \@SHARE)
+for my $options (\@SINGLY, \@SHARE)
 {
 	prepare(['--partition-key'], map { ('replaced', $_) } @MIXED);
 	sql('UPDATE jobs SET partition_key = (id + 1) / 2');
 	subscribe($HANDLER, qw(--coalescing --create-index), @$options);
-	is(max(map { is_shared($_) } drain()), @$options ? 1 : 0, "coalescing shares commits on request (@$options)");
+	is(max(map { is_shared($_) } drain()), $options == \@SHARE ? 1 : 0, "coalescing can share commits (@$options)");
 	push @coalesced, results();
 }
 is($coalesced[1], $coalesced[0], '.. with the results of single deliveries');
+
+# The default shares only without deferred foreign keys, and not soon after a failure.
+for my $options ([], [qw(--groups --fifo)], ['--partition-key'])
+{
+	my (@results, @shared);
+	for my $limit (\@SINGLY, [])
+	{
+		prepare($options, map { (('good') x 60, $_) } qw(error rollback discard));
+		sql('DROP TABLE child; CREATE TABLE child (parent)');
+		sql('UPDATE jobs SET partition_key = id % 3') if "@$options" eq '--partition-key';
+		subscribe($HANDLER, @$limit, qw(--on-error retry_after));
+		push @shared, max(map { is_shared($_) } drain());
+		push @results, results();
+	}
+	is("@shared", '0 1', "the default shares commits (@$options)");
+	is($results[1], $results[0], '.. with the results of single deliveries');
+}
 
 # Without a timeout, only the shared transaction interrupts an endless task.  Its lease then becomes visible.
 prepare([], (@GOOD) x 3, 'endless');
@@ -136,7 +154,8 @@ is(sql('SELECT count(*) FROM effect'), 9, '.. after the tasks before it have com
 kill 'KILL', $worker->{pid};
 finish($worker);
 
-prepare([], (@GOOD) x 3, 'endless', (@MIXED) x 2);
+# Only a longer series of good tasks gets as far as a shared commit.
+prepare([], (@GOOD) x 3, 'endless', map { $_ eq 'adopt' ? ($_, @GOOD, @GOOD, @GOOD) : $_ } @MIXED);
 subscribe($HANDLER, @SHARE, qw(--max-attempts 1 --timeout 3s));
 for my $point (map { "before_shared_commit:$_" } (1, 2, 3) x 3)
 {

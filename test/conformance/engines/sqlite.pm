@@ -112,7 +112,7 @@ sub setup
 	$self->{file} = "$self->{directory}/queue.db";
 	$self->{busy_timeout} = 5000;
 	$self->prepare($template) unless -e $template;
-	unlink map { "$self->{file}$_" } '', '-wal', '-shm', '-journal', '-ruststream';
+	unlink map { "$self->{file}$_" } '', '-wal', '-shm', '-journal', '-ruststream', '-ruststream-started';
 	copy($template, $self->{file}) or die "$template: $!\n";
 	$self->sql("CREATE TABLE jobs ($columns);"
 		  . "CREATE TRIGGER keep BEFORE DELETE ON jobs WHEN OLD.payload = 'kept' BEGIN SELECT RAISE(ABORT, 'kept'); END"

@@ -131,7 +131,7 @@ static const char settings_query[] =
 	"retry_delay_ms / 1e3, max_retry_delay_ms / 1e3, lease_ms / 1e3, timeout_ms / 1e3, "
 	"max_wait_ms / 1e3, "
 	"poll_interval_ms / 1e3, NULLIF(coalescing, 0), schedule, NULLIF(catch_up, 0), concurrency, "
-	"NULLIF(deliveries_per_commit, 1) FROM ruststream_subscription WHERE name = ?";
+	"deliveries_per_commit FROM ruststream_subscription WHERE name = ?";
 
 static const char schedule_query[] =
 	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END"

@@ -51,9 +51,12 @@ rs_sqlite_note_action(rs_session *base, int action, const char *first, const cha
 
 	if (action == SQLITE_ATTACH || action == SQLITE_DETACH)
 		session->attaches = true;
-	else if (action == SQLITE_PRAGMA)
-		base->has_handler_state |= second != NULL && (is_temp || is_setting(first));
-	else if (action != SQLITE_READ)
+	else if (action == SQLITE_PRAGMA && second != NULL)
+	{
+		base->has_handler_state |= is_temp || is_setting(first);
+		session->handler_defers_keys |= sqlite3_stricmp(first, "defer_foreign_keys") == 0;
+	}
+	else if (action != SQLITE_PRAGMA && action != SQLITE_READ)
 		session->writes_temp |= is_temp;
 }
 

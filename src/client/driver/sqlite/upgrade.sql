@@ -60,3 +60,18 @@ WHERE names IS NOT NULL;
 SELECT 'PRAGMA writable_schema = on; ALTER TABLE ruststream_subscription DROP COLUMN pause_reason'
 FROM pragma_table_info('ruststream_subscription')
 WHERE name = 'pause_reason';
+
+-- Since version 5, deliveries_per_commit is NULL by default.  Stored rows keep their values.  Edit the definition as
+-- for retry_after.  A schema tool may have spelled it differently, so replace all between the name and the comma.
+WITH definition AS (
+	SELECT sql, instr(sql, 'deliveries_per_commit') AS name_at
+	FROM sqlite_schema AS t, pragma_table_info('ruststream_subscription') AS c
+	WHERE t.name = 'ruststream_subscription' AND c.name = 'deliveries_per_commit' AND c."notnull"
+)
+SELECT printf('PRAGMA writable_schema = on; UPDATE sqlite_schema SET sql = %Q'
+		|| ' WHERE name = ''ruststream_subscription''; PRAGMA schema_version = %d; PRAGMA writable_schema = reset',
+	substr(sql, 1, name_at + length('deliveries_per_commit') - 1)
+		|| trim(substr(sql, name_at + length('deliveries_per_commit'), 1)) || ' INTEGER'
+		|| substr(sql, name_at + instr(substr(sql, name_at), ',') - 1),
+	(SELECT schema_version + 1 FROM pragma_schema_version))
+FROM definition;
