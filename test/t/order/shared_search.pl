@@ -158,6 +158,59 @@ SQL
 is(order_with_urgent_task('crowded', 21), join(' ', 1 .. 5, 21, 6 .. 20),
 	'and a cursor behind many delayed priorities');
 
+sql(<<"SQL");
+TRUNCATE handled;
+CREATE TABLE parted (id serial PRIMARY KEY, priority int NOT NULL DEFAULT 0, locked_until timestamptz, payload jsonb)
+PARTITION BY RANGE (id);
+CREATE TABLE parted_old PARTITION OF parted FOR VALUES FROM (1) TO (21);
+CREATE TABLE parted_new PARTITION OF parted DEFAULT;
+CREATE INDEX ON parted (priority, id);
+CREATE TRIGGER linger AFTER UPDATE ON parted $linger;
+SELECT ruststream.attach_queue('parted', id_column => 'id', priority_column => 'priority',
+	locked_until_column => 'locked_until', payload_column => 'payload', delete_finished => true);
+INSERT INTO parted (payload) SELECT jsonb_build_object('id', i, 'waits', i = 5) FROM generate_series(1, 20) AS i
+SQL
+is(order_with_urgent_task('parted', 21), join(' ', 1 .. 5, 21, 6 .. 20), 'and a cursor in another partition');
+
+# Uncommitted urgent rows make the first claim slow.  Their commit opens the gate, and their lock key stays held.
+SKIP:
+{
+	skip 'no /proc', 1 unless -e '/proc/self/status';
+	my $loader = $node->open_session('postgres');
+
+	sql(<<'SQL');
+TRUNCATE handled;
+SELECT ruststream.create_queue('held', form => 'advisory_lock', lock_key => 'held{priority}');
+INSERT INTO held (payload) SELECT jsonb_build_object('id', i, 'waits', i = 2) FROM generate_series(1, 5) AS i
+SQL
+	$loader->do(<<'SQL');
+SELECT pg_advisory_lock(hashtextextended('held-1', 0));
+BEGIN;
+SELECT pg_advisory_xact_lock(1, 1);
+INSERT INTO held (priority, payload) SELECT -1, '{}' FROM generate_series(1, 50000)
+SQL
+	sql(q{SELECT ruststream.subscribe('held', 'held', 'note', workers => 1)});
+	$loader->do(<<'SQL');
+DO $$
+DECLARE
+	worker int;
+BEGIN
+	WHILE worker IS NULL LOOP
+		worker := (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted);
+		PERFORM pg_sleep(0.01);
+	END LOOP;
+	CREATE TABLE before AS SELECT path, pg_read_file(path) AS status FROM format('/proc/%s/status', worker) AS path;
+END $$;
+COMMIT
+SQL
+	wait_until($node, 'SELECT count(*) = 5 FROM handled');
+	my ($before, $after) =
+	  $node->safe_psql('postgres', 'SELECT status, pg_read_file(path) FROM before') =~ /VmPeak:\s*(\d+) kB/g;
+	cmp_ok($after - $before, '<', 20_000, 'the probe needs no memory for the rows of a held key');
+	sql(q{SELECT ruststream.unsubscribe('held')});
+	$loader->do('SELECT pg_advisory_unlock_all()');
+}
+
 # ------------------------------------------------------------------------------------------ what a statement would do
 
 create_queue('revoked', 'row_lock', 20);

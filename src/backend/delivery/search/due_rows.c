@@ -146,7 +146,10 @@ is_available(const DueScan *scan, HeapTuple tuple, Datum id)
 		is_locked(search->table, tuple->t_data) ||
 		rs_is_waiting(search->engine, rs_datum_text(id, queue->type[RS_ROLE_ID])))
 		return false;
-	return queue->table.lock_key == NULL || rs_free_key(queue, search->table, tuple) != NULL;
+	/* Without a list, any number of rows can share a held key.  Only passed.c may read them all. */
+	if (queue->table.lock_key == NULL || scan->rows == NULL)
+		return true;
+	return rs_free_key(queue, search->table, tuple) != NULL;
 }
 
 /* Evaluate the lock key as the statements do, with concat(). */

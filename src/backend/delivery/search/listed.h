@@ -44,8 +44,8 @@ typedef struct RsDueSearch
 
 /*
  * Store the available rows in claim order, unless "rows" is NULL, and return their number.  Return
- * -1 if only a statement can tell, for example behind many priorities whose rows all wait.  This
- * needs an active snapshot.
+ * -1 if only a statement can tell, for example behind many priorities whose rows all wait.  Without
+ * "rows", a row counts even if its lock key is held.  This needs an active snapshot.
  */
 extern int rs_find_due_rows(const RsDueSearch *search, RsDueRow *rows);
 
