@@ -221,6 +221,19 @@ wait_until($node, q{SELECT state = 'broken' FROM ruststream.status WHERE subscri
 is(sql(q{SELECT count(*) FROM handled WHERE (task ->> 'id')::int > 5}), 0, 'a REVOKE stops the claims of listed rows');
 sql(q{SELECT ruststream.unsubscribe('revoked')});
 
+create_queue('ignored', 'lease', 20);
+sql(<<'SQL');
+CREATE FUNCTION ignore() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+CREATE TRIGGER ignore BEFORE UPDATE ON ignored FOR EACH ROW WHEN (OLD.id = 3) EXECUTE FUNCTION ignore()
+SQL
+stop_at_gate('ignored');
+is( sql(q{SELECT DISTINCT message FROM ruststream.failure WHERE subscription = 'ignored'}),
+	'the claim of a row changed nothing',
+	'a lease that a trigger prevents is reported before the backlog ends');
+open_gate();
+wait_until($node, 'SELECT count(*) = 19 FROM handled');
+sql(q{SELECT ruststream.unsubscribe('ignored')});
+
 create_queue('referred', 'row_lock', 20);
 stop_at_gate('referred');
 $gate->do('BEGIN; SELECT FROM referred WHERE id = 7 FOR UPDATE; SELECT FROM referred WHERE id = 9 FOR KEY SHARE');

@@ -48,7 +48,8 @@ typedef enum Attempt
 {
 	ATTEMPT_TAKEN,
 	ATTEMPT_SKIPPED, /* a statement would skip the row, too */
-	ATTEMPT_CHANGED  /* the listed version is gone */
+	ATTEMPT_CHANGED, /* the listed version is gone */
+	ATTEMPT_IGNORED  /* a trigger has prevented the lease */
 } Attempt;
 
 /* ------------------------------------------------------- who can use a list */
@@ -231,7 +232,7 @@ take_version(RsEngine *engine, Relation table, const RsDueRow *listed, TupleTabl
 	if (attempt != ATTEMPT_TAKEN)
 		return attempt;
 	if (!engine->form->locks_rows)
-		return lease_row(engine, row.id, delivery) ? ATTEMPT_TAKEN : ATTEMPT_SKIPPED;
+		return lease_row(engine, row.id, delivery) ? ATTEMPT_TAKEN : ATTEMPT_IGNORED;
 	read_row(engine, slot, &row);
 	delivery->row = row;
 	delivery->claimed_at = GetCurrentTimestamp();
@@ -325,6 +326,12 @@ follow_list(RsEngine *engine, Relation table, RsDelivery *delivery)
 
 			if (attempt == ATTEMPT_TAKEN)
 				return true;
+			if (attempt == ATTEMPT_IGNORED)
+			{
+				/* Only a claim from the beginning reports such a row (refusal.c). */
+				cursor->is_set = false;
+				return false;
+			}
 			step.knows_gap = attempt == ATTEMPT_CHANGED && !RS_DEFECT("skip_changed_row");
 			changed = step.row;
 			own = rs_due_position(engine, &changed);
