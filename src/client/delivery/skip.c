@@ -379,6 +379,15 @@ rs_end_round(ruststream_worker *worker, int64_t time)
 	return releases;
 }
 
+/* Return how many deliveries may precede the next call of rs_end_long_round. */
+int64_t
+rs_rest_of_round(const rs_skip_list *skipped, int64_t now)
+{
+	if (rs_skipped_until(skipped) > now)
+		return INT64_MAX;
+	return MAX(skipped->round_length, SHORT_ROUND) - skipped->deliveries;
+}
+
 /* End the round if the worker has had enough deliveries.  No transaction may be open. */
 void
 rs_end_long_round(ruststream_worker *worker, int64_t now)
