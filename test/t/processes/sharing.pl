@@ -79,6 +79,11 @@ like(
 	notice_of(16),
 	qr/NOTICE: .* only 3 of its 16 workers.*HINT: .*max_worker_processes to at least 42, .* at least 21\./s,
 	'a notice names the settings for more workers');
+cmp_ok(
+	(notice_of(1000) =~ /at least (\d+)\. Then/)[0],
+	'<=',
+	sql("SELECT max_val FROM pg_settings WHERE name = 'ruststream.max_workers'"),
+	'.. and the server accepts them for the greatest number');
 is(notice_of($_), '', "$_ workers need no notice") for 3, 1;
 
 # ------------------------------------------------------------------- shared memory
