@@ -82,6 +82,10 @@ sub test_lines
 	like(lines("1\n22\0002\n"), qr/\A4 .*line 2: .*not text/, 'a zero byte is refused');
 	like(lines(encode('UTF-16LE', "\x{FEFF}1\n")), qr/\A4 .*UTF-16.*\nhint: .*UTF-8/, 'so is UTF-16');
 	like(lines("[\n  1\n]\n"), qr/\A4 .*line 1: .*\nhint: .*jq -c/, 'so is formatted JSON');
+	for my $option ('--headers {no', '--headers [1]', '--priority no')
+	{
+		like(lines("1\n", split ' ', $option), qr/\A[24] ruststream: (?!line)/, "no line is blamed for $option");
+	}
 	like(lines("1\n", qw(--unique-key k)), qr/\A2 .*only the first line/, 'one unique key would drop lines');
 	like(lines("1\n", 'tasks.txt'), qr/\A2 .*--lines < FILE/, 'the name of a file is no payload');
 
