@@ -53,5 +53,9 @@ BEGIN
 	ELSIF outcome = 'completed' THEN
 		RETURN ARRAY[outcome, story, NULL];
 	END IF;
+	-- Tell the trigger of reopening.sql our intent.  SET LOCAL would work only in a transaction block.
+	IF EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = queue AND t.tgname = 'ruststream_reopened') THEN
+		reopening := reopening || ' AND pg_catalog.set_config(''ruststream_session.reopen'', ''on'', true) IS NOT NULL';
+	END IF;
 	RETURN ARRAY[outcome, story || ' The remedy runs it again.', reopening];
 END $$;

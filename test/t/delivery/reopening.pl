@@ -118,6 +118,9 @@ sub reopens_on_purpose
 	my ($setting) = messages($reopen) =~ /HINT: .*(SET LOCAL \S+ = on)/;
 	sql("BEGIN; $setting; SELECT ruststream.redrive('timeless'); $reopen; COMMIT");
 	is(open_tasks('timeless'), '1 2', 'without retry_after, the setting of the hint does, and redrive keeps it');
+	sql(sql(q{SELECT remedy FROM ruststream.why('timeless', 3)}));
+	is(open_tasks('timeless'), '1 2 3', 'so does the remedy of why for a cancelled task');
+	sql(q{SELECT ruststream.cancel('timeless', 3)});
 	return;
 }
 
