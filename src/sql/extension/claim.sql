@@ -66,8 +66,9 @@ AS 'MODULE_PATHNAME', 'rs_sql_release';
 
 /*
  * Record the failure of an attempt whose lease was cleared before it expired, if another claim has taken the row since,
- * or the handler has also delayed the row.  Our workers call this after settle has refused the failure, and only if
- * they have surely not settled the attempt.  The row remains unchanged.
+ * or the handler has also moved its due time.  Our workers call this after settle has refused the failure, and only if
+ * they have surely not settled the attempt.  If the row is due and still has this attempt, also settle it, so that it
+ * gets its backoff.  Otherwise the row remains unchanged.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.record_overtaken(
 	subscription text, id text, attempt bigint, lease text, worker text)

@@ -212,15 +212,16 @@ sub check_ended_leases
 	is(settle($lease, "failed('no')") . ' ' . failures(), "f 1 first, 2 $CLEARED", '.. but it follows a cleared retry');
 
 	for my $case (
-		[ 'UPDATE NAME SET locked_until = NULL, retry_after = now()', "1 $CLEARED" ],
-		[ $cancel, '' ],
-		[ "$cancel; SELECT FROM ruststream.claim('NAME', 2)", '' ])
+		[ 'UPDATE NAME SET locked_until = NULL, retry_after = now()', "waiting due: 1 $CLEARED" ],
+		[ "UPDATE NAME SET locked_until = NULL, retry_after = now() + '1 day'", "waiting waiting: 1 $CLEARED" ],
+		[ $cancel, 'due due: ' ],
+		[ "$cancel; SELECT FROM ruststream.claim('NAME', 2)", 'leased leased: ' ])
 	{
-		fresh(undef, 'max_attempts => 3');
+		fresh(undef, "max_attempts => 3, retry_delay => '1 h'");
 		$lease = claim();
 		sql($case->[0] =~ s/NAME/$name/gr);
 		sql("SELECT ruststream_internal.record_overtaken('$name', '1', 1, '$lease', 'here:1')");
-		is(failures(), $case->[1], "$database: our workers record a delay by the handler, but no cancel");
+		is(tasks() . ': ' . failures(), $case->[1], "$database: our workers fail a moved due time, but no cancel");
 	}
 	return;
 }
@@ -279,6 +280,7 @@ for (qw(postgres plain))
 	$database = $_;
 	check_function('NULL', 'ack()');
 	check_function('NULL', "retry('no')");
+	check_function('NULL, retry_after = clock_timestamp()', 'ack()');
 	check_function("now() - interval '1 s'", 'ack()');
 	check_procedure() if $database eq 'postgres';
 	check_sessions();

@@ -12,6 +12,7 @@
 
 /* Settle a row in the caller's transaction.  Returns false if its lease is lost. */
 extern bool rs_claimed_settle(RsDelivery *delivery, Datum outcome);
+extern bool rs_claimed_fail(RsDelivery *delivery, ErrorData *error);
 extern bool rs_claimed_ack(RsDelivery *delivery);
 extern bool rs_claimed_settle_undecodable(RsDelivery *delivery, const ErrorData *error);
 

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * overtaken.c
- *	  Record the failure of an attempt whose lease was cleared, and cannot be put back.
+ *	  Fail an attempt whose lease was cleared, after ruststream.settle has refused that.
  *
  * delivery/settle/cleared.c says why a cleared lease is a failure.
  *
@@ -13,6 +13,7 @@
 
 #include "backend/api/claim/claim_call.h"
 #include "backend/api/claim/claim_row.h"
+#include "backend/api/claim/claim_settle.h"
 #include "backend/api/claim/claimed.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
@@ -20,6 +21,7 @@
 #include "backend/delivery/settle/settle.h"
 #include "backend/shmem/shmem.h"
 
+#include "access/xact.h"
 #include "utils/builtins.h"
 
 RS_FUNCTION_INFO(rs_sql_record_overtaken);
@@ -49,7 +51,7 @@ RS_QUEUE_FUNCTION(rs_sql_record_overtaken)
 {
 	RsClaimCall call;
 	RsEngine *engine =
-		rs_claim_begin_call(TextDatumGetCString(PG_GETARG_DATUM(0)), /* settles */ false, &call);
+		rs_claim_begin_call(TextDatumGetCString(PG_GETARG_DATUM(0)), /* settles */ true, &call);
 	Datum id = rs_task_id(&engine->subscription->queue, TextDatumGetCString(PG_GETARG_DATUM(1)));
 	int64 attempt = PG_GETARG_INT64(2);
 	TimestampTz token = rs_lease_of(TextDatumGetCString(PG_GETARG_DATUM(3)));
@@ -59,7 +61,12 @@ RS_QUEUE_FUNCTION(rs_sql_record_overtaken)
 
 	delivery.row.attempt = attempt;
 	delivery.ran.worker = TextDatumGetCString(PG_GETARG_DATUM(4));
-	if (is_overtaken && rs_may_have_cleared_lease(&delivery))
+	if (is_overtaken && rs_restore_lease(&delivery, /* knows_attempt */ true))
+	{
+		if (rs_claimed_fail(&delivery, rs_cleared_lease_error(&delivery)))
+			rs_claimed_add(&delivery, GetCurrentSubTransactionId());
+	}
+	else if (is_overtaken && rs_may_have_cleared_lease(&delivery))
 	{
 		rs_failure_record(engine->subscription, &delivery, rs_cleared_lease_error(&delivery));
 		engine->has_recorded_failures = true;

@@ -8,9 +8,8 @@
  * a failure.  The row must be unchanged otherwise, because each orderly end of a lease leaves a
  * trace: it finishes the row, changes its attempt, moves its due time, or records a failure.
  *
- * If another claim was faster, or the handler has also moved the due time, the worker can only
- * record the failure.  That record stops the task at its first claim above max_attempts
- * (give_up.c).
+ * If another claim was faster, or the handler has also delayed the row, the worker can only record
+ * the failure.  That record stops the task at its first claim above max_attempts (give_up.c).
  *
  * Twin: src/sql/plain/delivery/settle/cleared.sql
  *
@@ -111,14 +110,16 @@ rs_cleared_lease_error(const RsDelivery *delivery)
 }
 
 bool
-rs_restore_lease(const RsDelivery *delivery)
+rs_restore_lease(const RsDelivery *delivery, bool knows_attempt)
 {
+	/* Only the due time shows a cancel to a caller that does not know its attempt. */
+	TimestampTz due_by = knows_attempt ? GetCurrentTimestamp() : written_at(delivery);
 	RsValues values;
 
 	if (!rs_may_have_cleared_lease(delivery))
 		return false;
 	rs_delivery_values(delivery->engine, delivery, &values);
-	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(written_at(delivery)));
+	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(due_by));
 	return rs_execute(delivery->engine->plans, RS_OP_RESTORE_LEASE, &values) > 0;
 }
 
@@ -142,7 +143,7 @@ rs_commit_restored_lease(const RsDelivery *delivery, ErrorData **error)
 		/* The transaction is a step of the delivery only if it changes the row. */
 		rs_engine_begin_untraced(engine, RS_ISOLATION_READ_COMMITTED);
 		LockRelationOid(queue->relid, RowExclusiveLock);
-		if (rs_leaves_lock_again(engine) && rs_restore_lease(delivery))
+		if (rs_leaves_lock_again(engine) && rs_restore_lease(delivery, /* knows_attempt */ true))
 		{
 			rs_trace_step(engine, RS_STEP_BEGIN, "");
 			rs_engine_commit(engine, /* is_claim */ false);

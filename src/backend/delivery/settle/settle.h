@@ -86,7 +86,7 @@ extern bool rs_may_have_cleared_lease(const RsDelivery *delivery);
 extern ErrorData *rs_cleared_lease_error(const RsDelivery *delivery);
 
 /* Put the token back and return true, if only the row's lease has changed, and is not live. */
-extern bool rs_restore_lease(const RsDelivery *delivery);
+extern bool rs_restore_lease(const RsDelivery *delivery, bool knows_attempt);
 
 /*
  * Do that in a transaction of its own, for a handler inside the server.  Return false if it fails,

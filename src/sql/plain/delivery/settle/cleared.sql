@@ -51,7 +51,7 @@ END $$;
 -- Put a delivery's token back and return true, if only the lease of its row has changed, and is no longer live.
 CREATE OR REPLACE FUNCTION ruststream_internal.restore_lease(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
-	d ruststream_internal.delivery)
+	d ruststream_internal.delivery, knows_attempt boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -62,7 +62,9 @@ BEGIN
 	THEN
 		RETURN false;
 	END IF;
-	RETURN ruststream_internal.operate(state, s, 'restore_lease', d, ruststream_internal.lease_written_at(s, d)) > 0;
+	-- Only the due time shows a cancel to a caller that does not know its attempt.
+	RETURN ruststream_internal.operate(state, s, 'restore_lease', d,
+		CASE WHEN knows_attempt THEN clock_timestamp() ELSE ruststream_internal.lease_written_at(s, d) END) > 0;
 END $$;
 
 -- Return the error for a cleared lease.  Its detail quotes the delivery's own error, which lose() may have replaced.
