@@ -186,10 +186,11 @@ for my $queue ([qw(row_lock 0)], [qw(row_lock 1h)], [qw(lease 1h)])
 	is(count_waiting() . ' ' . count_wrong(), '0 0', ".. so the handler's writes commit only once");
 }
 
-# After this error of a trigger, MySQL's ROW_COUNT() is still that of the trigger's last write.
-for my $queue ([qw(row_lock 0 DELETE)], [qw(lease 1h UPDATE)])
+# After this error of a trigger, MySQL's ROW_COUNT() is still that of the trigger's last write.  If the list of
+# warnings has no room for the error, error_count does not show it either.
+for my $queue ([qw(row_lock 0 DELETE 64)], [qw(row_lock 0 DELETE 0)], [qw(lease 1h UPDATE 0)])
 {
-	my ($form, $retention, $event) = @$queue;
+	my ($form, $retention, $event, $room) = @$queue;
 	my $is_ack = $event eq 'UPDATE' ? "NEW.outcome = 'completed'" : 'TRUE';
 
 	make_queue($form, $retention);
@@ -197,9 +198,11 @@ for my $queue ([qw(row_lock 0 DELETE)], [qw(lease 1h UPDATE)])
 	publish(5);
 	sql(    "DELIMITER //\nCREATE TRIGGER refuse BEFORE $event ON jobs FOR EACH ROW BEGIN"
 		  . ' DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN UPDATE other SET n = n + 1 WHERE id = 1; RESIGNAL; END;'
-		  . " IF OLD.id IN (1, 5) AND $is_ack THEN SIGNAL SQLSTATE '45000'; END IF; END//");
+		  . " IF OLD.id IN (1, 5) AND $is_ack AND (SELECT COUNT(*) FROM effect) < 20"
+		  . " THEN SET max_error_count = $room; SIGNAL SQLSTATE '45000'; END IF; END//");
 	work();
-	is(count_waiting() . ' ' . count_wrong(), '2 0', "$form: an ack that fails with RESIGNAL commits nothing");
+	is(count_waiting() . ' ' . count_wrong(),
+		'2 0', "$form, room for $room warnings: an ack that fails with RESIGNAL commits nothing");
 }
 
 for my $case ([ 1, '2', 'is ended by a second try' ], [ 2, '1,2', 'twice does not run after the newest one' ])

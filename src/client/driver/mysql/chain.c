@@ -239,7 +239,7 @@ rs_mysql_ack_in_chain(rs_binding *with, bool *is_committed)
 	rs_session *base = with->session;
 	rs_mysql_session *session = rs_mysql_of(base);
 	rs_chain *chain = base->chain;
-	bool updates = rs_table_keeps_ended(&with->plan->table);
+	bool verifies = rs_mysql_verifies_ack(with);
 	rs_mysql_command commands[RS_MYSQL_MAX_COMMANDS];
 	rs_arena arena = {0};
 	const char *claimable;
@@ -258,8 +258,8 @@ rs_mysql_ack_in_chain(rs_binding *with, bool *is_committed)
 		return rs_mysql_ack_and_commit(with, is_committed);
 
 	ack = rs_mysql_render_in_chain(&arena, *with, RS_OP_ACK);
-	claimable = updates ? rs_mysql_render_in_chain(&arena, *with, RS_OP_CLAIMABLE) : NULL;
-	if (ack == NULL || (updates && claimable == NULL))
+	claimable = verifies ? rs_mysql_render_in_chain(&arena, *with, RS_OP_CLAIMABLE) : NULL;
+	if (ack == NULL || (verifies && claimable == NULL))
 	{
 		rs_arena_free(&arena);
 		return rs_mysql_ack_and_commit(with, is_committed);

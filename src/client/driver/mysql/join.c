@@ -172,10 +172,10 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 	const rs_binding *with = base->chain->with;
-	bool updates = rs_table_keeps_ended(&with->plan->table);
+	bool verifies = rs_mysql_verifies_ack(with);
 	const char *ack = render_ack(base, arena);
 	const char *claimable =
-		updates ? rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE) : NULL;
+		verifies ? rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE) : NULL;
 	rs_rows warnings = {.arena = arena};
 	rs_mysql_command commands[RS_MYSQL_MAX_COMMANDS] = {
 		[JOINED_HANDLER] = {statement, .read = rs_mysql_read_texts},
@@ -185,7 +185,7 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 	};
 
 	*has_run = true;
-	if (ack == NULL || (updates && claimable == NULL))
+	if (ack == NULL || (verifies && claimable == NULL))
 		return fail_as_unjoinable(base);
 	/* Omit the savepoint.  After a failure, the request rolls back the whole transaction. */
 	assert(session->deferred_count == 1);
