@@ -23,6 +23,15 @@
 
 #include "backend/delivery/base/base.h"
 
+/* -------------------------------------------------------------- position.c */
+
+/* Return a row's position, or set the parameters of a search behind a position. */
+extern RsPosition rs_position_of(const RsClaimedRow *row);
+extern void rs_search_behind(RsValues *values, RsPosition position);
+
+/* Compare two positions in claim order, inside a transaction. */
+extern int rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right);
+
 /* ----------------------------------------------------------------- claim.c */
 
 /* Return the number of rows that the next claim takes at most. */
@@ -45,10 +54,6 @@ extern void rs_reset_transient(RsEngine *engine, const char *id);
 extern void rs_set_cursor(RsEngine *engine, const RsDelivery *delivery);
 #define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
-/* Return a row's position, or set the parameters of a search behind a position. */
-extern RsPosition rs_position_of(const RsClaimedRow *row);
-extern void rs_search_behind(RsValues *values, RsPosition position);
-
 /*
  * Claim the first due rows, or only find them if "candidates" is true.  Return their number.  If
  * none is due, call rs_find_next_due.
@@ -62,9 +67,6 @@ extern void rs_find_next_due(RsClaim *claim, TimestampTz since);
 extern void rs_note_due(RsRemainingRows *remaining, TimestampTz due);
 
 /* ------------------------------------------------------------------ skip.c */
-
-/* Compare two positions in claim order, inside a transaction. */
-extern int rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right);
 
 /* Copy a position into the engine's memory.  Free *row, if there is one, and set it to NULL. */
 extern RsSkipped *rs_skipped_create(RsEngine *engine, RsPosition position, TimestampTz until);
