@@ -84,6 +84,7 @@ rs_expose_connection(rs_session *session)
 {
 	if (session->driver->expose != NULL)
 		session->driver->expose(session);
+	session->is_exposed = true;
 	return session->native;
 }
 

@@ -31,6 +31,7 @@ static bool is_sqlite;
 static bool has_temporary_table;
 static atomic_int calls;
 static int rollbacks;
+static int tickets;
 static atomic_bool refuses;
 static atomic_int refusals;
 static atomic_bool is_extension_reported;
@@ -73,6 +74,15 @@ tenant(sqlite3_context *context, int count, sqlite3_value **values)
 	sqlite3_result_int(context, 7);
 }
 
+/* A function whose effect no rollback undoes. */
+static void
+ticket(sqlite3_context *context, int count, sqlite3_value **values)
+{
+	(void) count;
+	(void) values;
+	sqlite3_result_int(context, ++tickets);
+}
+
 static bool
 prepare(void *arg, void *connection)
 {
@@ -86,6 +96,7 @@ prepare(void *arg, void *connection)
 		return execute(connection, "SET @tenant = 7") == 0;
 	if (has_temporary_table && execute(connection, "CREATE TEMP TABLE rate AS SELECT 5 AS n") != 0)
 		return false;
+	sqlite3_create_function(connection, "ticket", 0, SQLITE_UTF8, NULL, ticket, NULL, NULL);
 	return sqlite3_create_function(connection, "tenant", 0, SQLITE_UTF8, NULL, tenant, NULL,
 								   NULL) == SQLITE_OK;
 }
@@ -268,6 +279,22 @@ test_temporary_table(void)
 	ok(deliver_with_rate("DROP TABLE rate") == 3, ".. and a DROP lasts only for its task");
 }
 
+/* Task 55 fails.  Without an explicit deliveries_per_commit, no other task may start again. */
+static void
+test_shared_commits(void)
+{
+	setenv("RUSTSTREAM_SHARES_LONGER", "1", 1);
+	observe("UPDATE ruststream_subscription SET max_attempts = 1, handler = '"
+			"INSERT INTO effect VALUES (ticket());"
+			"SELECT json(''broken'') WHERE :id = (SELECT min(id) + 54 FROM jobs)'");
+	ok(deliver(60, NULL, NULL) == 59 && tickets == 60,
+	   "by default, a failure does not repeat the function calls of other tasks");
+
+	tickets = 0;
+	observe("UPDATE ruststream_subscription SET deliveries_per_commit = 50");
+	ok(deliver(60, NULL, NULL) == 59 && tickets > 60, ".. but an explicit value shares commits");
+}
+
 int
 main(int argc, char **argv)
 {
@@ -289,6 +316,7 @@ main(int argc, char **argv)
 	{
 		test_rollback();
 		test_temporary_table();
+		test_shared_commits();
 	}
 	else
 		ok(deliver(1, lose_connection, &runs) == 1 && runs == 2,

@@ -53,9 +53,6 @@ find_deferred_key(rs_session *base, bool *is_found)
 /*
  * Return true if the schema or the SQL handler defers a foreign key, or if we cannot tell.  Keep
  * the session's error.  The answer holds for the schema that has_new_schema has last seen.
- *
- * That function does not see the changes of an attached database.  So search again in each
- * transaction if there is one.
  */
 bool
 rs_sqlite_defers_foreign_keys(rs_session *base)
