@@ -167,6 +167,24 @@ subtest 'a retry in a chain takes two round trips, at the same isolation level' 
 	}
 };
 
+subtest "a chain's locking read begins at the first waiting task, and keeps the order" => sub {
+	my $ADDS = 'INSERT INTO jobs (id, priority, retry_after) VALUES';
+
+	for my $case (
+		[ 'an urgent task', "$ADDS (99, -1, UTC_TIMESTAMP(6))", '6,99,7,8' ],
+		[ 'a task that was due earlier', "$ADDS (99, 0, '2000-01-01')", '6,99,7,8' ],
+		[ 'an urgent task that is not due', "$ADDS (99, -1, '2999-01-01')", '6,7,8' ])
+	{
+		my ($name, $work, $order) = @$case;
+
+		backlog($work);
+		my ($proxy, $worker) = start_watched();
+		finish($worker);
+		is(sql("SELECT GROUP_CONCAT(id ORDER BY number) FROM effect WHERE id >= $ODD"), $order, $name);
+		like(join("\t", $proxy->take), qr/VALUES \( *$ODD\b.*>= \@ruststream_start/s, '.. published in a chain');
+	}
+};
+
 subtest 'if another session takes the failed row first, the task starts once more' => sub {
 	my ($thief, $has_failed);
 

@@ -31,6 +31,33 @@ choose_claim(const rs_mysql_session *session, const rs_plan *plan, rs_operation 
 	return session->first_priority.kind != RS_NULL && session->level != RS_ISOLATION_SERIALIZABLE;
 }
 
+/*
+ * Write the claim, which is the same for all requests of a chain.  Its first column is the server's
+ * globals, because the request of a joined handler has no other query.
+ */
+static void
+render_claim(rs_session *base, rs_plan *plan, rs_operation operation)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	rs_mysql_chain *chain = &session->chain;
+	rs_binding with = rs_binding_of(base, plan);
+	const char *text;
+
+	with.value[RS_PARAM_PRIORITY] = session->first_priority;
+	with.value[RS_PARAM_LIMIT] = rs_integer(1);
+	/* At other levels, the first step would take locks, or the handler's snapshot too early. */
+	if (operation == RS_OP_CLAIM_FIRST && session->level == RS_ISOLATION_READ_COMMITTED)
+		chain->note_start = rs_mysql_render_in_chain(&chain->arena, with, RS_OP_NOTE_START);
+	if (chain->note_start != NULL)
+		operation = RS_OP_CLAIM_AT_START;
+	text = rs_mysql_render_in_chain(&chain->arena, with, operation);
+	if (text == NULL)
+		return;
+	assert(strncmp(text, "SELECT ", strlen("SELECT ")) == 0);
+	chain->claim =
+		rs_print(&chain->arena, "SELECT %s, %s", session->read_globals, text + strlen("SELECT "));
+}
+
 bool
 rs_mysql_begin_chain(rs_session *base, rs_plan *plan)
 {
@@ -46,6 +73,7 @@ rs_mysql_begin_chain(rs_session *base, rs_plan *plan)
 	if (!choose_claim(session, plan, &claim) || rs_mysql_has_slow_searches(base, &plan->cursor))
 		return false;
 	session->chain = (rs_mysql_chain){.calls = rs_mysql_is_call(plan->subscription.handler)};
+	render_claim(base, plan, claim);
 	return true;
 }
 
@@ -147,29 +175,6 @@ add_renewal(rs_session *base, rs_arena *arena, rs_mysql_command *commands, int c
 	return count;
 }
 
-/*
- * Return the claim, or NULL if there is to be none.  Its first column is the server's globals,
- * because the request of a joined handler has no other query.
- */
-static const char *
-render_claim(rs_session *base, rs_arena *arena)
-{
-	const rs_mysql_session *session = rs_mysql_of(base);
-	rs_binding with = rs_binding_of(base, base->chain->with->plan);
-	rs_operation operation;
-	const char *text;
-
-	if (rs_monotonic() >= base->chain->until || !choose_claim(session, with.plan, &operation))
-		return NULL;
-	with.value[RS_PARAM_PRIORITY] = session->first_priority;
-	with.value[RS_PARAM_LIMIT] = rs_integer(1);
-	text = rs_mysql_render_in_chain(arena, with, operation);
-	if (text == NULL)
-		return NULL;
-	assert(strncmp(text, "SELECT ", strlen("SELECT ")) == 0);
-	return rs_print(arena, "SELECT %s, %s", session->read_globals, text + strlen("SELECT "));
-}
-
 /* Bring the session's state up to date after the request, and check the row that it has claimed. */
 static void
 conclude_request(rs_session *base)
@@ -199,7 +204,7 @@ rs_mysql_send_chain(rs_session *base, rs_arena *arena, rs_mysql_command *command
 					const char *ack, const char *claimable)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	const char *claim = render_claim(base, arena);
+	bool claims = session->chain.claim != NULL && rs_monotonic() < base->chain->until;
 	int until_commit;
 	int succeeded;
 
@@ -207,9 +212,12 @@ rs_mysql_send_chain(rs_session *base, rs_arena *arena, rs_mysql_command *command
 	until_commit = count = rs_mysql_add_commit(arena, commands, count, claimable);
 	commands[count - 1].read = read_commit;
 	count = add_renewal(base, arena, commands, count);
-	if (claim != NULL)
-		commands[count++] =
-			(rs_mysql_command){claim, rs_mysql_read_values, .rows = &base->chain->next};
+	/* If this fails or finds no row, the reset has left its variable NULL, so the chain ends. */
+	if (claims && session->chain.note_start != NULL)
+		commands[count++] = (rs_mysql_command){.text = session->chain.note_start};
+	if (claims)
+		commands[count++] = (rs_mysql_command){session->chain.claim, rs_mysql_read_values,
+											   .rows = &base->chain->next};
 	assert(count <= RS_MYSQL_MAX_COMMANDS);
 	if (!rs_check_memory(base, arena))
 	{
@@ -307,6 +315,7 @@ rs_mysql_end_chain(rs_session *base)
 		mysql_close(session->killer);
 		session->killer = NULL;
 	}
+	rs_arena_free(&session->chain.arena);
 	session->chain = (rs_mysql_chain){0};
 	*base->error = error;
 }
