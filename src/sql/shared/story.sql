@@ -53,8 +53,11 @@ BEGIN
 	ELSIF outcome = 'completed' THEN
 		RETURN ARRAY[outcome, story, NULL];
 	END IF;
-	-- Tell the trigger of reopening.sql our intent.  SET LOCAL would work only in a transaction block.
-	IF EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = queue AND t.tgname = 'ruststream_reopened') THEN
+	-- Tell the trigger of reopening.sql our intent.  SET LOCAL would work only in a transaction block.  Citus refuses
+	-- a volatile function in an UPDATE, so there the caller's statement shows the intent by a new due time.
+	IF EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = queue AND t.tgname = 'ruststream_reopened')
+		AND ruststream_internal.citus_kind(queue) IS NULL
+	THEN
 		reopening := reopening || ' AND pg_catalog.set_config(''ruststream_session.reopen'', ''on'', true) IS NOT NULL';
 	END IF;
 	RETURN ARRAY[outcome, story || ' The remedy runs it again.', reopening];

@@ -243,12 +243,16 @@ reopening(const RsWhy *why)
 {
 	const char *outcome = why->queue->table.column[RS_ROLE_OUTCOME];
 	const char *attempt = why->queue->table.column[RS_ROLE_ATTEMPT];
+	const char *due = why->queue->table.column[RS_ROLE_RETRY_AFTER];
 	const char *values = "NULL";
 
 	if (outcome != NULL)
 		values = psprintf("%s, %s = NULL", values, quote_identifier(outcome));
 	if (attempt != NULL)
 		values = psprintf("%s, %s = 1", values, quote_identifier(attempt));
+	/* Our trigger needs this, because story.sql cannot give it the setting on a node. */
+	if (due != NULL && why->queue->is_distributed)
+		values = psprintf("%s, %s = pg_catalog.now()", values, quote_identifier(due));
 	return set_column(why, RS_ROLE_PROCESSED_AT, values);
 }
 
