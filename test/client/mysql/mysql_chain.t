@@ -246,6 +246,16 @@ sub migrate
 	return;
 }
 
+subtest "the ack is strict, even if the server's sql_mode is not" => sub {
+	backlog('DO 0');
+	sql(    "ALTER TABLE jobs ADD name VARCHAR(9) DEFAULT '', ADD label VARCHAR(9) AS (CONCAT(name, outcome)) STORED;"
+		  . " UPDATE jobs SET name = 'odd' WHERE id = $ODD");
+	sql("SET GLOBAL sql_mode = ''");
+	work();
+	sql('SET GLOBAL sql_mode = DEFAULT');
+	is(odd_task(), 'NULL 2 0 1', 'it does not cut off a value');
+};
+
 subtest 'a trigger cannot hide a deadlock from the ack' => sub {
 	backlog("DECLARE CONTINUE HANDLER FOR SQLEXCEPTION DO 0; $LOCKS_BOTH");
 	my $session = blocker();
