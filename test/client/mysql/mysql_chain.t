@@ -96,6 +96,9 @@ sub deadlock
 	return;
 }
 
+# Fail like a statement whose wait for a lock has timed out.
+my $TIMES_OUT = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205";
+
 # Return an option for the proxy that runs a function once, before the odd task's first handler.
 sub before_odd_task
 {
@@ -219,7 +222,10 @@ subtest 'a handler that may write to a table without transactions never joins it
 };
 
 subtest 'if a migration adds such a write, a rollback is a recorded failure' => sub {
-	for my $case ([ 'a deadlock', $LOCKS_BOTH ], [ 'a snooze', "SET \@ruststream_outcome = 'snooze'" ])
+	for my $case (
+		[ 'a deadlock', $LOCKS_BOTH ],
+		[ 'a lock timeout', $TIMES_OUT ],
+		[ 'a snooze', "SET \@ruststream_outcome = 'snooze'" ])
 	{
 		my ($name, $work) = @$case;
 
@@ -245,6 +251,14 @@ sub migrate
 	set_trigger($work);
 	return;
 }
+
+subtest "a trigger's temporary table is no write that has stayed" => sub {
+	backlog("CREATE TEMPORARY TABLE scratch (n INT); INSERT INTO scratch VALUES (1);"
+		  . " SET \@ruststream_outcome = 'discard'");
+	my ($proxy, $worker) = start_watched();
+	finish($worker);
+	is(starts($proxy) . ' ' . odd_task(), '1 1 discarded 1 0 0', 'a discard is no failure');
+};
 
 subtest "the ack is strict, even if the server's sql_mode is not" => sub {
 	backlog('DO 0');

@@ -124,11 +124,15 @@ read_renewal(rs_session *base, rs_rows *rows)
 	return true;
 }
 
-/* The reset discards the text of a warning, but a rollback has no other reason to warn. */
+/*
+ * The reset discards the text of a warning.  On MySQL, a new temporary table causes one too, so
+ * prefer the server's report about a joined handler.
+ */
 static bool
 read_rollback(rs_session *base, rs_rows *rows)
 {
-	if (!base->chain->is_committed && mysql_warning_count(base->native) > 0)
+	if (!base->chain->is_committed && mysql_warning_count(base->native) > 0 &&
+		!rs_mysql_of(base)->chain.keeps_nothing)
 		base->undone = RS_UNDONE_PARTLY;
 	return read_renewal(base, rows);
 }
@@ -158,7 +162,8 @@ add_renewal(rs_session *base, rs_arena *arena, rs_mysql_command *commands, int c
 	if (session->chain.suits_joining)
 		settings = rs_print(arena,
 							"SET NAMES utf8mb4, @ruststream_began = @@timestamp, SESSION"
-							" %s_isolation = '%s', %s_read_only = 0, autocommit = 0",
+							" %s_isolation = '%s', %s_read_only = 0, autocommit = 0,"
+							" " RS_MYSQL_TRACK_TABLES,
 							prefix, rs_mysql_level_name(session->level), prefix);
 	else
 		settings = rs_print(arena, "%s, autocommit = 0", session->our_settings);
@@ -225,7 +230,7 @@ rs_mysql_send_chain(rs_session *base, rs_arena *arena, rs_mysql_command *command
 		return 0;
 	}
 	rs_forget_statements(base);
-	session->chain.has_acked = false;
+	session->chain.has_acked = session->chain.keeps_nothing = false;
 	succeeded = rs_mysql_request(base, commands, count);
 	if (succeeded < count)
 		base->chain->next.count = 0;

@@ -75,23 +75,39 @@ rs_mysql_begin_joinable_chain(rs_session *base, rs_plan *plan)
 }
 
 /*
- * Read the answer to a handler's statement, and set suits_joining.  The session must have turned on
- * RS_MYSQL_TRACK_TABLES.  In the report, "W" stands for tables with transactions that the statement
- * may write, and "w" for other tables.
+ * Return true if the last answer reports a changed state of the transaction, which has this letter.
+ * The session must have turned on RS_MYSQL_TRACK_TABLES.  "W" stands for tables with transactions
+ * that a statement may have written, and "w" for other tables.
  */
-bool
-rs_mysql_read_written_tables(rs_session *base, rs_rows *rows)
+static bool
+reports(rs_session *base, char letter)
 {
 	const char *state;
 	size_t length;
 
+	return rs_mysql_has_status(base, SERVER_SESSION_STATE_CHANGED) &&
+		   mysql_session_track_get_first(base->native, SESSION_TRACK_TRANSACTION_STATE, &state,
+										 &length) == 0 &&
+		   memchr(state, letter, length) != NULL;
+}
+
+/* Read the answer to a handler's statement, and set suits_joining. */
+bool
+rs_mysql_read_written_tables(rs_session *base, rs_rows *rows)
+{
 	if (!rs_mysql_read_texts(base, rows))
 		return false;
-	rs_mysql_of(base)->chain.suits_joining =
-		rs_mysql_has_status(base, SERVER_SESSION_STATE_CHANGED) &&
-		mysql_session_track_get_first(base->native, SESSION_TRACK_TRANSACTION_STATE, &state,
-									  &length) == 0 &&
-		memchr(state, 'W', length) != NULL && memchr(state, 'w', length) == NULL;
+	rs_mysql_of(base)->chain.suits_joining = reports(base, 'W') && !reports(base, 'w');
+	return true;
+}
+
+/* Read the answer to a joined handler.  An error has no report, so keeps_nothing stays false. */
+static bool
+read_joined(rs_session *base, rs_rows *rows)
+{
+	if (!rs_mysql_read_texts(base, rows))
+		return false;
+	rs_mysql_of(base)->chain.keeps_nothing = !reports(base, 'w');
 	return true;
 }
 
@@ -178,7 +194,7 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 		verifies ? rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE) : NULL;
 	rs_rows warnings = {.arena = arena};
 	rs_mysql_command commands[RS_MYSQL_MAX_COMMANDS] = {
-		[JOINED_HANDLER] = {statement, .read = rs_mysql_read_texts},
+		[JOINED_HANDLER] = {statement, .read = read_joined},
 		[JOINED_ROWS] = {.text = "GET DIAGNOSTICS @ruststream_rows = ROW_COUNT"},
 		[JOINED_WARNINGS] = {"SHOW WARNINGS", rs_mysql_read_texts, .rows = &warnings},
 		[JOINED_RESULT] = {.text = NOTE_RESULT},
