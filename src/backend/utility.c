@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/compat.h"
 #include "backend/utility.h"
 
 #define MAX_WRAPPERS 8
@@ -38,7 +39,7 @@ static ProcessUtility_hook_type next_hook = standard_ProcessUtility;
 Node *
 rs_utility_edit(RsUtilityCall *call)
 {
-	call->statement = copyObject(call->statement);
+	call->statement = rs_copy_node(call->statement);
 	return call->statement->utilityStmt;
 }
 

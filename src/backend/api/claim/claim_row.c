@@ -155,7 +155,12 @@ worker_encoding(void)
 {
 	int client = pg_get_client_encoding();
 
-	if (client == GetDatabaseEncoding() && client != PG_SQL_ASCII && client != PG_MULE_INTERNAL)
+#if PG_VERSION_NUM < 190000
+	/* This encoding has no conversion to Unicode. */
+	if (client == PG_MULE_INTERNAL)
+		return client;
+#endif
+	if (client == GetDatabaseEncoding() && client != PG_SQL_ASCII)
 		return PG_UTF8;
 	return client;
 }
