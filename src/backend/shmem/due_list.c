@@ -13,7 +13,7 @@
 
 #include "backend/shmem/shared.h"
 
-/* The pause after a search is this many times as long as the search, so searches take 5 %. */
+/* The pause after a check is this many times as long as the check, so checks take 5 %. */
 #define PAUSE_FACTOR 20
 
 /*
@@ -29,16 +29,23 @@
 /* An urgent row is usually overtaken by fewer rows than this, and by the running ones. */
 #define ROWS_PER_PROBE 8
 
+/* But those rows must take this many times as long as a probe. */
+#define PROBE_PAUSE_FACTOR 8
+
 /* How long a list rests after a search has given up, or stays with an idle subscription. */
 #define REST USECS_PER_SEC
+
+/* A single slow probe has probably waited for a CPU, so take the shorter of the last two. */
+static int64
+probe_duration(const RsProbes *probes)
+{
+	return Min(probes->durations[0], probes->durations[1]);
+}
 
 bool
 rs_probe_is_due(const RsProbes *probes, TimestampTz now)
 {
-	/* A single slow probe has probably waited for a CPU. */
-	int64 duration = Min(probes->durations[0], probes->durations[1]);
-
-	return now >= probes->began + Max(URGENT_INTERVAL, duration * SLOW_PROBE_FACTOR);
+	return now >= probes->began + Max(URGENT_INTERVAL, probe_duration(probes) * SLOW_PROBE_FACTOR);
 }
 
 void
@@ -195,8 +202,8 @@ rs_due_list_add(const RsDueStep *step, const RsDueRow *rows, int count)
 			list->check_at = now + Min(Max(pause, URGENT_INTERVAL), LONGEST_CHECK_PAUSE);
 		if (step->action == RS_DUE_PROBE)
 		{
-			list->probe_after = now + pause;
 			rs_probe_has_taken(&list->probes, now - step->began);
+			list->probe_after = now + probe_duration(&list->probes) * PROBE_PAUSE_FACTOR;
 		}
 	}
 	SpinLockRelease(&list->mutex);
