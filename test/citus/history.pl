@@ -106,6 +106,8 @@ for my $case ([ done => 'timestamptz' ], [ outcome => 'text' ], [ done => 'times
 		q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'moved'},
 		"a node notices that $column was replaced",
 		"broken|column $column of queue public.moved was replaced") for @nodes;
+	ask('BEGIN', 'SET LOCAL citus.enable_unsafe_triggers = on', 'DROP TRIGGER ruststream_reopened ON moved', 'COMMIT')
+	  if $column eq 'done';
 	ask("UPDATE moved SET $column = former", 'ALTER TABLE moved DROP former');
 	ask($attach, q{INSERT INTO moved (payload) SELECT '1' FROM generate_series(1, 10)});
 	wait_for($coordinator, 'SELECT count(*) FROM moved WHERE done IS NULL', 'the remedy starts the nodes again', '0');
