@@ -5,7 +5,7 @@
 #   make clean
 
 CFLAGS ?= -O1 -g
-CORE_CFLAGS = -Wall -Wextra -Werror -std=c11 -pedantic
+CORE_CFLAGS = -Wall -Wextra -Werror -std=c2x -pedantic
 
 COMPILE = $(CC) $(CFLAGS) $(CORE_CFLAGS) -I$(core) -I$(derive_core)
 

@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/compat.h"
 
 #include "commands/defrem.h"
 #include "nodes/nodeFuncs.h"

@@ -36,6 +36,7 @@
 
 #include "derive/catalog/entrance.h"
 #include "derive/change/change.h"
+#include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 #include "backend/utility.h"
 

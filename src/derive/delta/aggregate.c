@@ -17,6 +17,7 @@
  */
 #include "postgres.h"
 
+#include "backend/compat.h"
 #include "derive/delta/delta.h"
 #include "derive/trace/trace.h"
 

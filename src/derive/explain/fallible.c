@@ -14,6 +14,7 @@
  */
 #include "postgres.h"
 
+#include "backend/compat.h"
 #include "derive/explain/explain.h"
 
 #include "catalog/pg_type_d.h"

@@ -18,6 +18,7 @@
 #include "utils/lsyscache.h"
 
 #include "backend/backend.h"
+#include "backend/compat.h"
 #include "derive/trace/trace.h"
 
 static bool

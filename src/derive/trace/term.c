@@ -20,6 +20,7 @@
 #include "utils/lsyscache.h"
 #include "utils/typcache.h"
 
+#include "backend/compat.h"
 #include "derive/trace/trace.h"
 
 /* Return the ids of the relations that a term reads. */
