@@ -1,0 +1,83 @@
+// Turn payloads and options into one call of ruststream.publish for each task.
+import { inspect } from "node:util";
+import type { Job } from "./job.ts";
+import { checkOptions, integer, isRecord, isText, milliseconds, type Rule, TEXT } from "./options.ts";
+import { type Database, select } from "./orm.ts";
+
+export interface EnqueueOptions {
+    /** A smaller number runs first.  The default is 0. */
+    priority?: number;
+    /** The milliseconds until the task is due. */
+    delay?: number;
+    /** The time at which the task is due. */
+    runAt?: Date;
+    headers?: Record<string, string>;
+    /** Tasks with the same key run one at a time, in order.  The job needs "partitioned: true". */
+    partitionKey?: string;
+    /** Add nothing if the job has a task with this key, even a finished one within the retention. */
+    uniqueKey?: string;
+}
+
+const RULES: Record<keyof EnqueueOptions, Rule> = {
+    priority: integer(-32768, 32767),
+    delay: milliseconds(0, 1e13),
+    runAt: ["a valid Date", (date) => date instanceof Date && date.getUTCFullYear() > 0 && date.getUTCFullYear() < 10_000],
+    headers: ["an object of strings", (headers) => isRecord(headers) && Object.entries(headers).flat().every(isText)],
+    partitionKey: TEXT,
+    uniqueKey: TEXT,
+};
+
+// The only parameter is text, because each ORM converts other types in its own way.  The payload is a string inside that
+// JSON, so that a payload of null stays distinct from an omitted field.
+const BEFORE_TASKS = `
+    SELECT ruststream.publish(t.queue::pg_catalog.regclass, t.payload::pg_catalog.jsonb, priority => t.priority,
+        delay => t.delay, run_at => t."runAt", headers => t.headers, partition_key => t."partitionKey",
+        unique_key => t."uniqueKey") AS id
+    FROM pg_catalog.json_to_recordset(`;
+const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json) AS t (queue pg_catalog.text, payload pg_catalog.text,
+        priority integer, delay interval, "runAt" pg_catalog.timestamptz, headers pg_catalog.jsonb,
+        "partitionKey" pg_catalog.text, "uniqueKey" pg_catalog.text)`;
+
+/** Return true if JSON.stringify keeps a value, apart from its members.  It would turn a Map into {}, and NaN into null. */
+function fitsJson(value: unknown): boolean {
+    if (typeof value === "object") return value === null || Array.isArray(value) || Object.prototype.toString.call(value) === "[object Object]";
+    return typeof value === "boolean" || Number.isFinite(value) || isText(value);
+}
+
+/** Return a payload as JSON.  Throw a TypeError if the task would not receive the same data. */
+export function toJson(jobName: string, payload: unknown): string {
+    function check(this: Record<string, unknown>, key: string, value: unknown): unknown {
+        const isOmitted = value === undefined && !Array.isArray(this);
+        // A Date would arrive as a string, although the payload's type promises a Date.
+        if (isText(key) && (isOmitted || fitsJson(value)) && !(this[key] instanceof Date)) return value;
+        throw new TypeError(
+            `job "${jobName}": the payload has ${inspect(this[key], { depth: -1 })}${key && ` at ${inspect(key)}`}, ` +
+                "which PostgreSQL's JSON cannot hold. Convert it to a string, a finite number, an array or a plain object.",
+        );
+    }
+    return JSON.stringify(payload ?? null, check);
+}
+
+/** Add tasks with one statement.  Check all input first, because an error of the server aborts the caller's transaction. */
+export async function publish<Payload>(
+    job: Job<Payload>,
+    db: Database,
+    payloads: readonly Payload[],
+    options: EnqueueOptions | ((payload: Payload, index: number) => EnqueueOptions) = {},
+): Promise<(string | null)[]> {
+    const subject = `job "${job.name}"`;
+    if (!Array.isArray(payloads)) throw new TypeError(`${subject}: enqueueMany needs an array of payloads`);
+
+    const tasks = Array.from(payloads, (payload: Payload, index) => {
+        const own = typeof options === "function" ? options(payload, index) : options;
+        checkOptions(subject, own, RULES);
+        if (own.delay !== undefined && own.runAt) throw new TypeError(`${subject}: pass delay or runAt, but not both`);
+        if (own.partitionKey !== undefined && !job.partitioned) {
+            throw new TypeError(`${subject}: partitionKey needs "partitioned: true" in the job's definition`);
+        }
+        const delay = own.delay === undefined ? undefined : `${own.delay.toFixed(3)} ms`;
+        return { ...own, delay, queue: job.table, payload: toJson(job.name, payload) };
+    });
+    const rows = await select(db, BEFORE_TASKS, JSON.stringify(tasks), AFTER_TASKS);
+    return rows.map((row) => row.id);
+}

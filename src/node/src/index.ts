@@ -1,0 +1,6 @@
+// The public interface of the package.
+export { apply } from "./apply.ts";
+export type { EnqueueOptions } from "./enqueue.ts";
+export { type Cron, defineJob, type Job, type JobDefinition, type JobSettings } from "./job.ts";
+export type { Database } from "./orm.ts";
+export type { Task } from "./task.ts";

@@ -1,0 +1,4 @@
+/** One attempt at a task, as the job's function receives it. */
+export interface Task<Payload = unknown> {
+    readonly payload: Payload;
+}
