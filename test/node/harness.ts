@@ -36,7 +36,10 @@ export function newPool(t, database, options = {}) {
 /** Create a database that the role app owns, and return a pool for it.  For "plain", it is empty until apply. */
 export async function newDatabase(t, edition, options = {}) {
     const database = `node_${randomUUID().slice(0, 8)}`;
-    await asSuperuser("postgres", "DO $$ BEGIN CREATE ROLE app LOGIN; EXCEPTION WHEN duplicate_object OR unique_violation THEN END $$");
+    await asSuperuser(
+        "postgres",
+        "DO $$ BEGIN CREATE ROLE app LOGIN; EXCEPTION WHEN duplicate_object OR unique_violation THEN END $$",
+    );
     await asSuperuser("postgres", `CREATE DATABASE ${database} OWNER app TEMPLATE template0`);
     if (edition === "extension") await asSuperuser(database, "CREATE EXTENSION ruststream");
     const pool = newPool(t, database, options);

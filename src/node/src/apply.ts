@@ -3,33 +3,85 @@ import pg from "pg";
 import { toJson } from "./enqueue.ts";
 import { install } from "./install.ts";
 import { checkJobs, type Job, SCHEMA } from "./job.ts";
+import { interval } from "./options.ts";
 
-/** Return a number of milliseconds as an interval, or null for Infinity. */
-const interval = (ms: number) => (ms === Infinity ? null : `${ms.toFixed(3)} ms`);
+// Take the lock of the Python package, because its apply may install the plain edition too.  At a higher isolation
+// level, the transaction would not see the objects that the previous holder has created.
+const BEGIN = `BEGIN ISOLATION LEVEL READ COMMITTED;
+    SET LOCAL search_path = pg_catalog, pg_temp;
+    SELECT pg_advisory_xact_lock(hashtext('ruststream_tasks.task'))`;
 
-async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
-    await client.query(
-        "SELECT ruststream.create_queue($1, form => 'lease', unique_key => true, partition_key => $2, retention => $3)",
-        [job.table, job.partitioned, interval(job.retention)],
-    );
-    await client.query(
-        "SELECT ruststream.subscribe($1, $2::text::regclass, NULL, max_attempts => $3, retry_delay => $4, lease => $5, rate_limit => $6)",
-        [job.name, job.table, job.maxAttempts, interval(job.retryDelay), interval(job.lease), job.rateLimit === Infinity ? null : job.rateLimit],
-    );
+const SCHEMA_STATE = `
+    SELECT (SELECT quote_ident(pg_get_userbyid(nspowner)) FROM pg_namespace WHERE nspname = '${SCHEMA}') AS owner,
+        quote_ident(current_user) AS role, has_database_privilege(current_database(), 'CREATE') AS "mayCreate"`;
+
+// create_queue never shortens a retention.  NULL for cascade keeps the owner's choice.
+const SHORTEN_RETENTION = `
+    SELECT ruststream.attach_queue(queue, id_column => 'id', priority_column => 'priority',
+        retry_after_column => 'retry_after', attempt_column => 'attempt', locked_until_column => 'locked_until',
+        processed_at_column => 'processed_at', outcome_column => 'outcome', published_at_column => 'published_at',
+        unique_key_column => 'unique_key', headers_column => 'headers', payload_column => 'payload',
+        partition_key_column => queue_settings ->> 'partition_key_column', isolation => 'read committed',
+        cascade => NULL, retention => $2)
+    FROM ruststream.subscriptions WHERE name = $1 AND (queue_settings ->> 'retention')::interval IS DISTINCT FROM $2`;
+
+/** Create the schema, or check that the caller owns it.  Otherwise the jobs' role could not use the new tables. */
+async function applySchema(client: pg.ClientBase): Promise<void> {
+    const [{ owner, role, mayCreate }] = (await client.query(SCHEMA_STATE)).rows;
+    if (owner === role) return;
+    if (owner) throw new Error(`apply: the schema ${SCHEMA} belongs to the role ${owner}. Connect as that role.`);
+    const create = `CREATE SCHEMA ${SCHEMA} AUTHORIZATION ${role}`;
+    if (!mayCreate) throw new Error(`apply: the role may not create schemas. Let an administrator run ${create}.`);
+    await client.query(create);
 }
 
-/** The schedule's handler is a function with the name of the table, which enqueues the task. */
-async function applyCron(client: pg.ClientBase, job: Job): Promise<void> {
-    const handler = `${job.table}(timestamptz)`;
-    if (!job.cron) {
-        await client.query("SELECT ruststream.unschedule(name) FROM ruststream.schedules WHERE name = $1", [job.scheduleName]);
+async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
+    const { rows } = await client.query(
+        `SELECT bool_or(attname = 'partition_key') AS partitioned FROM pg_attribute WHERE attrelid = to_regclass($1)`,
+        [job.table],
+    );
+    if (rows[0].partitioned === !job.partitioned)
+        throw new Error("partitioned cannot change. Give the job a new name.");
+
+    const retention = interval(job.retention);
+    await client.query(
+        `SELECT ruststream.create_queue($1, form => 'lease', isolation => 'read committed', unique_key => true,
+            partition_key => $2, retention => $3)`,
+        [job.table, job.partitioned, retention],
+    );
+    await client.query(
+        `SELECT ruststream.subscribe($1, $2::text::regclass, NULL,
+            max_attempts => $3, retry_delay => $4, lease => $5, rate_limit => nullif($6::float8, 'Infinity')::integer)`,
+        [job.name, job.table, job.maxAttempts, interval(job.retryDelay), interval(job.lease), job.rateLimit],
+    );
+    await client.query(SHORTEN_RETENTION, [job.name, retention]);
+}
+
+/** Create, change or delete the schedule.  Its handler has the name of the job's table, and enqueues the task. */
+async function applyCron(client: pg.ClientBase, { name, table, scheduleName, cron }: Job): Promise<void> {
+    const handler = `${table}(timestamptz)`;
+    if (!cron) {
+        await client.query("SELECT ruststream.unschedule(name) FROM ruststream.schedules WHERE name = $1", [
+            scheduleName,
+        ]);
         await client.query(`DROP FUNCTION IF EXISTS ${handler}`);
         return;
     }
-    const body = `SELECT ruststream.publish('${job.table}', ${pg.escapeLiteral(toJson(job.name, job.cron.payload))}::jsonb)`;
+    // Skip a time while an earlier task has not started, so that tasks do not pile up while no worker runs.
+    const body = `
+        SELECT ruststream.publish('${table}', ${pg.escapeLiteral(toJson(name, cron.payload))}::jsonb,
+            headers => jsonb_build_object('scheduled-at',
+                to_char($1 AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"')))
+        WHERE NOT EXISTS (SELECT FROM ${table}
+            WHERE processed_at IS NULL AND attempt = 1 AND locked_until IS NULL AND headers ? 'scheduled-at')`;
     await client.query(`CREATE OR REPLACE FUNCTION ${handler} RETURNS void
         LANGUAGE sql SET search_path = pg_catalog, pg_temp AS ${pg.escapeLiteral(body)}`);
-    await client.query("SELECT ruststream.schedule($1, $2, $3, time_zone => $4)", [job.scheduleName, job.cron.schedule, handler, job.cron.timeZone]);
+    await client.query("SELECT ruststream.schedule($1, $2, $3, time_zone => $4)", [
+        scheduleName,
+        cron.schedule,
+        handler,
+        cron.timeZone,
+    ]);
 }
 
 /**
@@ -37,21 +89,27 @@ async function applyCron(client: pg.ClientBase, job: Job): Promise<void> {
  * edition first.  Repeated and concurrent calls are safe.  Jobs that the list omits stay unchanged.
  */
 export async function apply(pool: pg.Pool, jobs: readonly Job[]): Promise<void> {
+    if (typeof pool?.totalCount !== "number") throw new TypeError("apply: the first argument must be a Pool of pg");
     checkJobs("apply", jobs);
     const client = await pool.connect();
+    // If the connection is lost, the statement fails too.  Without a listener, the event would end the process.
+    client.on("error", () => {});
     try {
-        // The lock is that of the Python package, because both may install the plain edition.
-        await client.query(`BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL search_path = pg_catalog, pg_temp;
-            SELECT pg_advisory_xact_lock(hashtext('ruststream_tasks.task'))`);
+        await client.query(BEGIN);
         await install(client);
-        await client.query(`CREATE SCHEMA IF NOT EXISTS ${SCHEMA}`);
+        await applySchema(client);
         for (const job of jobs) {
-            await applyQueue(client, job);
-            await applyCron(client, job);
+            try {
+                await applyQueue(client, job);
+                await applyCron(client, job);
+            } catch (error) {
+                if (error instanceof Error) error.message = `job "${job.name}": ${error.message}`;
+                throw error;
+            }
         }
         await client.query("COMMIT");
     } finally {
-        // Disconnecting rolls back after an error, and leaves no setting of the script in the pool.
+        // After an error, disconnecting rolls back.
         client.release(true);
     }
 }

@@ -1,8 +1,8 @@
 // Turn payloads and options into one call of ruststream.publish for each task.
 import { inspect } from "node:util";
 import type { Job } from "./job.ts";
-import { checkOptions, integer, isRecord, isText, milliseconds, type Rule, TEXT } from "./options.ts";
-import { type Database, select } from "./orm.ts";
+import { checkOptions, integer, interval, isRecord, isText, milliseconds, type Rule, TEXT } from "./options.ts";
+import { type Database, selectIds } from "./orm.ts";
 
 export interface EnqueueOptions {
     /** A smaller number runs first.  The default is 0. */
@@ -19,16 +19,19 @@ export interface EnqueueOptions {
 }
 
 const RULES: Record<keyof EnqueueOptions, Rule> = {
-    priority: integer(-32768, 32767),
+    priority: integer(-(2 ** 31)),
     delay: milliseconds(0, 1e13),
-    runAt: ["a valid Date", (date) => date instanceof Date && date.getUTCFullYear() > 0 && date.getUTCFullYear() < 10_000],
+    runAt: [
+        "a valid Date",
+        (date) => date instanceof Date && date.getUTCFullYear() > 0 && date.getUTCFullYear() < 10_000,
+    ],
     headers: ["an object of strings", (headers) => isRecord(headers) && Object.entries(headers).flat().every(isText)],
     partitionKey: TEXT,
     uniqueKey: TEXT,
 };
 
-// The only parameter is text, because each ORM converts other types in its own way.  The payload is a string inside that
-// JSON, so that a payload of null stays distinct from an omitted field.
+// The only parameter is text, because each ORM converts other types in its own way.  The payload is a string inside
+// that JSON, so that a payload of null stays distinct from an omitted field.
 const BEFORE_TASKS = `
     SELECT ruststream.publish(t.queue::pg_catalog.regclass, t.payload::pg_catalog.jsonb, priority => t.priority,
         delay => t.delay, run_at => t."runAt", headers => t.headers, partition_key => t."partitionKey",
@@ -38,27 +41,27 @@ const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json) AS t (queue pg_catalog.
         priority integer, delay interval, "runAt" pg_catalog.timestamptz, headers pg_catalog.jsonb,
         "partitionKey" pg_catalog.text, "uniqueKey" pg_catalog.text)`;
 
-/** Return true if JSON.stringify keeps a value, apart from its members.  It would turn a Map into {}, and NaN into null. */
+/** Return true if a value survives JSON, apart from its members.  A Date would become a string, and NaN null. */
 function fitsJson(value: unknown): boolean {
-    if (typeof value === "object") return value === null || Array.isArray(value) || Object.prototype.toString.call(value) === "[object Object]";
+    if (typeof value === "object") return value === null || Array.isArray(value) || isRecord(value);
     return typeof value === "boolean" || Number.isFinite(value) || isText(value);
 }
 
 /** Return a payload as JSON.  Throw a TypeError if the task would not receive the same data. */
 export function toJson(jobName: string, payload: unknown): string {
     function check(this: Record<string, unknown>, key: string, value: unknown): unknown {
-        const isOmitted = value === undefined && !Array.isArray(this);
-        // A Date would arrive as a string, although the payload's type promises a Date.
-        if (isText(key) && (isOmitted || fitsJson(value)) && !(this[key] instanceof Date)) return value;
+        // The argument is the result of toJSON, so read the original from its holder.
+        const isOmitted = this[key] === undefined && !Array.isArray(this);
+        if (isText(key) && (isOmitted || (fitsJson(this[key]) && fitsJson(value)))) return value;
         throw new TypeError(
             `job "${jobName}": the payload has ${inspect(this[key], { depth: -1 })}${key && ` at ${inspect(key)}`}, ` +
-                "which PostgreSQL's JSON cannot hold. Convert it to a string, a finite number, an array or a plain object.",
+                "which PostgreSQL's JSON cannot hold. Use strings, finite numbers, arrays and plain objects.",
         );
     }
     return JSON.stringify(payload ?? null, check);
 }
 
-/** Add tasks with one statement.  Check all input first, because an error of the server aborts the caller's transaction. */
+/** Add tasks with one statement.  Check the input first, because a server's error aborts the caller's transaction. */
 export async function publish<Payload>(
     job: Job<Payload>,
     db: Database,
@@ -75,9 +78,11 @@ export async function publish<Payload>(
         if (own.partitionKey !== undefined && !job.partitioned) {
             throw new TypeError(`${subject}: partitionKey needs "partitioned: true" in the job's definition`);
         }
-        const delay = own.delay === undefined ? undefined : `${own.delay.toFixed(3)} ms`;
-        return { ...own, delay, queue: job.table, payload: toJson(job.name, payload) };
+        return { ...own, delay: interval(own.delay), queue: job.table, payload: toJson(job.name, payload) };
     });
-    const rows = await select(db, BEFORE_TASKS, JSON.stringify(tasks), AFTER_TASKS);
-    return rows.map((row) => row.id);
+    return selectIds(db, BEFORE_TASKS, JSON.stringify(tasks), AFTER_TASKS).catch((error) => {
+        // Drizzle wraps the server's error.  These codes mean that a schema or a table does not exist.
+        if (!["3F000", "42P01"].includes(error?.cause?.code ?? error?.code)) throw error;
+        throw new Error(`${subject} is not in this database. Pass it to apply first.`, { cause: error });
+    });
 }

@@ -2,5 +2,5 @@
 export { apply } from "./apply.ts";
 export type { EnqueueOptions } from "./enqueue.ts";
 export { type Cron, defineJob, type Job, type JobDefinition, type JobSettings } from "./job.ts";
-export type { Database } from "./orm.ts";
+export { type Database, taskPool } from "./orm.ts";
 export type { Task } from "./task.ts";

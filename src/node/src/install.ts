@@ -5,7 +5,8 @@ import type { ClientBase } from "pg";
 
 // This reads the function instead of calling it, because the function's owner can change what it does.
 const INSTALLED = `
-    SELECT split_part(p.prosrc, chr(39), 2) AS version, EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') AS "isExtension"
+    SELECT split_part(p.prosrc, chr(39), 2) AS version,
+        EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') AS "isExtension"
     FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace
     WHERE n.nspname = 'ruststream' AND p.proname = 'version' AND p.pronargs = 0
         AND pg_has_role(p.proowner, n.nspowner, 'MEMBER')`;
@@ -14,8 +15,8 @@ const INSTALLED = `
 const IS_WHOLE = `
     SELECT FROM pg_proc AS p WHERE p.pronamespace = to_regnamespace('ruststream_internal') AND p.proname = 'relations'
         AND NOT EXISTS (SELECT jsonb_object_keys(split_part(p.prosrc, chr(39), 2)::jsonb)
-            EXCEPT SELECT n.nspname || '.' || c.relname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-            WHERE n.nspname ^@ 'ruststream')`;
+            EXCEPT SELECT n.nspname || '.' || c.relname FROM pg_class AS c
+            JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE n.nspname ^@ 'ruststream')`;
 
 // npm needs three numbers, but the version of the schema omits a final zero.
 const VERSION: string = createRequire(import.meta.url)("../package.json").version.replace(/\.0$/, "");
@@ -30,7 +31,8 @@ export async function install(client: ClientBase): Promise<void> {
         const order = found.version.localeCompare(VERSION, "en", { numeric: true });
         const mismatch = `the database has ruststream ${found.version}, but this package needs ${VERSION}.`;
         if (order > 0) throw new Error(`${mismatch} Update the package pg-ruststream.`);
-        if (order < 0 && found.isExtension) throw new Error(`${mismatch} Run ALTER EXTENSION ruststream UPDATE as a superuser.`);
+        if (order < 0 && found.isExtension)
+            throw new Error(`${mismatch} Run ALTER EXTENSION ruststream UPDATE as a superuser.`);
         // The script waits for all running deliveries, so do not run it needlessly.
         if (order === 0 && (found.isExtension || (await client.query(IS_WHOLE)).rowCount)) return;
     }

@@ -1,6 +1,16 @@
 // A job is a kind of task.  In the database, it has a queue table, a subscription, and optionally a schedule.
 import { type EnqueueOptions, publish, toJson } from "./enqueue.ts";
-import { BOOLEAN, checkOptions, FUNCTION, integer, isRecord, milliseconds, orInfinity, type Rule, TEXT } from "./options.ts";
+import {
+    BOOLEAN,
+    checkOptions,
+    FUNCTION,
+    integer,
+    isRecord,
+    milliseconds,
+    orInfinity,
+    type Rule,
+    TEXT,
+} from "./options.ts";
 import type { Database } from "./orm.ts";
 import type { Task } from "./task.ts";
 
@@ -11,7 +21,7 @@ export const SCHEMA = "ruststream_jobs";
 export interface JobSettings {
     /** The attempts before a task is dead.  The default is 20, which last about 7 hours. */
     maxAttempts: number;
-    /** The time after which an attempt fails, and its signal aborts.  The default is 15 minutes.  Infinity is allowed. */
+    /** When an attempt fails, and its signal aborts.  The default is 15 minutes.  Infinity is allowed. */
     timeout: number;
     /** How many tasks of this job one worker runs at the same time.  The default is 8. */
     concurrency: number;
@@ -51,7 +61,7 @@ export interface Job<Payload = unknown> extends Readonly<JobSettings> {
     readonly scheduleName: string;
     readonly cron: Cron<Payload> | undefined;
     run(task: Task<Payload>): unknown;
-    /** Add a task in the transaction of db, if it is one.  Return the id, or null if a task already has the uniqueKey. */
+    /** Add a task in the transaction of db, if it is one.  Return the id, or null if the uniqueKey is taken. */
     enqueue(db: Database, payload: Payload, options?: EnqueueOptions): Promise<string | null>;
     /** Add all tasks with one statement, and return their ids in order.  A function gives each task its own options. */
     enqueueMany(

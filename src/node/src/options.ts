@@ -16,16 +16,30 @@ export function isText(value: unknown): value is string {
 
 /** Return true for an object literal, but not for an array or an instance of a class such as Map. */
 export function isRecord(value: unknown): value is Record<string, unknown> {
-    return typeof value === "object" && value !== null && [Object.prototype, null].includes(Object.getPrototypeOf(value));
+    if (typeof value !== "object" || value === null) return false;
+    // Do not compare with Object.prototype, because test runners such as Jest have several of them.
+    const prototype = Object.getPrototypeOf(value);
+    return prototype === null || Object.getPrototypeOf(prototype) === null;
 }
 
 export function integer(least: number, most = MAX_INT): Rule {
-    return [`an integer from ${least} to ${most}`, (n) => Number.isInteger(n) && Number(n) >= least && Number(n) <= most];
+    return [
+        `an integer from ${least} to ${most}`,
+        (n) => Number.isInteger(n) && Number(n) >= least && Number(n) <= most,
+    ];
 }
 
 /** The default limit is that of setTimeout, about 24 days. */
 export function milliseconds(least: number, most = MAX_INT): Rule {
-    return [`a number of milliseconds from ${least} to ${most}`, (n) => typeof n === "number" && n >= least && n <= most];
+    return [
+        `a number of milliseconds from ${least} to ${most}`,
+        (n) => typeof n === "number" && n >= least && n <= most,
+    ];
+}
+
+/** Return milliseconds as an interval of SQL.  Infinity and undefined become NULL. */
+export function interval(ms = Infinity): string | null {
+    return ms === Infinity ? null : `${ms.toFixed(3)} ms`;
 }
 
 export function orInfinity([expected, isValid]: Rule): Rule {
@@ -33,7 +47,12 @@ export function orInfinity([expected, isValid]: Rule): Rule {
 }
 
 /** Throw a TypeError for an unknown, invalid or missing option.  An option that is undefined counts as omitted. */
-export function checkOptions(subject: string, options: unknown, rules: Record<string, Rule>, required: string[] = []): void {
+export function checkOptions(
+    subject: string,
+    options: unknown,
+    rules: Record<string, Rule>,
+    required: string[] = [],
+): void {
     if (!isRecord(options)) throw new TypeError(`${subject}: the options must be an object, not ${inspect(options)}`);
     for (const name of new Set([...Object.keys(options), ...required])) {
         const rule = Object.hasOwn(rules, name) ? rules[name] : undefined;
