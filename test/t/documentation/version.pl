@@ -34,6 +34,8 @@ like(
 	content('src/derive/ruststream_derive.control'),
 	qr/^default_version = '\Q$version\E'$/m,
 	'both extensions have the same version');
+is(decode_json(content("src/node/$_"))->{version}, $three, "src/node/$_ has this version")
+  for qw(package.json package-lock.json);
 is((content('CHANGELOG.md') =~ /^## ([0-9.]+)/m)[0], $version, 'CHANGELOG.md begins with this version');
 is((content('debian/changelog') =~ /^ruststream \(([0-9.]+)\)/)[0],
 	$version, 'debian/changelog begins with this version');
