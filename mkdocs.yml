@@ -99,6 +99,7 @@ nav:
       - Queues: docs/sql/queues.md
       - Subscriptions: docs/sql/subscriptions.md
       - Waiting and delivering: docs/sql/delivering.md
+      - A worker's round: docs/sql/exchange.md
       - Schedules: docs/sql/schedules.md
       - Changes: docs/sql/changes.md
       - Operating: docs/sql/operating.md

@@ -76,6 +76,15 @@ RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_record_overtaken';
 
+/*
+ * Return the time until a row may be due, or 0 if one is due.  That is at most the subscription's poll_interval.  Only
+ * the plain edition needs the caller's search path as an argument.  Errors: those of claim.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.milliseconds_to_due(path text, subscription text)
+RETURNS bigint
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_milliseconds_to_due';
+
 -- wait: return when a row may be due, or when the timeout has passed.  Errors: 25001 inside a transaction block.
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c

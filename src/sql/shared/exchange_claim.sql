@@ -1,0 +1,220 @@
+/*
+ * The second half of ruststream.exchange: claim tasks.  exchange.sql explains the arguments "path" and "settings".
+ *
+ * A crash costs each task that the process has claimed an attempt, and we cannot tell which task has caused it.  These
+ * rules limit the damage to the other tasks:
+ *
+ * - Only a first attempt may wait in a worker, and only if two more attempts remain.
+ * - After a lost attempt, each further attempt of the task runs alone.  So the same task cannot harm it again.
+ * - If a task loses its last attempt, and that did not run alone, the task gets one more, which does.
+ *
+ * The signs of a lost attempt are an expired lease in the claimed row, and SQLSTATE 55R01 in ruststream.failure.  Both
+ * are needed: that view keeps only the newest failures, and a hand-back or a claim of the same key clears the lease.
+ */
+
+-- Return a text in which %XX replaces each byte of UTF-8 that is reserved in a URL.
+CREATE OR REPLACE FUNCTION ruststream_internal.percent_encoded(plain text)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT string_agg(
+	CASE WHEN c.letter COLLATE "C" ~ '[A-Za-z0-9_.~-]' THEN c.letter
+		ELSE regexp_replace(upper(encode(convert_to(c.letter, 'UTF8'), 'hex')), '..', E'%\\&', 'g') END,
+	'' ORDER BY c.place)
+FROM string_to_table(plain, NULL) WITH ORDINALITY AS c (letter, place);
+$$;
+
+/*
+ * Claim up to "wanted" rows.  Return them as the tasks of a result, and describe in "retries" those that have had an
+ * earlier attempt.  Both are NULL if they would be empty.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_tasks(
+	path text, subscription text, settings jsonb, wanted integer, OUT tasks json[], OUT retries jsonb)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	lease_column pg_catalog.text := settings ->> 'locked_until_column';
+	time_column pg_catalog.text := settings ->> 'published_at_column';
+	counts_attempts boolean := settings ? 'attempt_column';
+BEGIN
+	SELECT array_agg(to_json(task)),
+		jsonb_agg(jsonb_build_object('place', c.ordinality, 'id', c.id, 'attempt', c.attempt,
+			'has_expired', c."row" ->> lease_column IS NOT NULL))
+			-- At a counted first attempt, an expired lease comes from the delay of a release.
+			FILTER (WHERE c.attempt > 1 OR NOT counts_attempts AND c."row" ->> lease_column IS NOT NULL)
+	INTO tasks, retries
+	FROM ruststream_internal.claim_under(path, subscription, wanted) WITH ORDINALITY AS c,
+		LATERAL (SELECT (c."row" ->> time_column)::timestamptz OFFSET 0) AS p (at),
+		LATERAL (SELECT c.id, c.attempt, c.lease, coalesce(c.payload, CASE WHEN NOT settings ? 'payload_column'
+			THEN c."row" END) AS payload, c.headers,
+			concat(
+				CASE WHEN ltrim(c.id, '0123456789abcdef-') = '' THEN c.id
+					ELSE ruststream_internal.percent_encoded(c.id) END,
+				CASE WHEN p.at >= '1970-01-01 00:00:00.001+00' AND isfinite(p.at)
+					THEN '@' || floor(extract(epoch FROM p.at) * 1000) END) AS idempotency_key) AS task;
+END $$;
+
+-- Call claim under the caller's search path.  While a claim waits for a lock, the round's reports cannot commit.
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_under(path text, subscription text, wanted integer)
+RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '1 s'
+AS $$
+BEGIN
+	path := set_config('search_path', path, true);
+	RETURN QUERY SELECT * FROM ruststream.claim(subscription, wanted);
+END $$;
+
+/*
+ * Return what must happen to each of the retries that claim_tasks has described, in the order of the claim:
+ *
+ *	running		the worker still runs an earlier attempt, whose lease has expired
+ *	spent		the task has lost its last attempt, and must end
+ *	alone		the task has lost an attempt, and may have caused that crash
+ *	ordinary	its earlier attempts have failed in other ways
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.judge_retries(
+	subscription text, settings jsonb, running text[], retries jsonb)
+RETURNS TABLE (place integer, verdict text)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	max_attempts bigint := settings ->> 'max_attempts';
+	is_ordered boolean := settings -> 'is_ordered';
+BEGIN
+	RETURN QUERY
+	WITH loss AS MATERIALIZED (
+		SELECT f.id, f.attempt FROM ruststream.failure AS f WHERE f.subscription = $1 AND f.sqlstate = '55R01')
+	SELECT r.place, CASE
+		WHEN r.has_expired AND r.id = ANY (running) THEN 'running'
+		-- An earlier failure shows that the history is complete enough to tell that no earlier attempt was lost.
+		WHEN r.attempt = max_attempts + 1 AND l.first = max_attempts AND EXISTS (
+			SELECT FROM ruststream.failure AS f
+			WHERE f.subscription = $1 AND f.attempt < max_attempts AND f.id = r.id) THEN 'alone'
+		-- A high attempt alone proves no crash, because a reopened row keeps its attempt.
+		WHEN r.attempt > max_attempts AND (r.has_expired OR is_ordered OR l.last = r.attempt - 1) THEN 'spent'
+		WHEN r.has_expired OR l.first IS NOT NULL THEN 'alone'
+		ELSE 'ordinary' END
+	FROM jsonb_to_recordset(retries) AS r (place integer, id text, attempt bigint, has_expired boolean),
+		LATERAL (SELECT min(loss.attempt), max(loss.attempt) FROM loss
+			WHERE loss.id = r.id AND loss.attempt < r.attempt) AS l (first, last)
+	ORDER BY r.place;
+END $$;
+
+/*
+ * Return how many of the "claimed" rows a worker may keep, counted from the first, and the places of the spent ones
+ * among them.  The other results are those of exchange.
+ *
+ * Errors: 55000 the claim has taken a task that the worker still runs.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.limit_claim(
+	subscription text, settings jsonb, free integer, running text[], claimed integer, retries jsonb,
+	OUT kept integer, OUT spent integer[], OUT is_alone boolean, OUT needs_slot boolean)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	retry pg_catalog.record;
+	slot integer;
+BEGIN
+	spent := '{}';
+	is_alone := false;
+	needs_slot := false;
+	FOR retry IN SELECT * FROM ruststream_internal.judge_retries(subscription, settings, running, retries) LOOP
+		slot := retry.place - cardinality(spent);
+		IF retry.verdict = 'running' THEN
+			RAISE object_not_in_prerequisite_state USING
+				MESSAGE = 'claims wait until the expired lease of a running task is renewed';
+		ELSIF kept IS NOT NULL THEN
+			CONTINUE;
+		ELSIF retry.verdict = 'spent' THEN
+			spent := spent || retry.place;
+		ELSIF slot > free OR retry.verdict = 'alone' AND slot > 1 THEN
+			kept := retry.place - 1;
+			needs_slot := true;
+		ELSIF retry.verdict = 'alone' THEN
+			kept := retry.place;
+			is_alone := true;
+		END IF;
+	END LOOP;
+	kept := coalesce(kept, claimed);
+END $$;
+
+/*
+ * Claim the tasks of a round, and end those that have lost their last attempt.  is_empty means that no row was due.
+ * The other results are those of exchange.  After an error, the caller must roll back.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_round(
+	path text, subscription text, settings jsonb, free integer, ahead integer, running text[],
+	OUT tasks json[], OUT is_alone boolean, OUT needs_slot boolean, OUT is_empty boolean)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	max_attempts integer := settings ->> 'max_attempts';
+	is_limited boolean := settings -> 'is_limited';
+	wanted integer;
+	claim pg_catalog.record;
+	verdict pg_catalog.record;
+	claimed pg_catalog.json[];
+BEGIN
+	tasks := '{}';
+	is_alone := false;
+	is_empty := false;
+	-- A waiting task would hold its key or its group, or start later than its rate limit has planned.
+	needs_slot := coalesce(max_attempts < 3, false) OR is_limited OR (settings -> 'is_ordered')::boolean;
+	wanted := least(free::bigint + CASE WHEN needs_slot THEN 0 ELSE ahead END, (settings ->> 'burst')::numeric, 500);
+
+	-- Only the claimed rows show how many the worker may keep.  If they are too many, roll back, and claim fewer.
+	LOOP
+		IF wanted = 0 THEN
+			RETURN;
+		END IF;
+		BEGIN
+			claim := ruststream_internal.claim_tasks(path, subscription, settings, wanted);
+			claimed := coalesce(claim.tasks, '{}');
+			IF claim.retries IS NULL THEN
+				tasks := claimed;
+				is_empty := claim.tasks IS NULL;
+				RETURN;
+			END IF;
+			verdict := ruststream_internal.limit_claim(
+				subscription, settings, free, running, cardinality(claimed), claim.retries);
+			needs_slot := needs_slot OR verdict.needs_slot;
+			-- A rollback does not return the slots of a rate limit, so the smaller claim would never get a row.
+			EXIT WHEN verdict.kept = cardinality(claimed) OR is_limited;
+			wanted := verdict.kept;
+			RAISE SQLSTATE 'RSX01';
+		EXCEPTION
+			WHEN SQLSTATE 'RSX01' THEN
+				NULL;
+			WHEN program_limit_exceeded THEN -- The payloads do not fit into one value.
+				IF wanted = 1 THEN
+					RAISE;
+				END IF;
+				wanted := 1;
+		END;
+	END LOOP;
+
+	is_alone := verdict.is_alone;
+	FOR place IN 1 .. cardinality(claimed) LOOP
+		IF place > verdict.kept THEN
+			PERFORM ruststream_internal.write_report(path, subscription, 'unstarted', claimed[place]::jsonb);
+		ELSIF place <> ALL (verdict.spent) THEN
+			tasks := tasks || claimed[place];
+		ELSE
+			-- This SQLSTATE tells settle that the claim has recorded the failure already.
+			PERFORM ruststream_internal.apply_reports(path, subscription, max_attempts, jsonb_build_array(
+				jsonb_build_object('id', claimed[place] ->> 'id', 'lease', claimed[place] ->> 'lease',
+					'action', 'dead_letter', 'sqlstate', '55R01',
+					'reason', 'attempt is above max_attempts: a worker crashed, or the task was moved')));
+		END IF;
+	END LOOP;
+END $$;
