@@ -57,6 +57,8 @@ as_root() {
 	fi
 }
 
+source "$TOP/script/languages.sh"
+
 MISSING=()
 APT_UPDATED=
 
@@ -108,10 +110,6 @@ install_missing() {
 	[ ${#MISSING[@]} -gt 0 ] || return 0
 	say "Installing with apt-get: ${MISSING[*]}"
 	apt_update
-	# NodeSource's nodejs contains npm, and conflicts with Debian's package of that name.
-	if grep -qE '^(Provides|Conflicts):.* npm(,|$)' < <(apt-cache show --no-all-versions nodejs 2>/dev/null); then
-		mapfile -t MISSING < <(printf '%s\n' "${MISSING[@]}" | sed 's/^npm$/nodejs/')
-	fi
 	log=$(mktemp)
 	# The installation has its own session, so it finishes if this script is interrupted.  Otherwise
 	# the next run of apt-get would configure the remaining packages, and start their servers.
@@ -229,11 +227,6 @@ want_release_tools() {
 	want_debian_tools
 	want git /usr/bin/git
 	want unzip /usr/bin/unzip
-	want twine /usr/bin/twine
-	want python3-build /usr/lib/python3/dist-packages/build/__init__.py
-	want python3-pip /usr/lib/python3/dist-packages/pip/__init__.py
-	want python3-setuptools /usr/lib/python3/dist-packages/setuptools/__init__.py
-	want python3-wheel /usr/lib/python3/dist-packages/wheel/__init__.py
 }
 
 # The packages for test/lint/new-files, which gets its other linters from PyPI and npm.
@@ -242,12 +235,6 @@ want_linters() {
 	want cppcheck /usr/bin/cppcheck
 	want libperl-critic-perl /usr/bin/perlcritic
 	want shellcheck /usr/bin/shellcheck
-	want black /usr/bin/black
-	want pyflakes3 /usr/bin/pyflakes3
-	want python3-pip /usr/lib/python3/dist-packages/pip/__init__.py
-	want nodejs /usr/bin/node
-	want npm /usr/bin/npm
-	command -v go >/dev/null || want golang-go /usr/bin/go
 }
 
 # The packages for the web page of "ruststream serve", and a browser to test it.
@@ -269,16 +256,20 @@ memory_directory() {
 	if [ "${free:-0}" -ge $((4 << 30)) ] && [[ $options != *noexec* ]]; then echo /dev/shm; else echo /tmp; fi
 }
 
-# make_work [PARENT]: create the temporary directory, by default in /tmp.  It belongs to the user
-# that runs the servers.
-# shellcheck disable=SC2120  # most scripts take the default
-make_work() {
+choose_server_user() {
 	local user
 	if [ "$(id -u)" -eq 0 ]; then
 		for user in nobody postgres; do
 			! id "$user" >/dev/null 2>&1 || SERVER_USER=$user
 		done
 	fi
+}
+
+# make_work [PARENT]: create the temporary directory, by default in /tmp.  It belongs to the user
+# that runs the servers.
+# shellcheck disable=SC2120  # most scripts take the default
+make_work() {
+	choose_server_user
 	WORK=$(mktemp -d "${1:-/tmp}/ruststream.XXXXXX")
 	trap cleanup EXIT
 	trap 'exit 130' INT

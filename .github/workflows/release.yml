@@ -45,17 +45,13 @@ jobs:
   archives:
     name: Archives and the plain SQL edition
     runs-on: ubuntu-24.04
-    # The setuptools of Debian 12 gives its archives names that PyPI refuses.
-    container: debian:trixie
     timeout-minutes: 15
     steps:
-      - name: Install the tools
-        run: |
-          apt-get update
-          apt-get install -y --no-install-recommends ca-certificates git unzip make \
-            python3-build python3-setuptools python3-wheel
-          git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: pip install build
       - run: make dist
       - run: make plain
       - uses: actions/upload-artifact@v4

@@ -36,6 +36,9 @@ jobs:
           /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
           apt-get install -y --no-install-recommends "postgresql-$VERSION"
       - uses: actions/checkout@v4
+      # script/test takes Python, Go, Node.js and Java from conda-forge.  Without micromamba, it would skip their tests.
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
       # The script takes the installed version, and installs the other packages.
       - run: script/test versions github
 
@@ -60,6 +63,8 @@ jobs:
           apt-get install -y --no-install-recommends ca-certificates git
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
       - run: script/test ${{ matrix.run }}
 
   # The other tests need Linux.  The commands for the build are those of docs/installing.md.

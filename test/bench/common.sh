@@ -1,11 +1,12 @@
 # Functions that several benchmarks share.  Source script/lib.sh first.
 # shellcheck shell=bash
 
-# Build the extension, and start a server with the role bench.
+# start_bench_server [LANGUAGE..]: find these languages, build the extension, and start a server with the role bench.
 start_bench_server() {
 	choose_postgres
 	want_build_tools
 	install_missing
+	need_languages "$@"
 	make_work
 	say "building for PostgreSQL $PG_MAJOR"
 	copy_source "$WORK/source"
@@ -16,17 +17,13 @@ start_bench_server() {
 
 # start_python_bench REQUIREMENT..: start a server that flushes its commits.  Install these packages and ours into venv.
 start_python_bench() {
-	want python3-venv /usr/lib/python3*/ensurepip/__init__.py
-	start_bench_server
+	start_bench_server python
 	set_synchronous_commit on
-	/usr/bin/python3 -m venv venv
+	"$RUSTSTREAM_PYTHON" -m venv venv
 	venv/bin/pip install -q --no-cache-dir "$@" 'psycopg[binary]' "$WORK/source/src/python"
 	# Flush the files of the build now, so that the first commits do not wait for these writes.
 	sync -f .
 }
-
-# Return true if Go 1.21 or later is on the PATH, which River needs.
-has_go() { [[ $(go env GOTOOLCHAIN 2>/dev/null) ]]; }
 
 # Build the workers in Go.  Create River's tables and the function publish_to_river in the database extension.
 install_river() {

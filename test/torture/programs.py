@@ -17,12 +17,14 @@ from server import FAIL_OVER, POSTMASTER, Postgres
 from subject import CANCELLED, WORKER, examine, read_file
 
 HERE = f'{sys.path[0]}/programs'
+# The workers need a newer Python than Debian's, whose drivers this program uses.
+PYTHON = os.environ.get('RUSTSTREAM_PYTHON')
 SESSION = "a worker's session in the server"
 LEFT_LOCKED = 'a task was still locked after all others had ended'
 
 
 def python_worker(module):
-	return [sys.executable, '-m', 'pg_ruststream', 'work', module, '--concurrency', '2', '--quiet']
+	return [PYTHON, '-m', 'pg_ruststream', 'work', module, '--concurrency', '2', '--quiet']
 
 
 class Program(Postgres):
@@ -167,7 +169,7 @@ class Peer(Program):
 
 class Pgmq(Peer):
 	name = 'pgmq {}'
-	command = [sys.executable, f'{HERE}/with_pgmq.py']
+	command = [PYTHON, f'{HERE}/with_pgmq.py']
 	add = "SELECT pgmq.send('tasks', '{}') FROM new"
 	unfinished = 'SELECT msg_id AS id, vt > now() AS is_locked FROM pgmq.q_tasks'
 
@@ -186,7 +188,7 @@ class GraphileWorker(Peer):
 class Procrastinate(Peer):
 	name = 'Procrastinate {}'
 	# Procrastinate advises against an application in the main module.
-	command = [sys.executable, '-c', 'import with_procrastinate']
+	command = [PYTHON, '-c', 'import with_procrastinate']
 	add = "INSERT INTO procrastinate_jobs (queue_name, task_name) SELECT 'default', 'task' FROM new RETURNING id"
 	unfinished = "SELECT id, status = 'doing' AS is_locked FROM procrastinate_jobs WHERE task_name = 'task' AND status IN ('todo', 'doing')"
 

@@ -1,4 +1,4 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Run a small application for a long time, while it is deployed, rotated and dumped.
 
 The first sixth of the time has ordinary materialized views, and the rest has derived ones.  Each queue keeps its history,

@@ -24,11 +24,6 @@ PEER_ROWS=(
 	"shared|peer|pg-boss, \`batchSize: 50\`|extension|pg_boss|1|node pg_boss.mjs 50"
 )
 
-# Return true if the PATH has the versions of Go and Node.js that the peers need.
-can_run_peers() {
-	has_go && command -v npm >/dev/null && printf '%s\n' v22.18.0 "$(node --version)" | sort -C -V
-}
-
 # Install the peers into the temporary directory, and create their tables.
 install_peers() {
 	local -x PGDATABASE=extension

@@ -3,13 +3,14 @@
 use strict;
 use warnings;
 use FindBin;
-use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
+use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance", "$FindBin::Bin/../../python";
 use Browser;
 use ClientTest qw(eventually);
 use File::Temp qw(tempdir);
 use POSIX qw(_exit);
 use ServeTest;
 use Test::More;
+use Virtualenv qw(shared_python);
 
 my $directory = tempdir(CLEANUP => 1);
 open(my $module, '>', "$directory/shop.py") or die "shop.py: $!\n";
@@ -28,12 +29,8 @@ def mail(customer):
 PYTHON
 close $module;
 
-# pip builds in the source tree, so take the lock of PythonTest.pm.
-my @pip = qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --target);
-system('flock', "$ENV{RUSTSTREAM_TEMPLATES}/python.lock",
-	@pip, "$directory/packages", "$FindBin::Bin/../../../src/python") == 0
-  or die "pip has failed\n";
-$ENV{PYTHONPATH} = "$directory:$directory/packages";
+my $python = shared_python();
+$ENV{PYTHONPATH} = $directory;
 $ENV{DATABASE_URL} = server->url =~ s/postgres\@/app\@/r;
 my %workers;    # the pid of each worker, with the pid of its parent
 
@@ -51,7 +48,7 @@ sub python
 	return $pid if $pid;
 	open(STDOUT, '>>', "$directory/log");
 	open(STDERR, '>&', \*STDOUT);
-	exec '/usr/bin/python3', '-B', '-m', 'pg_ruststream', $command, 'shop' or _exit(127);
+	exec $python, '-B', '-m', 'pg_ruststream', $command, 'shop' or _exit(127);
 }
 
 server->sql('postgres', 'GRANT CREATE ON DATABASE postgres TO app');

@@ -157,7 +157,7 @@ sub restart_receiver
 		$ENV{PORT} = 0;
 		$ENV{DATABASE_FILE} = sqlite_file() if !$server;
 		exec 'ruby', $file if $file =~ /\.rb$/;
-		exec 'env', 'DATABASE_URL=mysql://root@localhost/app?socketPath=' . $server->socket, '/usr/bin/node', $file
+		exec 'env', 'DATABASE_URL=mysql://root@localhost/app?socketPath=' . $server->socket, 'node', $file
 		  if $file =~ /\.mjs$/;
 		exec 'env', 'DATABASE_USER=root', 'DATABASE_DSN=mysql:dbname=app;unix_socket=' . $server->socket,
 		  qw(php -d display_errors=1 -S 127.0.0.1:0), $file
@@ -395,7 +395,7 @@ RUBY
 sub build
 {
 	my ($directory, $options) = @_;
-	my $command = '/usr/bin/' . documented($GUIDE, qr/^\(cd $directory && (.*)\)$/m) . " $options";
+	my $command = documented($GUIDE, qr/^\(cd $directory && (.*)\)$/m) . " $options";
 	my $output = `(cp -R '$EXAMPLES/$directory' '$place' && cd '$place/$directory' && $command) 2>&1`;
 
 	die "$command: $output" if $?;

@@ -3,13 +3,14 @@
 use strict;
 use warnings;
 use FindBin;
-use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
+use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance", "$FindBin::Bin/../../python";
 use ClientTest qw(run must start finish deadline eventually appears documented);
 use File::Temp qw(tempdir);
 use IO::Socket::INET;
 use IPC::Run ();
 use ServeTest;
 use Test::More;
+use Virtualenv qw(shared_python);
 
 my $GUIDE = 'python/python-reference.md';
 my $place = tempdir(CLEANUP => 1);
@@ -216,17 +217,12 @@ def count(connection, n):
         connection.execute("INSERT INTO effect VALUES (%s)", [n])
 PYTHON
 
-# pip builds in the source tree, so take the lock of PythonTest.pm.
-output_of(
-	'flock',
-	"$ENV{RUSTSTREAM_TEMPLATES}/python.lock",
-	qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --target),
-	"$place/packages", "$FindBin::Bin/../../../src/python");
+my $python = shared_python();
 
 subtest "Python's worker with the setting of the guide" => sub {
 	my $parameter = documented($GUIDE, qr/\?(application_name=\w+)/);
-	my @package = qw(/usr/bin/python3 -B -m pg_ruststream);
-	local $ENV{PYTHONPATH} = "$place:$place/packages";
+	my @package = ($python, qw(-B -m pg_ruststream));
+	local $ENV{PYTHONPATH} = $place;
 	local $ENV{DATABASE_URL} = "$url&$parameter";
 
 	$primary->sql('postgres', 'GRANT CREATE ON DATABASE postgres TO app');
@@ -234,7 +230,7 @@ subtest "Python's worker with the setting of the guide" => sub {
 	output_of(@package, qw(apply shop));
 	freeze_standby();
 	# The application keeps its load balancing.
-	output_of(qw(/usr/bin/python3 -B -c), <<"PYTHON");
+	output_of($python, qw(-B -c), <<"PYTHON");
 import psycopg, shop
 with psycopg.connect("$url") as connection:
     for n in 1, 2, 3:

@@ -2,23 +2,22 @@
 use strict;
 use warnings;
 use FindBin;
-use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
+use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance", "$FindBin::Bin/../../python";
 use ClientTest qw(must start finish eventually appears documented);
 use File::Temp qw(tempdir);
 use JSON::PP;
 use Test::More;
+use Virtualenv qw(shared_python);
 
 my $GUIDE = 'editions/sqlite.md';
 my $top = tempdir(CLEANUP => 1);
 my ($orm, $place, $url);
 
-system(qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --no-compile --disable-pip-version-check --target),
-	"$top/packages", 'django>=5.2,<7', 'sqlalchemy>=2,<3', 'alembic>=1.13,<2') == 0
-  or die "pip has failed\n";
-$ENV{PYTHONPATH} = "$top/packages:.";
+my $python = shared_python('django>=6.1,<7', 'sqlalchemy>=2.1,<3', 'alembic>=1.21,<2');
+$ENV{PYTHONPATH} = '.';
 
 sub sql { return Sqlite::sql("$place/app.db", $_[0]); }
-sub command { return "cd '$place' && /usr/bin/python3 '$FindBin::Bin/orm_$orm.py' $_[0]"; }
+sub command { return "cd '$place' && '$python' '$FindBin::Bin/orm_$orm.py' $_[0]"; }
 sub status { return decode_json(must('status', $url, qw(s --json)))->[0]; }
 
 # Run a function of the current framework, and return its output.

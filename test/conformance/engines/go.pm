@@ -6,6 +6,6 @@ use warnings;
 use engines::language;
 our @ISA = ('Conformance::language');
 
-sub program { return (main => 'main.go', build => '/usr/bin/go build -modcacherw -o worker .', run => './worker'); }
+sub program { return (main => 'main.go', build => 'go build -modcacherw -o worker .', run => './worker'); }
 
 1;

@@ -10,8 +10,8 @@ sub program
 {
 	return (
 		main => 'main.ts',
-		build => '/usr/bin/npm ci --no-audit --no-fund && /usr/bin/npm run build',
-		run => '/usr/bin/node dist/main.js');
+		build => 'npm ci --no-audit --no-fund && npm run build',
+		run => 'node dist/main.js');
 }
 
 1;

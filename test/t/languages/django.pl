@@ -11,7 +11,7 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $python = python_with(django_requirements(), 'tblib', 'psycopg-pool>=3.2,<4');
+my $python = python_with(django_requirements(), 'tblib');
 my $node = new_node('django', preload => 'views', extension => 0, conf => 'max_prepared_transactions = 1');
 my $directory = source_dir() . '/examples/django';
 

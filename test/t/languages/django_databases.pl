@@ -12,7 +12,7 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $python = python_with(django_requirements(), 'tblib', 'pytest-django>=4.8,<5');
+my $python = python_with(django_requirements(), 'tblib', 'pytest-django>=4.14,<5');
 my $node = new_node(
 	'databases',
 	preload => 'views',

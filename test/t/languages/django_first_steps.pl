@@ -25,8 +25,6 @@ append_to_file("$project/mysite/settings.py", <<"PYTHON");
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "empty", "USER": "app"}}
 $setting
 PYTHON
-my ($django_version) = run_command([ @manage, '--version' ]);
-$task =~ s/django\.tasks/django_tasks/ if $django_version =~ /^5\./;
 append_to_file("$project/mysite/tasks.py", $task);
 command_ok([ @manage, 'migrate' ], 'the first command');
 command_ok([ @manage, qw(shell -c), 'from mysite.tasks import sign_up; sign_up.enqueue("ada")' ], 'the first task');

@@ -10,7 +10,7 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $python = python_with(django_requirements(), 'django-tenants>=3.9,<5');
+my $python = python_with(django_requirements(), 'django-tenants>=4.1,<5');
 my $node = new_node(
 	'routing',
 	preload => 'views',
@@ -79,10 +79,7 @@ from django.core.cache import cache
 from django.db import connection, router
 from pg_ruststream.django import each, on_change
 from .models import *
-try:
-    from django.tasks import task
-except ImportError:  # Django 5.2
-    from django_tasks import task
+from django.tasks import task
 
 @task
 def write(tenant):

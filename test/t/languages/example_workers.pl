@@ -22,20 +22,20 @@ $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
 my %languages = (
 	Go => {
 		checks =>
-		  [ [qw(/usr/bin/go build -o worker .)], [qw(/usr/bin/go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ] ],
-		test => [qw(/usr/bin/go test -count=1 .)],
+		  [ [qw(go build -o worker .)], [qw(go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ] ],
+		test => [qw(go test -count=1 .)],
 		worker => [ qw(sh -c), 'exec ./worker' ],
-		build_cases => [ qw(sh -c), 'cp "$0/cases.go" . && /usr/bin/go build -o cases worker.go cases.go' ],
+		build_cases => [ qw(sh -c), 'cp "$0/cases.go" . && go build -o cases worker.go cases.go' ],
 		cases => [ qw(sh -c), 'exec ./cases "$0" "$@"' ],
 		pooler_url => 'postgres://?default_query_exec_mode=exec',
 	},
 	TypeScript => {
 		checks =>
-		  [ [qw(/usr/bin/npm ci --no-audit --no-fund)], [qw(/usr/bin/npm run build)], [qw(/usr/bin/npm run lint)] ],
-		test => [qw(/usr/bin/npm test)],
-		worker => [qw(/usr/bin/node dist/main.js)],
+		  [ [qw(npm ci --no-audit --no-fund)], [qw(npm run build)], [qw(npm run lint)] ],
+		test => [qw(npm test)],
+		worker => [qw(node dist/main.js)],
 		build_cases => [ qw(sh -c), 'cp "$0/cases.mjs" .' ],
-		cases => [qw(/usr/bin/node cases.mjs)],
+		cases => [qw(node cases.mjs)],
 	},);
 
 my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");

@@ -15,7 +15,7 @@ my ($section) = slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^##
 my ($copy) = $section =~ /for example as `(.*?)`/;
 my %line = $section =~ /^\| (\w+) \| `(.*)` \|$/mg;
 ($line{goose}) = $section =~ /^\| goose \| (.*) \|$/m;
-my $python = python_with('sqlalchemy>=2,<3', 'alembic>=1.13,<2', django_requirements());
+my $python = python_with('sqlalchemy>=2.1,<3', 'alembic>=1.21,<2', django_requirements());
 my $node = new_node('migration_tools', preload => 0, extension => 0, conf => "listen_addresses = '127.0.0.1'");
 my $port = $node->port;
 my $project = PostgreSQL::Test::Utils::tempdir();
@@ -45,17 +45,17 @@ write_file('pom.xml', <<"XML");
   <modelVersion>4.0.0</modelVersion>
   <groupId>test</groupId><artifactId>shop</artifactId><version>1</version>
   <build><plugins><plugin>
-    <groupId>org.flywaydb</groupId><artifactId>flyway-maven-plugin</artifactId><version>10.22.0</version>
+    <groupId>org.flywaydb</groupId><artifactId>flyway-maven-plugin</artifactId><version>13.15.0</version>
     <configuration>
       <url>jdbc:postgresql://127.0.0.1:$port/flyway</url><user>app</user>
       <locations><location>filesystem:sql</location></locations>
     </configuration>
     <dependencies>
       <dependency>
-        <groupId>org.flywaydb</groupId><artifactId>flyway-database-postgresql</artifactId><version>10.22.0</version>
+        <groupId>org.flywaydb</groupId><artifactId>flyway-database-postgresql</artifactId><version>13.15.0</version>
       </dependency>
       <dependency>
-        <groupId>org.postgresql</groupId><artifactId>postgresql</artifactId><version>42.7.4</version>
+        <groupId>org.postgresql</groupId><artifactId>postgresql</artifactId><version>42.7.15</version>
       </dependency>
     </dependencies>
   </plugin></plugins></build>
@@ -129,13 +129,14 @@ $node->safe_psql('psql', slurp_file(plain_script()), extra_params => [qw(-U app)
 my $routines = plain_routines($node, 'psql');
 like($routines, qr/^ruststream\.publish\(/m, 'psql installs the readable file');
 
-is(failure_of('npm install --prefix . --prefer-offline --ignore-scripts --no-audit knex@3.1 pg@8'),
+is(failure_of('npm install --prefix . --prefer-offline --ignore-scripts --no-audit knex@3.3 pg@8'),
 	'', 'npm installs Knex');
 
-# This version of goose builds with Debian's Go.  The tags omit the drivers of other databases.
+# The tags omit the drivers of other databases.
 is( failure_of(
-			"GOBIN=$project GOPATH=$project/go GOCACHE=$project/go-cache CGO_ENABLED=0 /usr/bin/go install -modcacherw"
-		  . ' -tags no_clickhouse,no_mssql,no_mysql,no_sqlite3,no_vertica github.com/pressly/goose/v3/cmd/goose@v3.15.1'
+			"GOBIN=$project GOPATH=$project/go GOCACHE=$project/go-cache CGO_ENABLED=0 go install -modcacherw"
+		  . ' -tags no_azuresql,no_clickhouse,no_libsql,no_mssql,no_mysql,no_sqlite3,no_vertica,no_ydb'
+		  . ' github.com/pressly/goose/v3/cmd/goose@v3.30.2'
 	),
 	'',
 	'Go installs goose');

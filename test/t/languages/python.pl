@@ -19,7 +19,7 @@ run_pytest(grep { !/test_(?:$elsewhere)/ } glob(source_dir() . '/test/python/tes
 if (long_run())
 {
 	my $python =
-	  python_with('mypy>=2.5,<2.6', 'types-psutil>=7,<8', 'sqlalchemy>=2,<3', 'alembic>=1.13,<2', 'asgiref>=3,<4');
+	  python_with('mypy>=2.5,<2.6', 'types-psutil>=7,<8', 'sqlalchemy>=2.1,<3', 'alembic>=1.21,<2', 'asgiref>=3,<4');
 	my @mypy = ($python, qw(-m mypy --cache-dir /dev/null pg_ruststream ../../test/python/typed_calls.py));
 	my ($output, $errors) = run_command([ 'env', '-C', source_dir() . '/src/python', @mypy ]);
 

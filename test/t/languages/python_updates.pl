@@ -15,7 +15,7 @@ my $packages = PostgreSQL::Test::Utils::tempdir();
 
 for my $release (releases())
 {
-	system_or_bail(python_with(), qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --no-deps),
+	system_or_bail(python_with(), qw(-m pip install --quiet --no-cache-dir --no-compile --no-deps),
 		'--disable-pip-version-check', '--target',
 		"$packages/$release", unpack_release($release, $sources) . '/src/python');
 }

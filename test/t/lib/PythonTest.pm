@@ -1,56 +1,30 @@
-# One virtual environment with the package src/python, which all test files of a run share.
+# Run Python's tests in the shared virtual environment.
 package PythonTest;
 
 use strict;
 use warnings;
 
 use Exporter 'import';
-use Fcntl qw(LOCK_EX);
+use File::Basename qw(dirname);
 use FindBin ();
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
 use Test::More;
+use lib dirname(__FILE__) . '/../../python';
+use Virtualenv qw(shared_python);
 
 our @EXPORT = qw(adapt_to_plain django_requirements python_with run_pytest);
 
-# Django 6 needs Python 3.12.  An older Python gets Django 5.2, whose tasks are in a separate package.
-sub django_requirements { return ('django>=5.2,<7', 'django-tasks>=0.12,<0.13; python_version < "3.12"'); }
+sub django_requirements { return 'django>=6.1,<7'; }
 
-# Install the requirements that a file does not list yet, and add them to it.  pip would take seconds to do nothing.
-sub install_once
-{
-	my ($python, $list, @requirements) = @_;
-	my %is_installed = map { $_ => 1 } -e $list ? split /\n/, slurp_file($list) : ();
-	my @missing = grep { !$is_installed{$_} } @requirements or return;
-
-	system_or_bail($python,
-		qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check),
-		@missing);
-	append_to_file($list, join '', map { "$_\n" } @missing);
-	return;
-}
-
-# Return the path of a Python that has ruststream, psycopg and these further requirements of pip.
-# It also sees Debian's packages, such as pip and pytest, because installing them again takes seconds.
-# "test/matrix python" names another Python, which has these packages too, in RUSTSTREAM_PYTHON.
+# Return the path of the shared Python with these further requirements of pip, and change to its directory.
 sub python_with
 {
-	my @requirements = @_;
-	my $directory = "$ENV{RUSTSTREAM_TEMPLATES}/python";
-	my $python = "$directory/bin/python";
+	my $python = shared_python(@_);
 
-	open(my $lock, '>', "$directory.lock") or die $!;
-	flock($lock, LOCK_EX) or die $!;
-	if (!-e $python)
-	{
-		system_or_bail($ENV{RUSTSTREAM_PYTHON} // '/usr/bin/python3',
-			qw(-m venv --without-pip --system-site-packages), $directory);
-		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
-	}
-	install_once($python, "$directory/installed.txt", @requirements);
 	# Python would import the extension's ruststream.so from the source tree.
-	chdir $directory or die $!;
+	chdir dirname(dirname($python)) or die $!;
 	return $python;
 }
 
@@ -82,7 +56,7 @@ sub run_on_new_server
 	return unless @files;
 
 	my @integrations = (
-		'sqlalchemy[asyncio]>=2,<3', 'alembic>=1.13,<2', 'asyncpg', 'fastapi',
+		'sqlalchemy[asyncio]>=2.1,<3', 'alembic>=1.21,<2', 'asyncpg', 'fastapi',
 		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4', 'watchfiles<2',
 		'requests-hardened>=1.3,<2', 'standardwebhooks>=1,<2');
 	my $python = python_with(long_run() ? (@integrations, django_requirements()) : ());

@@ -1,7 +1,7 @@
 # Build the programs of the systems under test (SUBJECTS), and install the packages that they need into build/.
 
 EXAMPLES = ../../../examples/workers
-PIP = /usr/bin/python3 -m pip install --upgrade --quiet --root-user-action=ignore --target build/python
+PIP = $(RUSTSTREAM_PYTHON) -m pip install --upgrade --quiet --root-user-action=ignore --target build/python
 NPM_FLAGS = --loglevel=error --no-audit --no-fund
 
 BUILT = python children children-plain typescript go pgmq graphile-worker procrastinate river river-tx
@@ -9,7 +9,7 @@ BUILT = python children children-plain typescript go pgmq graphile-worker procra
 all: $(filter $(BUILT),$(SUBJECTS))
 
 python:
-	$(PIP) 'psycopg[binary]>=3.2' 'psycopg-pool>=3.2' psutil
+	$(PIP) 'psycopg[binary]' psycopg-pool psutil
 
 children children-plain: python
 
@@ -21,11 +21,12 @@ go:
 	cp ours.go $(addprefix $(EXAMPLES)/go/,worker.go go.mod go.sum) build/go
 	cd build/go && go build -o worker .
 
+# The peers have the versions of the results in docs/evaluation/reliability.md.
+
 # The Python client of pgmq contains its SQL script.
 pgmq:
 	$(PIP) --no-deps pgmq==1.1.4
 
-# Later versions need Node.js 22.
 graphile-worker:
 	npm install $(NPM_FLAGS) --prefix build/node graphile-worker@0.17.3
 	cp graphile.cjs build/node
@@ -33,7 +34,6 @@ graphile-worker:
 procrastinate:
 	$(PIP) procrastinate==3.10.0
 
-# River needs the version of Go that river/go.mod names.
 river:
 	cd river && go build -o ../build/river .
 
