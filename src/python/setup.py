@@ -23,5 +23,4 @@ else:
     version = re.findall(r"default_version = '(.*)'", control)[0]
     (here / "pg_ruststream" / "version.txt").write_text(version)
 
-# In pyproject.toml, setuptools 77 and its predecessors want different forms of the licence.
-setup(version=version, license="PostgreSQL")
+setup(version=version)

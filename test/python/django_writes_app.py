@@ -17,10 +17,7 @@ from django.db.models.functions import Abs
 from django.db.transaction import atomic
 from psycopg import sql
 
-try:
-    from django.tasks import task
-except ImportError:  # Django 5.2
-    from django_tasks import task
+from django.tasks import task
 
 import pg_ruststream
 from pg_ruststream import Retry, Snooze, begin, delivery

@@ -51,10 +51,7 @@ DATABASES["default"] |= {"NAME": os.environ["PGDATABASE"]}
 
 DJANGO_TASKS = """
 import pg_ruststream.django
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 @task
 def plain(): pass

@@ -1,9 +1,6 @@
 """The task of Django for updated_app.py, which can be imported only after django.setup."""
 
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 
 @task

@@ -4,10 +4,7 @@ from pg_ruststream.django import options
 
 from .models import Invoice, Message, Order, Product
 
-try:
-    from django.tasks import task
-except ImportError:  # Django 5.2
-    from django_tasks import task
+from django.tasks import task
 
 
 # The message commits with the end of the task, so a crash cannot repeat it.

@@ -4,17 +4,14 @@ enqueue takes the function's parameters, except for a first one that the worker 
 That depends on the parameter's name, which a protocol can express, but Callable cannot.
 """
 
-from typing import Any, ParamSpec, Protocol
-
-# The parameters of a task's function that enqueue fills.
-P = ParamSpec("P")
+from typing import Any, Protocol
 
 
-class WithConnection(Protocol[P]):
+class WithConnection[**P](Protocol):
     def __call__(self, connection: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
         ...
 
 
-class WithSession(Protocol[P]):
+class WithSession[**P](Protocol):
     def __call__(self, session: Any, *args: P.args, **kwargs: P.kwargs) -> Any:
         ...

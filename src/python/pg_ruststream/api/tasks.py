@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, Unpack, overload
+from typing import Any, NoReturn, Protocol, Self, Unpack, overload
 
 from psycopg import sql
 
@@ -31,11 +31,9 @@ from . import (
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .options import FunctionOptions, HandlerOptions, TaskOptions
 from .running import Delivery
-from .signatures import P, WithConnection, WithSession
+from .signatures import WithConnection, WithSession
 
 Function = Callable[..., Any]
-
-_T = TypeVar("_T")
 
 # The tasks of a backfill, a refresh or a large update run behind all others.
 BULK_PRIORITY = 32767
@@ -119,7 +117,7 @@ class Handler:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task(Handler, Generic[P]):
+class Task[**P](Handler):
     """A function that a worker calls with the arguments of enqueue."""
 
     name: str
@@ -650,30 +648,30 @@ class Decorator(Protocol):
     """The result of task(**options), for type checkers."""
 
     @overload
-    def __call__(self, function: WithConnection[P], /) -> Task[P]:
+    def __call__[**P](self, function: WithConnection[P], /) -> Task[P]:
         ...
 
     @overload
-    def __call__(self, function: WithSession[P], /) -> Task[P]:
+    def __call__[**P](self, function: WithSession[P], /) -> Task[P]:
         ...
 
     @overload
-    def __call__(self, function: Callable[P, Any], /) -> Task[P]:
+    def __call__[**P](self, function: Callable[P, Any], /) -> Task[P]:
         ...
 
 
 @overload
-def task(function: WithConnection[P], /) -> Task[P]:
+def task[**P](function: WithConnection[P], /) -> Task[P]:
     ...
 
 
 @overload
-def task(function: WithSession[P], /) -> Task[P]:
+def task[**P](function: WithSession[P], /) -> Task[P]:
     ...
 
 
 @overload
-def task(function: Callable[P, Any], /) -> Task[P]:
+def task[**P](function: Callable[P, Any], /) -> Task[P]:
     ...
 
 
@@ -813,7 +811,7 @@ class CronDecorator(Protocol):
     """The result of cron, for type checkers.  A task keeps its type."""
 
     @overload
-    def __call__(self, target: Task[P], /) -> Task[P]:
+    def __call__[**P](self, target: Task[P], /) -> Task[P]:
         ...
 
     @overload
@@ -821,7 +819,7 @@ class CronDecorator(Protocol):
         ...
 
     @overload
-    def __call__(self, target: _T, /) -> _T:
+    def __call__[T](self, target: T, /) -> T:
         ...
 
 

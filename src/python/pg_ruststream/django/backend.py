@@ -9,14 +9,17 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from importlib import import_module
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from asgiref.sync import sync_to_async
+from django import tasks as interface
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection as wrapper
 from django.db import transaction
+from django.tasks import base, exceptions, signals
+from django.tasks.backends.base import BaseTaskBackend
 from django.utils import timezone
 
 from ..api import debouncing, definitions, tasks
@@ -26,17 +29,6 @@ from ..api.running import delivery
 from ..execution import results
 from . import immediate
 from .adapter import call
-
-try:
-    from django import tasks as interface
-    from django.tasks import base, exceptions, signals
-    from django.tasks.backends.base import BaseTaskBackend
-except ImportError:  # Django 5.2
-    import django_tasks as interface
-    from django_tasks import base, exceptions, signals
-    from django_tasks.backends.base import BaseTaskBackend
-
-_T = TypeVar("_T", bound=base.Task)
 
 # The options of the library that Django has too, with their names there.
 _IN_DJANGO = {"queue": "queue_name", "priority": "priority", "run_at": "run_after"}
@@ -137,10 +129,8 @@ def _time_zone() -> str:
     return settings.TIME_ZONE or "UTC"
 
 
-def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
+def options[T: base.Task](**given: Unpack[DjangoOptions]) -> Callable[[T], T]:
     """Give a task of Django the options of pg_ruststream.task.  Put this above @task.
-
-    Django 6.0 passes no further arguments of @task to a backend.
 
     Args:
         name: Identifies the function in stored tasks.  By default, module.function.
@@ -171,7 +161,7 @@ def options(**given: Unpack[DjangoOptions]) -> Callable[[_T], _T]:
     if "delay" in values:
         values["run_in"] = values.pop("delay")
 
-    def decorate(task: _T) -> _T:
+    def decorate(task: T) -> T:
         if not isinstance(task, base.Task):
             raise TypeError("put @options above Django's @task")
         path, backend = task.module_path, task.get_backend()

@@ -18,8 +18,8 @@ from .immediate import NEEDS_POSTGRESQL
 from .operations import Derive
 from .views import query
 
-# This environment variable names the database that the test runner has created or kept.  From
-# Python 3.14, and on macOS, the processes of "test --parallel" inherit no global variables.
+# This environment variable names the database that the test runner has created or kept.  The
+# processes of "test --parallel" inherit no global variables.
 _TEST_DATABASE = "_RUSTSTREAM_TEST_DATABASE"
 
 

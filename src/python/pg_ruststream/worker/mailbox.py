@@ -15,8 +15,7 @@ from ..logs import log
 class Mailbox:
     """Calls that wait for the dispatcher's thread, and the request to stop.
 
-    The standard queues would not do.  Queue.put can deadlock in a signal handler.  Before
-    Python 3.13, SimpleQueue.get can miss its timeout, and then waits for the next item.
+    Queue.put can deadlock in a signal handler, so a plain lock wakes the reader.
     """
 
     def __init__(self, grace: float = 0) -> None:

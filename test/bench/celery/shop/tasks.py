@@ -1,7 +1,7 @@
 """Our task with Django."""
 
 import work
-from django_tasks import task
+from django.tasks import task
 from pg_ruststream.django import options
 
 from .models import Result

@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
+from string.templatelib import Template
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
@@ -172,7 +173,7 @@ def _text(query: Any, inner: Any) -> str:
         return query.decode(inner.info.encoding, "replace")
     if isinstance(query, Composable):
         return query.as_string(inner)
-    return " ".join(getattr(query, "strings", [query]))  # Python 3.14 has templates.
+    return " ".join(query.strings) if isinstance(query, Template) else query
 
 
 def _calls_volatile(session: Session, statement: Statement) -> bool:
