@@ -7,7 +7,7 @@ use NodeOrms;
 use Orms;
 use Test::More;
 
-npm(qw(drizzle-orm@0.45.4 drizzle-kit@0.31.11 better-sqlite3@13.2.0 mysql2@3.27.0 pg@8.23.1));
+npm(qw(drizzle-orm@0.45.4 drizzle-kit@0.31.11 better-sqlite3@13.3.0 mysql2@3.27.0 pg@8.23.1));
 
 # Write the configuration, and a schema with the table "note" and further {tables}.  Add the page's filter
 # unless {unfiltered} is set.  On MariaDB, connect as {account}.

@@ -73,13 +73,13 @@ GO
 put('go.mod', <<'MOD');
 module app
 
-go 1.19
+go 1.27
 
 require (
-	gorm.io/driver/mysql v1.6.0
-	gorm.io/driver/postgres v1.5.11
+	gorm.io/driver/mysql v1.6.1
+	gorm.io/driver/postgres v1.6.3
 	gorm.io/driver/sqlite v1.6.0
-	gorm.io/gorm v1.31.1
+	gorm.io/gorm v1.31.2
 )
 MOD
 

@@ -44,12 +44,12 @@ put('pom.xml', <<'XML');
 		<dependency>
 			<groupId>org.hibernate.orm</groupId>
 			<artifactId>hibernate-community-dialects</artifactId>
-			<version>6.6.13.Final</version>
+			<version>7.4.18.Final</version>
 		</dependency>
 		<dependency>
 			<groupId>org.xerial</groupId>
 			<artifactId>sqlite-jdbc</artifactId>
-			<version>3.49.1.0</version>
+			<version>3.55.0.0</version>
 		</dependency>
 	</dependencies>
 </project>

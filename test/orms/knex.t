@@ -7,7 +7,7 @@ use NodeOrms;
 use Orms;
 use Test::More;
 
-npm(qw(knex@3.3.0 better-sqlite3@13.2.0 mysql2@3.27.0));
+npm(qw(knex@3.3.0 better-sqlite3@13.3.0 mysql2@3.27.0));
 in_project(qw(mkdir migrations));
 
 # On SQLite, Knex rebuilds the table to change a column.

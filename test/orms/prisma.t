@@ -9,7 +9,7 @@ use Test::More;
 
 # The native engines are not in the registry, so this file uses those in WebAssembly, which cannot migrate MariaDB.
 # Likewise, only newer versions of better-sqlite3 than the adapter asks for contain their binary.
-put('package.json', '{"overrides": {"better-sqlite3": "13.2.0"}}');
+put('package.json', '{"overrides": {"better-sqlite3": "13.3.0"}}');
 npm(map { "$_\@6.19.3" }
 	  qw(prisma @prisma/client @prisma/adapter-better-sqlite3 @prisma/adapter-mariadb @prisma/adapter-pg));
 $ENV{CHECKPOINT_DISABLE} = 1;

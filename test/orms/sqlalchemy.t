@@ -7,10 +7,10 @@ use Orms;
 use Test::More;
 
 in_project(
-	qw(/usr/bin/python3 -m pip install --quiet --no-cache-dir --target .),
-	qw(sqlalchemy==2.1.* alembic==1.20.* pymysql psycopg[binary]));
+	$ENV{RUSTSTREAM_PYTHON}, qw(-m pip install --quiet --no-cache-dir --target .),
+	qw(sqlalchemy==2.1.* alembic==1.21.* pymysql psycopg[binary]));
 
-sub alembic { return in_project(qw(/usr/bin/python3 -B -W ignore -m alembic), @_); }
+sub alembic { return in_project($ENV{RUSTSTREAM_PYTHON}, qw(-B -W ignore -m alembic), @_); }
 
 # Write env.py with these further arguments of context.configure, and return a new migration.
 sub generate
@@ -60,7 +60,7 @@ payload, delay = json.loads(sys.argv[2]), int(sys.argv[3])
     if sys.argv[1] == "rollback":
         sys.exit()
 PYTHON
-	check_enqueue($db, sub { in_project(qw(/usr/bin/python3 -B app.py), @_) });
+	check_enqueue($db, sub { in_project($ENV{RUSTSTREAM_PYTHON}, qw(-B app.py), @_) });
 	attach_invoices($db) if $db->{name} ne 'postgres';
 	like(generate(''), qr/drop_table\('email'\)/, 'without the filter, Alembic drops the queue');
 	my $schemas = $db->{name} eq 'postgres' ? 'include_schemas=True' : '';

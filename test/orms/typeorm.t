@@ -7,7 +7,7 @@ use NodeOrms;
 use Orms;
 use Test::More;
 
-npm(qw(typeorm@1.1.4 better-sqlite3@13.2.0 mysql2@3.27.0 pg@8.23.1 esbuild@0.25.12));
+npm(qw(typeorm@1.1.4 better-sqlite3@13.3.0 mysql2@3.27.0 pg@8.23.1 esbuild@0.28.2));
 
 # Compile the application's entities, and a declaration of Email.
 sub compile

@@ -1,5 +1,5 @@
 module receiver
 
-go 1.19
+go 1.27
 
-require github.com/mattn/go-sqlite3 v1.14.22
+require github.com/mattn/go-sqlite3 v1.14.58
