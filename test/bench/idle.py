@@ -52,8 +52,9 @@ class Relay(socketserver.BaseRequestHandler):
     def handle(self):
         path = f"{os.environ['PGHOST']}/.s.PGSQL.{os.environ.get('PGPORT', 5432)}"
         self.server.connections += 1
-        with socket.socket(socket.AF_UNIX) as server, contextlib.suppress(
-            ConnectionError
+        with (
+            socket.socket(socket.AF_UNIX) as server,
+            contextlib.suppress(ConnectionError),
         ):
             server.connect(path)
             peers = {self.request: server, server: self.request}

@@ -156,8 +156,7 @@ def add_ended_tasks(connection, case, tasks):
     updates = "".join(
         f"UPDATE {table} SET {each} WHERE id >= first_id;" for each in changes
     )
-    connection.execute(
-        f"""DO $$ BEGIN
+    connection.execute(f"""DO $$ BEGIN
             SET LOCAL enable_seqscan = off;
             SET LOCAL plan_cache_mode = force_generic_plan;
             FOR first_id IN 1 .. {tasks} BY {ROUND} LOOP
@@ -174,8 +173,7 @@ def add_ended_tasks(connection, case, tasks):
                     generate_series(1, {tasks}, 2) AS n;
                 DELETE FROM ruststream_internal.counter WHERE counts ? 'ack';
             END IF;
-        END $$"""
-    )
+        END $$""")
     connection.execute("VACUUM (ANALYZE)")
 
 

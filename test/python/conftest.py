@@ -156,8 +156,7 @@ def db(url):
         connection.execute("CREATE TABLE done (n int)")
         yield Database(connection)
         # The sessions of a killed worker may still run, and could cause a deadlock.
-        connection.execute(
-            """
+        connection.execute("""
             SET client_min_messages = error;
             SELECT pg_terminate_backend(pid) FROM pg_stat_activity
             WHERE datname = current_database() AND usename = user
@@ -167,8 +166,7 @@ def db(url):
             COMMIT;
             DROP SCHEMA IF EXISTS ruststream_tasks, public CASCADE;
             CREATE SCHEMA public
-            """
-        )
+            """)
     for registry in tasks.tasks, tasks.handlers, definitions.queues, definitions.steps:
         registry.clear()
     definitions.table.clear()

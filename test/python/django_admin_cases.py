@@ -209,14 +209,12 @@ class Admin(TestCase):
 
     @patch("pg_ruststream.django.admin.SEARCH_LIMIT", 20)
     def test_lists_read_few_tasks(self):
-        query(
-            """
+        query("""
             INSERT INTO ruststream_tasks.queue VALUES ('bulk', false);
             INSERT INTO ruststream_tasks.task (group_name, payload, outcome, processed_at)
             SELECT 'bulk', '{"task": "bulk"}', o, CASE WHEN o IS NOT NULL THEN now() END
             FROM generate_series(1, 4000), unnest('{dead,completed,NULL}'::text[]) AS o;
-            ANALYZE ruststream_tasks.task"""
-        )
+            ANALYZE ruststream_tasks.task""")
         for search, ids in {
             "function=shop.tasks.send_receipt": [],
             "function=shop.tasks.send_receipt&state=dead": [2, 1],
@@ -234,12 +232,10 @@ class Admin(TestCase):
             self.assertContains(self.client.get(url), "search the 20 newest tasks")
 
     def test_a_search_for_an_id_reads_no_other_tasks(self):
-        query(
-            """
+        query("""
             INSERT INTO ruststream_tasks.task (group_name, payload, outcome, processed_at)
             SELECT 'default', '{}', 'completed', now() FROM generate_series(1, 2000);
-            ANALYZE ruststream_tasks.task"""
-        )
+            ANALYZE ruststream_tasks.task""")
         for text in "3", " 3 ", "#3", "3-0123abcd":
             [(before,)] = query(READS)
             self.assertEqual(list(self.rows(f"{TASKS}?q={quote(text)}")), [3], text)

@@ -105,8 +105,7 @@ class Rederiving(TransactionTestCase):
         self.addCleanup(
             query, 'DROP VIEW inner_view CASCADE; DROP MATERIALIZED VIEW "Big"'
         )
-        query(
-            """
+        query("""
             CREATE INDEX IF NOT EXISTS shop_sales_quantity ON shop_sales (quantity);
             GRANT SELECT ON shop_sales TO pg_monitor;
             CREATE VIEW inner_view WITH (security_barrier) AS
@@ -127,8 +126,7 @@ class Rederiving(TransactionTestCase):
             SELECT ruststream.alter_subscription('top', poll_interval => '7 s');
             SET TimeZone = 'UTC';
             ALTER DEFAULT PRIVILEGES GRANT UPDATE ON TABLES TO PUBLIC
-            """
-        )
+            """)
         self.addCleanup(
             query, "ALTER DEFAULT PRIVILEGES REVOKE ALL ON TABLES FROM PUBLIC"
         )

@@ -105,11 +105,9 @@ class Results(TestCase):
 
     def test_attempts_across_a_change_of_the_clocks_without_use_tz(self):
         result = echo.enqueue(1)
-        query(
-            f"""UPDATE {TASKS} SET attempt = 3,
+        query(f"""UPDATE {TASKS} SET attempt = 3,
                 attempted_at = ARRAY['2025-10-26 00:50Z', '2025-10-26 01:10Z']::timestamptz[]
-            WHERE id = {task_id(result)}"""
-        )
+            WHERE id = {task_id(result)}""")
         with self.settings(USE_TZ=False, TIME_ZONE="Europe/Berlin"):
             result.refresh()
         self.assertEqual(f"{result.started_at:%H:%M}", "02:50")

@@ -55,8 +55,7 @@ def migrate(config):
 
 def test_only_the_applications_own_tables_are_dropped(db, url, edition, project):
     pg_ruststream.apply(url)
-    db.execute(
-        """
+    db.execute("""
         CREATE TABLE obsolete (n int);
         SELECT ruststream.create_queue('unserved'), ruststream.create_queue('"Jobs"');
         SELECT ruststream.subscribe('jobs', '"Jobs"', NULL);
@@ -65,8 +64,7 @@ def test_only_the_applications_own_tables_are_dropped(db, url, edition, project)
         SELECT ruststream.attach_queue('parted', 'id', delete_finished => true);
         CREATE SCHEMA other;
         SELECT ruststream.create_queue('other.obsolete')
-        """
-    )
+        """)
     if edition == "extension":
         db.execute(
             "CREATE VIEW counted AS SELECT n, count(*) FROM done GROUP BY n;"
@@ -81,15 +79,13 @@ def test_a_model_need_not_declare_our_columns_and_indexes(db, edition, project):
     from sqlalchemy import BigInteger, Column, Integer, Table
 
     config, models = project
-    db.execute(
-        """
+    db.execute("""
         SELECT ruststream.create_queue('jobs', 'lease', partition_key => true,
             groups => true, unique_key => true);
         ALTER TABLE jobs ADD old int;
         CREATE INDEX own ON jobs (payload);
         SELECT ruststream.subscribe('jobs', 'jobs', NULL)
-        """
-    )
+        """)
     id = Column("id", BigInteger, primary_key=True)
     Table("jobs", models, id, Column("new", Integer))
     if edition == "extension":

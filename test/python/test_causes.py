@@ -57,14 +57,12 @@ def monitor(edition):
     """Provide a function that reads the status without being a member of the owner."""
     with psycopg.connect(dbname=f"python_{edition}", autocommit=True) as connection:
         if edition == "plain":
-            connection.execute(
-                """
+            connection.execute("""
                 GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO pg_monitor;
                 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream_internal TO pg_monitor;
                 GRANT SELECT ON ruststream.status, ruststream_internal.visible_heartbeat
                     TO pg_monitor
-                """
-            )
+                """)
         connection.execute("SET ROLE pg_monitor")
         yield lambda: connection.execute(STATUS).fetchone()[0]
 
@@ -103,10 +101,8 @@ def test_no_worker_has_a_function(app, db, monitor):
     until_status(db, "no worker has the function app.moved")
     assert "app.moved" not in monitor()
 
-    db.execute(
-        """SELECT ruststream.heartbeat('new', 1, now(),
-            '{"default": {"slots": 1, "free_slots": 1, "tasks": []}}')"""
-    )
+    db.execute("""SELECT ruststream.heartbeat('new', 1, now(),
+            '{"default": {"slots": 1, "free_slots": 1, "tasks": []}}')""")
     until_status(db, "app.moved is missing in 1 of 2 workers")
 
 
@@ -130,10 +126,8 @@ def test_a_function_and_a_worker_have_most_failures(app, db, monitor):
 def test_a_worker_that_cron_starts(app, db):
     app.define(TASKS)
     app.enqueue("visit", 1)
-    db.execute(
-        """UPDATE ruststream_tasks.task
-        SET published_at = now() - interval '3 min', retry_after = 'epoch'"""
-    )
+    db.execute("""UPDATE ruststream_tasks.task
+        SET published_at = now() - interval '3 min', retry_after = 'epoch'""")
     assert status(db).startswith("unserved: ")
     db.execute("SELECT ruststream.alter_subscription('default', max_wait => '1 h')")
     assert status(db).startswith("ok: ")

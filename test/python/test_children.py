@@ -159,8 +159,7 @@ def outage(db):
 @long
 @pytest.mark.parametrize("reason", ["timeout", "cancel", "lost lease", "shutdown"])
 def test_a_stop_ends_the_programs_the_query_and_the_locks(db, app, reason):
-    app.define(
-        f"""
+    app.define(f"""
         queue(lease="3 s")
 
         @task(timeout={1 if reason == "timeout" else None}, max_attempts=1)
@@ -173,8 +172,7 @@ def test_a_stop_ends_the_programs_the_query_and_the_locks(db, app, reason):
                 note("caught")
             finally:
                 note("finally")
-        """
-    )
+        """)
     app.enqueue("hang", 1)
     worker = app.work("--grace", "0")
     if reason != "timeout":
@@ -208,8 +206,7 @@ def test_a_stop_ends_the_programs_the_query_and_the_locks(db, app, reason):
     ids=["process", "thread", "to_thread"],
 )
 def test_timeouts_do_not_multiply_the_live_calls(db, app, kind, call, options):
-    app.define(
-        f"""
+    app.define(f"""
         import fcntl
 
         def hold(n):
@@ -220,8 +217,7 @@ def test_timeouts_do_not_multiply_the_live_calls(db, app, kind, call, options):
         @task(timeout=1, max_attempts=1)
         {kind} slow(n):
             {call}
-        """
-    )
+        """)
     app.enqueue("slow", 1000, 0)
     app.work("--concurrency", "1", *options)
     db.until(EMPTY)
@@ -230,8 +226,7 @@ def test_timeouts_do_not_multiply_the_live_calls(db, app, kind, call, options):
 
 @long
 def test_a_cancelled_task_keeps_its_key_until_it_has_ended(db, app):
-    app.define(
-        """
+    app.define("""
         @task
         def step(n):
             note("began")
@@ -239,8 +234,7 @@ def test_a_cancelled_task_keeps_its_key_until_it_has_ended(db, app):
                 time.sleep(n)
             finally:
                 note("ended")
-        """
-    )
+        """)
     app.enqueue("step", 1000, 0, partition_key=7)
     app.work()
     app.until_notes(1)
@@ -252,8 +246,7 @@ def test_a_cancelled_task_keeps_its_key_until_it_has_ended(db, app):
 @one_edition
 @pytest.mark.parametrize("name", ["in_thread", "in_loop"])
 def test_a_task_that_obeys_leaves_the_shared_child_running(db, app, name):
-    app.define(
-        """
+    app.define("""
         @task
         def in_thread(n):
             note(subprocess.Popen(["sleep", "99"]).pid)
@@ -263,8 +256,7 @@ def test_a_task_that_obeys_leaves_the_shared_child_running(db, app, name):
         async def in_loop(n):
             note((await asyncio.create_subprocess_exec("sleep", "99")).pid)
             await gate_async()
-        """
-    )
+        """)
     app.work("--threads")
     for count in 1, 2:
         app.enqueue(name, count)
@@ -279,8 +271,7 @@ def test_a_task_that_obeys_leaves_the_shared_child_running(db, app, name):
 @one_edition
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_frozen_task_costs_no_other_an_attempt(db, app, kind):
-    app.define(
-        f"""
+    app.define(f"""
         @task(timeout=0.5, max_attempts=1)
         {kind} bad(n):
             freeze()
@@ -288,8 +279,7 @@ def test_a_frozen_task_costs_no_other_an_attempt(db, app, kind):
         @task(timeout=3, max_attempts=2)
         async def good(n):
             await asyncio.sleep(0.3)
-        """
-    )
+        """)
     app.enqueue("good", 1, 2)
     app.enqueue("bad", 0)
     app.work()
@@ -302,16 +292,14 @@ def test_a_frozen_task_costs_no_other_an_attempt(db, app, kind):
 @long
 @one_edition
 def test_a_frozen_task_without_a_timeout_is_separated_and_named(db, app):
-    app.define(
-        """
+    app.define("""
         from pg_ruststream.worker import children, jobs
         children._MAX_FROZEN = jobs.LONG_TASK = 0.5
 
         @task
         async def step(n):
             await asyncio.sleep(0.3) if n else freeze()
-        """
-    )
+        """)
     app.enqueue("step", 0, 1)
     app.work()
     db.until(lambda: db.tasks("outcome") == [None, "completed"])
@@ -321,8 +309,7 @@ def test_a_frozen_task_without_a_timeout_is_separated_and_named(db, app):
 @long
 @one_edition
 def test_a_long_transaction_is_named(db, app):
-    app.define(
-        """
+    app.define("""
         from pg_ruststream.worker import runner
         runner.LONG_TRANSACTION = 0.2
 
@@ -338,8 +325,7 @@ def test_a_long_transaction_is_named(db, app):
         @task(atomic=True)
         async def early(n):
             await asyncio.sleep(1000)
-        """
-    )
+        """)
     for name in "without", "late", "early":
         app.enqueue(name, 0)
     app.work()
@@ -354,8 +340,7 @@ def test_a_long_transaction_is_named(db, app):
 @pytest.mark.parametrize("kind", ["def", pytest.param("async def", marks=long)])
 def test_a_crash_fails_one_task(db, app, kind):
     wait = "gate" if kind == "def" else "await gate_async"
-    app.define(
-        f"""
+    app.define(f"""
         queue(retry_delay="1 ms")
 
         @task(max_attempts=3)
@@ -366,8 +351,7 @@ def test_a_crash_fails_one_task(db, app, kind):
         {kind} mail(n):
             note(n)
             {wait}()
-        """
-    )
+        """)
     app.enqueue("mail", 1, 2)
     app.work()
     app.until_notes(2)
@@ -386,16 +370,14 @@ def test_a_crash_fails_one_task(db, app, kind):
 @long
 @one_edition
 def test_a_crash_says_where_the_task_was(db, app):
-    app.define(
-        """
+    app.define("""
         import resource
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
         @task(max_attempts=1)
         def resize(n):
             ctypes.string_at(0)
-        """
-    )
+        """)
     app.enqueue("resize", 1)
     app.work()
     place = r'app.py", line \d+ in resize'
@@ -407,14 +389,12 @@ def test_a_crash_says_where_the_task_was(db, app):
 @long
 @one_edition
 def test_the_crash_of_a_neighbour_does_not_repeat_the_only_attempt(db, app):
-    app.define(
-        """
+    app.define("""
         @task(max_attempts=1)
         async def step(n):
             note(n)
             await gate_async() if n else crash()
-        """
-    )
+        """)
     app.enqueue("step", 1)
     app.work()
     app.until_notes(1)
@@ -428,8 +408,7 @@ def test_the_crash_of_a_neighbour_does_not_repeat_the_only_attempt(db, app):
 @one_edition
 @pytest.mark.parametrize("session", ["begin()", "engine.connect()"])
 def test_the_query_of_a_crashed_task_ends(db, app, session):
-    app.define(
-        f"""
+    app.define(f"""
         from sqlalchemy import create_engine, text
         engine = create_engine("postgresql+psycopg://app@/python_extension")
         engine.connect().close()
@@ -438,8 +417,7 @@ def test_the_query_of_a_crashed_task_ends(db, app, session):
         def hang(n):
             note(os.getpid())
             {session}.execute(text("SELECT pg_sleep(1000)"))
-        """
-    )
+        """)
     app.enqueue("hang", 1)
     app.work("--engine", "app:engine")
     db.until(SLEEPING)
@@ -450,14 +428,12 @@ def test_the_query_of_a_crashed_task_ends(db, app, session):
 @long
 @one_edition
 def test_the_programs_of_a_crashed_task_end(app):
-    app.define(
-        """
+    app.define("""
         @task(max_attempts=1)
         def convert(n):
             note(subprocess.Popen(["sleep", "999"], process_group=0).pid)
             crash()
-        """
-    )
+        """)
     app.enqueue("convert", 1)
     app.work()
     app.until_gone(*app.until_notes(1))
@@ -466,8 +442,7 @@ def test_the_programs_of_a_crashed_task_end(app):
 @long
 @pytest.mark.both_editions
 def test_a_kill_in_a_commit_that_succeeds_is_no_failure(db, app):
-    app.define(
-        """
+    app.define("""
         @task
         def insert(connection, n):
             note(os.getpid())
@@ -475,8 +450,7 @@ def test_a_kill_in_a_commit_that_succeeds_is_no_failure(db, app):
                 "INSERT INTO done VALUES (1); SET client_connection_check_interval = 0;"
                 " DECLARE c CURSOR WITH HOLD FOR SELECT pg_advisory_xact_lock(1)"
             )
-        """
-    )
+        """)
     db.execute("SELECT pg_advisory_lock(1)")
     app.enqueue("insert", 1)
     app.work()
@@ -494,8 +468,7 @@ def test_a_kill_in_a_commit_that_succeeds_is_no_failure(db, app):
 @one_edition
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_max_memory_ends_a_task_and_replaces_a_leaking_child(db, app, kind):
-    app.define(
-        f"""
+    app.define(f"""
         kept = []
 
         @task(max_attempts=1)
@@ -504,8 +477,7 @@ def test_max_memory_ends_a_task_and_replaces_a_leaking_child(db, app, kind):
             kept.append(b"x" * (megabytes << 20))
             if megabytes > 200:
                 gate()
-        """
-    )
+        """)
     assert app.work("--max-memory", "10").wait() == 1
     app.until_log("raise --max-memory")
     app.enqueue("leak", 250, 1, 130)
@@ -523,8 +495,7 @@ def test_max_memory_ends_a_task_and_replaces_a_leaking_child(db, app, kind):
 @long
 @one_edition
 def test_max_memory_counts_subprocesses(db, app):
-    app.define(
-        """
+    app.define("""
         import sys
 
         @task(max_attempts=1)
@@ -533,8 +504,7 @@ def test_max_memory_counts_subprocesses(db, app):
             program = subprocess.Popen([sys.executable, "-c", code], start_new_session=True)
             note(program.pid)
             program.wait()
-        """
-    )
+        """)
     app.enqueue("convert", 1)
     app.work("--max-memory", "200")
     app.until_log("exceeded --max-memory")
@@ -545,8 +515,7 @@ def test_max_memory_counts_subprocesses(db, app):
 @one_edition
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_failed_task_frees_its_variables(app, kind):
-    app.define(
-        f"""
+    app.define(f"""
         import gc, weakref
 
         queue(retry_delay="1 ms")
@@ -562,8 +531,7 @@ def test_a_failed_task_frees_its_variables(app, kind):
             weakref.finalize(data, note, "freed")
             note("started")
             raise ValueError
-        """
-    )
+        """)
     app.enqueue("fail", 1)
     app.work("--concurrency", "1")
     assert app.until_notes(2)[:2] == ["started", "freed"]
@@ -573,14 +541,12 @@ def test_a_failed_task_frees_its_variables(app, kind):
 @one_edition
 @pytest.mark.parametrize("victim", ["worker", "zygote"])
 def test_no_process_outlives_a_killed_worker(app, victim):
-    app.define(
-        """
+    app.define("""
         @task
         def hang(n):
             note(os.getppid(), os.getpid(), subprocess.Popen(["sleep", "99"]).pid)
             freeze()
-        """
-    )
+        """)
     app.enqueue("hang", 1)
     worker = app.work()
     pids = app.until_notes(3)
@@ -593,8 +559,7 @@ def test_no_process_outlives_a_killed_worker(app, victim):
 @one_edition
 @pytest.mark.parametrize("count", [0, 2])
 def test_a_child_ends_quietly_if_its_input_ends(db, app, count):
-    app.define(
-        f"""
+    app.define(f"""
         import itertools
         from pg_ruststream.worker import child
 
@@ -606,8 +571,7 @@ def test_a_child_ends_quietly_if_its_input_ends(db, app, count):
         @task
         def insert(n):
             begin().execute("INSERT INTO done VALUES (1)")
-        """
-    )
+        """)
     app.enqueue("insert", 1)
     app.work()
     app.until_log("exited with status|StopIteration")
@@ -617,15 +581,13 @@ def test_a_child_ends_quietly_if_its_input_ends(db, app, count):
 
 @long
 def test_suspects_run_one_at_a_time_beside_other_tasks(db, app):
-    app.define(
-        """
+    app.define("""
         @task(max_attempts=2)
         def step(n):
             note(n)
             if n:
                 gate()
-        """
-    )
+        """)
     app.enqueue("step", 1, 2)
     db.execute("UPDATE ruststream_tasks.task SET attempt = 2, locked_until = now()")
     app.work()
@@ -641,16 +603,14 @@ def test_suspects_run_one_at_a_time_beside_other_tasks(db, app):
 @long
 @one_edition
 def test_a_suspect_holds_up_others_for_only_one_lease(db, app):
-    app.define(
-        """
+    app.define("""
         queue(lease="2 s")
 
         @task(max_attempts=2)
         def step(n):
             note(n)
             gate()
-        """
-    )
+        """)
     app.enqueue("step", 1, 2)
     db.execute("UPDATE ruststream_tasks.task SET attempt = 2, locked_until = now()")
     app.work()
@@ -677,8 +637,7 @@ def test_an_earlier_suspect_halves_the_wait_for_the_newest(
 @long
 @one_edition
 def test_a_task_closes_the_standard_streams(db, app):
-    app.define(
-        """
+    app.define("""
         import sys
 
         @task(max_attempts=1)
@@ -687,8 +646,7 @@ def test_a_task_closes_the_standard_streams(db, app):
             sys.stdout.close()
             sys.stderr.close()
             raise OSError(n)
-        """
-    )
+        """)
     app.enqueue("close", 1, 2)
     app.work("--concurrency=1")
     db.until(EMPTY)
@@ -702,8 +660,7 @@ def test_row_locks_count_crashes_and_are_stopped(db, app):
         "SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL,"
         " max_attempts => 2, retry_delay => '1 ms')"
     )
-    app.define(
-        """
+    app.define("""
         @pg_ruststream.handler("q")
         def handle(row):
             if row["payload"] == 0:
@@ -713,8 +670,7 @@ def test_row_locks_count_crashes_and_are_stopped(db, app):
                 gate()
             finally:
                 note("finally")
-        """
-    )
+        """)
     worker = app.work("--grace", "0")
     db.execute("INSERT INTO q (payload) VALUES ('1')")
     app.until_notes(1)
@@ -732,14 +688,12 @@ def test_row_locks_count_crashes_and_are_stopped(db, app):
 
 
 def test_a_deployment_costs_neither_an_attempt_nor_the_place(db, app):
-    app.define(
-        """
+    app.define("""
         @task(max_attempts=2)
         def step(n):
             note(n)
             gate()
-        """
-    )
+        """)
     app.enqueue("step", 1, 2, partition_key=7)
     worker = app.work("--grace", "0.1")
     app.until_notes(1)
@@ -757,8 +711,7 @@ def test_a_deployment_costs_neither_an_attempt_nor_the_place(db, app):
 
 @long
 def test_workers_limits_a_queue(db, app):
-    app.define(
-        """
+    app.define("""
         queue("exports", workers=2)
 
         @task(queue="exports")
@@ -767,8 +720,7 @@ def test_workers_limits_a_queue(db, app):
             gate()
 
         queue("mail")
-        """
-    )
+        """)
     app.enqueue("step", *[1] * 6, queue="exports")
     app.work("--concurrency", "5")
     app.until_notes(2)
@@ -783,15 +735,13 @@ def test_workers_limits_a_queue(db, app):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_hundreds_of_tasks_need_a_handful_of_connections(db, app, is_async):
     insert = 'execute("INSERT INTO done SELECT pg_backend_pid()")'
-    app.define(
-        f"""
+    app.define(f"""
         @task
         {"async " * is_async}def step(n):
             note(os.getpid())
             {"await gate_async()" if is_async else "gate()"}
             {"await (await begin_async())" if is_async else "begin()"}.{insert}
-        """
-    )
+        """)
     app.enqueue("step", *range(200))
     threads = [] if is_async else ["--threads"]
     app.work("--concurrency", "200", "--pool-size", "2", *threads)
@@ -807,8 +757,7 @@ def test_hundreds_of_tasks_need_a_handful_of_connections(db, app, is_async):
 @one_edition
 @pytest.mark.parametrize("options", [[], ["--engine", "app:engine"]])
 def test_a_full_server_costs_no_attempt(db, app, options):
-    app.define(
-        """
+    app.define("""
         from sqlalchemy import create_engine
         engine = create_engine("postgresql+psycopg://app@/python_extension")
 
@@ -816,8 +765,7 @@ def test_a_full_server_costs_no_attempt(db, app, options):
         def step(n):
             begin()
             gate()
-        """
-    )
+        """)
     app.enqueue("step", *range(4))
     with psycopg.connect(dbname="postgres", autocommit=True) as admin:
         admin.execute("ALTER ROLE app CONNECTION LIMIT 5")
@@ -835,8 +783,7 @@ def test_a_full_server_costs_no_attempt(db, app, options):
 @long
 @one_edition
 def test_warnings_at_the_start_and_no_preload(db, app):
-    app.define(
-        """
+    app.define("""
         from concurrent.futures import ThreadPoolExecutor
         threads = ThreadPoolExecutor(1, "early")
         threads.submit(int).result()
@@ -844,8 +791,7 @@ def test_warnings_at_the_start_and_no_preload(db, app):
         @task
         def step(n):
             threads.submit(note, n).result()
-        """
-    )
+        """)
     worker = app.work("--concurrency", "5000")
     app.until_log("the thread early_0.* --no-preload")
     assert re.search(r"the server allows only \d+ more connections", app.log())
@@ -858,8 +804,7 @@ def test_warnings_at_the_start_and_no_preload(db, app):
 
 @one_edition
 def test_children_share_no_connection_of_the_import_except_for_logs(db, app):
-    app.define(
-        """
+    app.define("""
         import logging.handlers, socket, sys
 
         server = socket.create_server(("127.0.0.1", 0))
@@ -883,8 +828,7 @@ def test_children_share_no_connection_of_the_import_except_for_logs(db, app):
             note(len(client.recv(100)))
             logging.getLogger("app").error("logged")
             print("logged")
-        """
-    )
+        """)
     app.enqueue("fetch", 1)
     app.work()
     assert app.until_notes(3) == ["0", "True", "True"]
@@ -894,15 +838,13 @@ def test_children_share_no_connection_of_the_import_except_for_logs(db, app):
 @long
 @one_edition
 def test_a_child_whose_import_hangs_is_replaced(db, app):
-    app.define(
-        """
+    app.define("""
         from pg_ruststream.worker import zygote
         zygote._MAX_IMPORT = 1
         if zygote._CHILD_SOCKET in os.environ:
             gate()
         task(name="app.step", max_attempts=1)(note)
-        """
-    )
+        """)
     app.enqueue("step", 1)
     app.work("--no-preload")
     app.until_log("cannot start a process for tasks")
@@ -931,8 +873,7 @@ def test_a_starting_worker_waits_unless_the_error_lasts(db, app):
 
 @long
 def test_after_an_outage_no_worker_takes_the_tasks_of_another(db, app):
-    app.define(
-        """
+    app.define("""
         from pg_ruststream import logs
         from pg_ruststream.worker import dispatcher
         logs._INTERVAL = dispatcher._RECOVERY = 1000
@@ -950,8 +891,7 @@ def test_after_an_outage_no_worker_takes_the_tasks_of_another(db, app):
         def mail(n):
             note(n)
             gate()
-        """
-    )
+        """)
     app.enqueue("mail", 1)
     owner = app.work()
     app.until_notes(1)
@@ -973,15 +913,13 @@ def test_after_an_outage_no_worker_takes_the_tasks_of_another(db, app):
 @long
 @one_edition
 def test_the_probe_fails_while_the_dispatcher_hangs(db, app):
-    app.define(
-        """
+    app.define("""
         import logging
         from pg_ruststream.worker import command
         command._MAX_SILENCE = 0.5
         logging.getLogger("ruststream.tasks").addFilter(lambda record: gate())
         task(name="app.step")(note)
-        """
-    )
+        """)
     port = free_port()
     app.enqueue("step", 1)
     app.work("--health-port", str(port))
@@ -994,8 +932,7 @@ def test_the_probe_fails_while_the_dispatcher_hangs(db, app):
 @long
 @one_edition
 def test_a_worker_handles_sigterm_as_soon_as_its_probe_listens(db, app):
-    app.define(
-        """
+    app.define("""
         import signal
         from pg_ruststream.worker import probe
 
@@ -1005,8 +942,7 @@ def test_a_worker_handles_sigterm_as_soon_as_its_probe_listens(db, app):
 
         probe._Server.server_activate = listen
         task(name="app.step")(note)
-        """
-    )
+        """)
     assert app.work("--health-port", str(free_port())).wait(PATIENCE) == 0
 
 

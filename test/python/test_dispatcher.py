@@ -229,14 +229,12 @@ def test_an_ack_waits_for_the_extension_of_its_lease(db, work, gate):
         await gate.enter()
 
     work()
-    db.execute(
-        """
+    db.execute("""
         CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN PERFORM pg_sleep(0.5); RETURN NEW; END';
         CREATE TRIGGER slow BEFORE UPDATE ON ruststream_tasks.task FOR EACH ROW
             WHEN (NEW.locked_until > OLD.locked_until) EXECUTE FUNCTION slow()
-        """
-    )
+        """)
     insert.enqueue(db.connection)
     db.until(
         "count(*) > 0 FROM pg_stat_activity"
@@ -452,15 +450,13 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
     assert count("claim") <= 10 + count("wait")
 
     # The first SQL handler and the first schedule are served nevertheless.
-    db.execute(
-        """
+    db.execute("""
         CREATE FUNCTION one(jsonb) RETURNS void LANGUAGE sql
             AS 'INSERT INTO done VALUES (1)';
         CREATE FUNCTION two() RETURNS void LANGUAGE sql AS 'INSERT INTO done VALUES (2)';
         SELECT ruststream.subscribe('q', ruststream.create_queue('q'), 'one');
         SELECT ruststream.publish('q', '{}')
-        """
-    )
+        """)
     db.until(lambda: db.done() == [1])
     db.execute("SELECT ruststream.schedule('two', '@yearly', 'two')")
     db.execute("SELECT ruststream.run_now('two')")
@@ -499,14 +495,12 @@ def test_a_subtask_cannot_write_in_the_transaction_of_the_next_task(db, work):
 
 @pytest.mark.parametrize("mode", ["lease", "row_lock"])
 def test_a_row_that_jsonb_cannot_hold_fails_alone(db, work, mode):
-    db.execute(
-        rf"""
+    db.execute(rf"""
         SELECT ruststream.create_queue('q', '{mode}');
         ALTER TABLE q ADD extra json;
         SELECT ruststream.subscribe('q', 'q', NULL, max_attempts => 1);
         INSERT INTO q (payload, extra) VALUES ('1', '1'), ('2', '"\u0000"'), ('3', '3')
-        """
-    )
+        """)
     pg_ruststream.handler("q")(lambda row: begin().execute(INSERT, [row["payload"]]))
     work(concurrency=3)
     db.until("count(*) = count(outcome) FROM q")
@@ -570,8 +564,7 @@ def test_outcome_survives_a_conflict(db, url, work, code):
         raise pg_ruststream.Discard("unwanted")
 
     pg_ruststream.apply(url)
-    db.execute(
-        f"""
+    db.execute(f"""
         CREATE SEQUENCE tries;
         CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
             IF nextval('tries') = 1 THEN RAISE SQLSTATE '{code}'; END IF;
@@ -579,8 +572,7 @@ def test_outcome_survives_a_conflict(db, url, work, code):
         END$$;
         CREATE TRIGGER conflict BEFORE UPDATE ON ruststream_tasks.task FOR EACH ROW
             WHEN (NEW.outcome IS NOT NULL) EXECUTE FUNCTION conflict()
-        """
-    )
+        """)
     unwanted.enqueue(db.connection)
     work()
     db.until(lambda: db.tasks("outcome") == ["discarded"])

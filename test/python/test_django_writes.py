@@ -75,8 +75,7 @@ def check_outcomes(db):
 
 def test_only_a_committed_write_ends_the_retries(db, project):
     define(project)
-    project.shell(
-        """
+    project.shell("""
         for function in blocking, awaiting:
             enqueue_cases(function, WRITES | WRITES_WITH_COMMIT, READS | READS_WITH_COMMIT)
         enqueue_cases(blocking, ["asyncio.run", "thread pool"], ["crash"])
@@ -88,8 +87,7 @@ def test_only_a_committed_write_ends_the_retries(db, project):
             for case, outcome in ("create", "dead"), ("count", "completed"):
                 key = f"{function.name}: {outcome}"
                 function.using(partition_key=key).enqueue(connection, case)
-        """
-    )
+        """)
     project.work("--concurrency=2")
     check_outcomes(db)
 
@@ -99,8 +97,7 @@ def test_only_a_committed_write_ends_the_retries(db, project):
 def test_a_timeout_follows_the_same_rule(db, project, option):
     define(project)
     # A task that hangs would also end the neighbours in a shared process.
-    project.shell(
-        f"""
+    project.shell(f"""
         for function in blocking_briefly, awaiting_briefly:
             is_alone = function is blocking_briefly and {option != "--threads"}
             dead, completed = (
@@ -108,8 +105,7 @@ def test_a_timeout_follows_the_same_rule(db, project, option):
                 for cases in (TIMEOUTS_AFTER_WRITES, OTHER_TIMEOUTS)
             )
             enqueue_cases(function, dead, completed)
-        """
-    )
+        """)
     project.work("--concurrency=10", option)
     check_outcomes(db)
     assert all(message.startswith("TimeoutError") for message in db.failures())
@@ -180,8 +176,7 @@ def test_a_middleware_may_write_and_learns_of_the_last_attempt(
 @pytest.mark.parametrize("is_immediate", [False, True])
 def test_tests_see_the_same_retries(db, project, is_immediate):
     define(project)
-    project.shell(
-        f"""
+    project.shell(f"""
         import logging, unittest
         from django.test import TestCase, override_settings
         from pg_ruststream.django import run_pending
@@ -206,15 +201,13 @@ def test_tests_see_the_same_retries(db, project, is_immediate):
             check(WRITES | WRITES_WITH_COMMIT, READS | READS_WITH_COMMIT)
             suite = unittest.TestSuite([InTransaction("test")])
             assert unittest.TextTestRunner().run(suite).wasSuccessful()
-        """
-    )
+        """)
 
 
 @extension
 def test_watching_adds_no_round_trip(db, project):
     define(project)
-    project.shell(
-        """
+    project.shell("""
         import tempfile
         from pg_ruststream.django import run_pending
 
@@ -233,5 +226,4 @@ def test_watching_adds_no_round_trip(db, project):
         with_limit.enqueue("trace")
         assert run_pending(raise_errors=False) == 1
         assert counts == [8, 8], counts
-        """
-    )
+        """)

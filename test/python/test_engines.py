@@ -239,13 +239,11 @@ def test_the_lifespan_of_the_guide(db, url, stack, tmp_path, monkeypatch):
     app = runpy.run_path(str(tmp_path / "web.py"))["app"]
     pg_ruststream.apply(url)
     # The task waits until the test has seen it, and then runs into the shutdown.
-    db.execute(
-        """
+    db.execute("""
         SELECT pg_advisory_lock(1);
         ALTER TABLE invoice ADD CHECK (
             pg_advisory_xact_lock(1) IS NOT NULL AND pg_sleep(0.5) IS NOT NULL)
-        """
-    )
+        """)
     with TestClient(app) as client:
         assert client.post("/purchases/7").status_code == 200
         db.until(f"EXISTS (SELECT {SESSIONS} AND query LIKE 'INSERT INTO invoice%')")

@@ -58,12 +58,10 @@ def test_a_failure_shows_behind_a_large_backfill(db):
     pg_ruststream.queue(retry_delay="1 h")
     db.execute("CREATE TABLE item (id int PRIMARY KEY); INSERT INTO item VALUES (1)")
     follow(db, print)
-    db.execute(
-        f"""INSERT INTO {TASKS} (group_name, priority, payload)
+    db.execute(f"""INSERT INTO {TASKS} (group_name, priority, payload)
         SELECT group_name, priority, payload FROM {TASKS}, generate_series(1, 10001);
         SELECT ruststream.settle('default', id, ruststream.failed('no'), lease)
-        FROM ruststream.claim('default')"""
-    )
+        FROM ruststream.claim('default')""")
     metrics = "SELECT failing, ready <= 10001 FROM ruststream.stat_function"
     assert db.execute(metrics).fetchall() == [(1, True)]
 

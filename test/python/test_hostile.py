@@ -62,16 +62,14 @@ def test_each_failure_is_recorded(db, work, form):
 def test_the_decode_policy_settles_unreadable_rows(
     db, work, form, policy, outcome, attempts
 ):
-    db.execute(
-        f"""
+    db.execute(f"""
         SELECT ruststream.create_queue('q', '{form}');
         SELECT ruststream.subscribe('q', 'q', NULL, max_attempts => 2,
             retry_delay => '1 ms', on_decode_error => {policy});
         INSERT INTO q (payload) VALUES ('1e5000'),
             ((repeat('[', 2000) || repeat(']', 2000))::jsonb),
             (('[' || repeat('1e131000,', 3000) || '1]')::jsonb), ('4')
-        """
-    )
+        """)
 
     @pg_ruststream.handler("q")
     def handle(connection, row):

@@ -61,8 +61,7 @@ def test_python_and_the_command_line_have_the_same_keys(db):
             insert = "INSERT INTO outbox (id, created_at) VALUES (%s, %s)"
             db.connection.execute(insert, [id, time])
 
-    db.execute(
-        """
+    db.execute("""
         CREATE TABLE outbox (id text PRIMARY KEY, created_at timestamptz, attempt int,
             due timestamptz NOT NULL DEFAULT now(), lease timestamptz);
         CREATE INDEX ON outbox (due, id);
@@ -71,8 +70,7 @@ def test_python_and_the_command_line_have_the_same_keys(db):
             retry_after_column => 'due', locked_until_column => 'lease');
         SELECT ruststream.subscribe('outbox', 'outbox', NULL);
         SET timezone = 'Asia/Kathmandu'
-        """
-    )
+        """)
     fill()
     pg_ruststream.run_pending(db.connection)
     assert sorted(keys) == KEYS

@@ -74,8 +74,7 @@ def test_another_task_of_the_key_does_not_hide_a_crash(db, work, url):
 
 def add_conflicts(db, code, count):
     """Make the next acks fail."""
-    db.execute(
-        f"""
+    db.execute(f"""
         CREATE SEQUENCE tries;
         CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
             IF nextval('tries') <= {count} THEN RAISE SQLSTATE '{code}'; END IF;
@@ -83,8 +82,7 @@ def add_conflicts(db, code, count):
         END$$;
         CREATE TRIGGER conflict BEFORE UPDATE ON ruststream_tasks.task FOR EACH ROW
             WHEN (NEW.outcome = 'completed') EXECUTE FUNCTION conflict()
-        """
-    )
+        """)
 
 
 @pytest.mark.parametrize("max_attempts, code", [(1, "40P01"), (2, "55P03")])

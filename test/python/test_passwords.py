@@ -66,8 +66,7 @@ def test_a_new_child_gets_the_last_password(db, app, rotating, tmp_path):
 
 @pytest.mark.parametrize("options", [[], ["--engine", "app:engine"]])
 def test_a_refused_password_closes_no_other_connection(db, app, rotating, options):
-    app.define(
-        """
+    app.define("""
         from sqlalchemy import create_engine
         url = "postgresql+psycopg://rotating:first@/python_extension"
         engine = create_engine(url + "?options=-crole%3Dapp")
@@ -76,8 +75,7 @@ def test_a_refused_password_closes_no_other_connection(db, app, rotating, option
         def step(connection, n):
             note(os.getpid())
             gate()
-        """
-    )
+        """)
     app.url += " user=rotating password=first options=-crole=app"
     app.enqueue("step", 1)
     app.work("--concurrency", "2", *options)

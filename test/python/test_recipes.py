@@ -151,16 +151,14 @@ def test_each_failed_task_of_django_gets_one_cleanup(db, project):
     more = 'CALLBACKS["app.hang"] = CALLBACKS["app.debounced"] = release_stock'
     project.define(SHIPPING + blocks("python", "MARK_FAILED") + more)
     db.execute(blocks("sql", "CREATE INDEX"))
-    project.shell(
-        """
+    project.shell("""
         for how in "bad callback", "cancel":
             pg_ruststream.cancel(connection, ship.enqueue(how).id)
         pg_ruststream.cancel(connection, blocking.enqueue("no callback").id)
         ship.enqueue_many([("crash",), ("discard",), ("error",), ("success",)])
         hang.enqueue(how="timeout")
         debounced.enqueue_many([("replaced",)] * 2)
-        """
-    )
+        """)
     project.work("--concurrency=2")
     db.until(EMPTY)
     assert db.tasks("outcome")[-2:] == ["discarded", "completed"]
@@ -181,13 +179,11 @@ def test_the_search_for_failed_tasks_reads_no_completed_ones(db, url):
     pg_ruststream.queue()
     pg_ruststream.apply(url)
     db.execute(blocks("sql", "CREATE INDEX"))
-    db.execute(
-        """
+    db.execute("""
         INSERT INTO ruststream_tasks.task (group_name, payload, processed_at, outcome)
         SELECT 'default', '{"task": "app.ship"}', now(),
             coalesce((ARRAY['dead', 'cancelled', 'discarded'])[n], 'completed')
-        FROM generate_series(1, 2000) AS n"""
-    )
+        FROM generate_series(1, 2000) AS n""")
     statement = re.search('MARK_FAILED = """(.*?)"""', PAGE, re.S)[1]
     reads = """SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
         WHERE relnamespace = 'ruststream_tasks'::regnamespace"""

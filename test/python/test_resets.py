@@ -235,14 +235,12 @@ def test_options_and_deferred_triggers(
     db: Any, url: str, stack: Any, work: Any, run: Any, seen: Any
 ) -> None:
     """The reset restores the connection's options, but only after the commit."""
-    db.execute(
-        f"""
+    db.execute(f"""
         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
             AS $$ BEGIN {show("app.region")}; RETURN NULL; END $$;
         CREATE CONSTRAINT TRIGGER note AFTER INSERT ON done INITIALLY DEFERRED
             FOR EACH ROW EXECUTE FUNCTION note()
-        """
-    )
+        """)
     work(f"{url} options='-c app.region=eu'")
     run("SET app.region = us", "INSERT INTO done VALUES (1)")
     run("INSERT INTO done VALUES (2)")

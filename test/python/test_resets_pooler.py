@@ -118,15 +118,13 @@ def test_only_the_task_of_django_keeps_its_settings(
 def test_the_statements_of_django(
     db: Any, url: str, pooler: str, project: Any, seen: Any
 ) -> None:
-    db.execute(
-        """
+    db.execute("""
         ALTER TABLE done ADD UNIQUE (n) DEFERRABLE INITIALLY DEFERRED;
         CREATE FUNCTION set_tenant() RETURNS text
             RETURN set_config('app.shop', 'acme', false);
         CREATE PROCEDURE commits() LANGUAGE plpgsql
             AS $$ BEGIN INSERT INTO done VALUES (1); COMMIT; END $$
-        """
-    )
+        """)
     define(project, pooler, url)
     tenant = show("app.tenant")
     scripts = [

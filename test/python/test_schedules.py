@@ -458,11 +458,9 @@ def test_an_extra_run_fails_if_its_session_is_lost(db, url):
     cron("0 3 1 6 *", name="x")(lambda at: None)
     apply(db.connection)
     assert come_due(db, "x") == [("waiting", 0)]
-    db.execute(
-        """CREATE OR REPLACE FUNCTION ruststream_tasks.follow_task(
+    db.execute("""CREATE OR REPLACE FUNCTION ruststream_tasks.follow_task(
             delivery ruststream.delivery) RETURNS ruststream.outcome LANGUAGE sql
-        AS 'SELECT pg_terminate_backend(pg_backend_pid()); SELECT ruststream.ack()'"""
-    )
+        AS 'SELECT pg_terminate_backend(pg_backend_pid()); SELECT ruststream.ack()'""")
     with psycopg.connect(url, autocommit=True) as lost:
         with pytest.raises(psycopg.errors.AdminShutdown):
             look(Database(lost), "x")

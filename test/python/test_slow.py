@@ -52,10 +52,8 @@ class Site:
         self.edition, self.url = edition, f"dbname={name} user=app"
         pg_ruststream.apply(self.url)
         connection = stack.enter_context(psycopg.connect(self.url, autocommit=True))
-        connection.execute(
-            """CREATE TABLE done (n int);
-            SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL)"""
-        )
+        connection.execute("""CREATE TABLE done (n int);
+            SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL)""")
         self.db = Database(connection)
         self.app = Application(self.db, self.url, directory)
         self.app.define(code)
@@ -205,10 +203,8 @@ def stuck_row_lock(site):
 
 def stuck_handlers(site):
     """The polls for SQL handlers get no answer, but the tasks still run."""
-    site.db.execute(
-        """CREATE FUNCTION handle(n jsonb) RETURNS void LANGUAGE sql AS '';
-        SELECT ruststream.subscribe('sql', ruststream.create_queue('sql'), 'handle')"""
-    )
+    site.db.execute("""CREATE FUNCTION handle(n jsonb) RETURNS void LANGUAGE sql AS '';
+        SELECT ruststream.subscribe('sql', ruststream.create_queue('sql'), 'handle')""")
     site.work()
     site.until("count(*) = 2 FROM ruststream.external_workers")
     site.relay.deafens = lambda client, data: b"due_handlers" in data

@@ -403,8 +403,7 @@ def test_reconnects_and_waits_on_one_connection(db, work, url):
 @pytest.mark.long
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_slow_work_on_a_derived_table(db, work):
-    db.execute(
-        """
+    db.execute("""
         CREATE TABLE film (id int PRIMARY KEY, title text);
         INSERT INTO film SELECT n, repeat('x', n) FROM generate_series(1, 5) AS n;
         CREATE VIEW film_text AS SELECT id, title FROM film;
@@ -416,8 +415,7 @@ def test_slow_work_on_a_derived_table(db, work):
         SELECT ruststream.attach_queue('vector', 'id',
             processed_at_column => 'processed_at', locked_until_column => 'locked_until');
         SELECT ruststream.subscribe('embed', 'vector', NULL)
-        """
-    )
+        """)
     db.until("(SELECT count(*) = 5 FROM vector)")
 
     @pg_ruststream.handler("embed")

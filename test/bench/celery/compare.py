@@ -148,9 +148,7 @@ def measure_round(side):
         check_concurrency(side, "create")
         figures["create"] = measure_rate(side, "create")
         family = [process, *process.children(recursive=True)]
-        figures["memory"] = (
-            sum(each.memory_full_info().pss for each in family) / 2**20
-        )
+        figures["memory"] = sum(each.memory_full_info().pss for each in family) / 2**20
     return figures
 
 

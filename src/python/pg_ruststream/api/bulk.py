@@ -75,9 +75,9 @@ def statement(values: callers.Values) -> str:
     # Name the same columns as publish, so that the same defaults and privileges apply.
     columns = {"group_name": "h.name", "priority": "o.priority", "payload": "t.payload"}
     if delay is not None:
-        columns[
-            "retry_after"
-        ] = "pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) o.delay"
+        columns["retry_after"] = (
+            "pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) o.delay"
+        )
     if run_at is not None:
         columns["retry_after"] = "o.run_at"
     if partition_key is not None:

@@ -33,7 +33,7 @@ class Pooler:
         if self.has_transaction_mode is None:
             try:
                 self.has_transaction_mode = not self.keeps_session(ask)
-            except (psycopg.Error, TimeoutError):
+            except psycopg.Error, TimeoutError:
                 return True
         return self.has_transaction_mode
 

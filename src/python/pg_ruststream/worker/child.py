@@ -209,9 +209,10 @@ def serve(adapter: Adapter, link: socket.socket) -> None:
         return
     if settings.last_password:
         adapter.last_password.known.update(settings.last_password.known)
-    with forks.terminable(), closing(
-        _Child(adapter, link, incoming, settings)
-    ) as child:
+    with (
+        forks.terminable(),
+        closing(_Child(adapter, link, incoming, settings)) as child,
+    ):
         if not child.is_shared:
             signal.signal(signal.SIGUSR1, child.on_signal)
         child.send(Ready(child.pid))

@@ -27,8 +27,7 @@ class Watched(Protocol):
     delivery: Delivery
     connection: Any  # of the transaction that commits only with the ack, or None
 
-    def note_writes(self, has_written: bool) -> None:
-        ...
+    def note_writes(self, has_written: bool) -> None: ...
 
 
 @dataclass
