@@ -8,7 +8,8 @@ use Test::More;
 
 my %ENGINE = (sqlite => 'sqlite3', mariadb => 'mysql', postgres => 'postgresql');
 
-in_project($ENV{RUSTSTREAM_PYTHON}, qw(-m pip install --quiet --no-cache-dir --target . django==6.1.* pymysql psycopg[binary]));
+in_project($ENV{RUSTSTREAM_PYTHON},
+	qw(-m pip install --quiet --no-cache-dir --target . django==6.1.* pymysql psycopg[binary]));
 in_project(qw(mkdir shop));
 
 sub manage { return in_project($ENV{RUSTSTREAM_PYTHON}, qw(-B -m django), @_, '--settings=settings'); }
@@ -47,7 +48,8 @@ from shop.models import Order
 payload, delay = json.loads(sys.argv[2]), int(sys.argv[3])
 $transaction
 PYTHON
-	check_enqueue($db, sub { in_project(qw(env DJANGO_SETTINGS_MODULE=settings), $ENV{RUSTSTREAM_PYTHON}, qw(-B app.py), @_) });
+	check_enqueue($db,
+		sub { in_project(qw(env DJANGO_SETTINGS_MODULE=settings), $ENV{RUSTSTREAM_PYTHON}, qw(-B app.py), @_) });
 	check_migration($db, sub { manage(split) for 'makemigrations shop', 'migrate' });
 }
 qw(sqlite mariadb postgres);

@@ -7,7 +7,8 @@ use Orms;
 use Test::More;
 
 in_project(
-	$ENV{RUSTSTREAM_PYTHON}, qw(-m pip install --quiet --no-cache-dir --target .),
+	$ENV{RUSTSTREAM_PYTHON},
+	qw(-m pip install --quiet --no-cache-dir --target .),
 	qw(sqlalchemy==2.1.* alembic==1.21.* pymysql psycopg[binary]));
 
 sub alembic { return in_project($ENV{RUSTSTREAM_PYTHON}, qw(-B -W ignore -m alembic), @_); }

@@ -21,8 +21,7 @@ $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
 
 my %languages = (
 	Go => {
-		checks =>
-		  [ [qw(go build -o worker .)], [qw(go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ] ],
+		checks => [ [qw(go build -o worker .)], [qw(go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ] ],
 		test => [qw(go test -count=1 .)],
 		worker => [ qw(sh -c), 'exec ./worker' ],
 		build_cases => [ qw(sh -c), 'cp "$0/cases.go" . && go build -o cases worker.go cases.go' ],
@@ -30,8 +29,7 @@ my %languages = (
 		pooler_url => 'postgres://?default_query_exec_mode=exec',
 	},
 	TypeScript => {
-		checks =>
-		  [ [qw(npm ci --no-audit --no-fund)], [qw(npm run build)], [qw(npm run lint)] ],
+		checks => [ [qw(npm ci --no-audit --no-fund)], [qw(npm run build)], [qw(npm run lint)] ],
 		test => [qw(npm test)],
 		worker => [qw(node dist/main.js)],
 		build_cases => [ qw(sh -c), 'cp "$0/cases.mjs" .' ],

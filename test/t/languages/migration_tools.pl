@@ -136,8 +136,7 @@ is(failure_of('npm install --prefix . --prefer-offline --ignore-scripts --no-aud
 is( failure_of(
 			"GOBIN=$project GOPATH=$project/go GOCACHE=$project/go-cache CGO_ENABLED=0 go install -modcacherw"
 		  . ' -tags no_azuresql,no_clickhouse,no_libsql,no_mssql,no_mysql,no_sqlite3,no_vertica,no_ydb'
-		  . ' github.com/pressly/goose/v3/cmd/goose@v3.30.2'
-	),
+		  . ' github.com/pressly/goose/v3/cmd/goose@v3.30.2'),
 	'',
 	'Go installs goose');
 

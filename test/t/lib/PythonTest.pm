@@ -56,8 +56,10 @@ sub run_on_new_server
 	return unless @files;
 
 	my @integrations = (
-		'sqlalchemy[asyncio]>=2.1,<3', 'alembic>=1.21,<2', 'asyncpg', 'fastapi',
-		'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4', 'watchfiles<2',
+		'sqlalchemy[asyncio]>=2.1,<3', 'alembic>=1.21,<2',
+		'asyncpg', 'fastapi',
+		'httpx', 'opentelemetry-sdk<2',
+		'sentry-sdk<4', 'watchfiles<2',
 		'requests-hardened>=1.3,<2', 'standardwebhooks>=1,<2');
 	my $python = python_with(long_run() ? (@integrations, django_requirements()) : ());
 	# Without a slot for a WAL sender, no commit would wait for the absent standby of test_slow.py.
