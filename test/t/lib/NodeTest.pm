@@ -36,9 +36,7 @@ sub npm_install
 sub run_node_tests
 {
 	my @names = @_;
-	my ($version) = run_command([ 'sh', '-c', 'node --version' ]);
 
-	plan skip_all => 'put Node.js 26 or later on the PATH' if ($version =~ /^v(\d+)/ ? $1 : 0) < 26;
 	npm_install('src/node');
 
 	my $node = new_node('node', extension => 0);

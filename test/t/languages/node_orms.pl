@@ -1,0 +1,13 @@
+# The Node package with Drizzle, Kysely and Prisma.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use NodeTest;
+use Test::More;
+
+npm_install('test/node/libraries');
+run_node_tests(qw(libraries/orms));
+
+done_testing();
