@@ -37,13 +37,14 @@ export interface JobSettings {
     partitioned: boolean;
 }
 
-export interface Cron<Payload> {
+/** Only a job without a payload may omit it. */
+export type Cron<Payload> = {
     /** A cron expression such as "0 3 * * *", or an interval such as "10 seconds". */
     schedule: string;
     /** A name such as "Europe/Berlin".  The default is UTC. */
     timeZone?: string;
-    payload: Payload;
-}
+    payload?: Payload;
+} & (undefined extends Payload ? unknown : { payload: Payload });
 
 export interface JobDefinition<Payload> extends Partial<JobSettings> {
     name: string;
@@ -107,7 +108,7 @@ export function defineJob<Payload = void>(definition: JobDefinition<Payload>): J
     checkOptions(subject, definition, RULES, ["name", "run"]);
 
     const { name, run, cron: times } = definition;
-    const cron = typeof times === "string" ? { schedule: times, payload: undefined as Payload } : times;
+    const cron = typeof times === "string" ? ({ schedule: times } as Cron<Payload>) : times;
     if (cron) {
         checkOptions(`cron of ${subject}`, cron, CRON_RULES, ["schedule"]);
         toJson(name, cron.payload);
