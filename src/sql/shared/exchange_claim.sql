@@ -38,6 +38,7 @@ AS $$
 DECLARE
 	lease_column pg_catalog.text := settings ->> 'locked_until_column';
 	time_column pg_catalog.text := settings ->> 'published_at_column';
+	has_payload boolean := settings ? 'payload_column';
 	counts_attempts boolean := settings ? 'attempt_column';
 BEGIN
 	SELECT array_agg(to_json(task)),
@@ -48,8 +49,9 @@ BEGIN
 	INTO tasks, retries
 	FROM ruststream_internal.claim_under(path, subscription, wanted) WITH ORDINALITY AS c,
 		LATERAL (SELECT (c."row" ->> time_column)::timestamptz OFFSET 0) AS p (at),
-		LATERAL (SELECT c.id, c.attempt, c.lease, coalesce(c.payload, CASE WHEN NOT settings ? 'payload_column'
-			THEN c."row" END) AS payload, c.headers,
+		LATERAL (SELECT c.id, c.attempt, c.lease,
+			-- As texts, because a worker's parser may refuse one task's JSON, and must still read the result.
+			(CASE WHEN has_payload THEN c.payload ELSE c."row" END)::text AS payload, c.headers::text,
 			concat(
 				CASE WHEN ltrim(c.id, '0123456789abcdef-') = '' THEN c.id
 					ELSE ruststream_internal.percent_encoded(c.id) END,

@@ -1,0 +1,520 @@
+# ruststream.exchange in both editions: the sentences of docs/sql/exchange.md.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use DBI;
+use JSON::PP;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('exchange', extension => 0);
+my $json = JSON::PP->new->ascii->canonical;
+my ($edition, $db, $other);
+
+sub connect_as
+{
+	my ($role, $database) = @_;
+
+	return DBI->connect('dbi:Pg:' . $node->connstr($database // $edition),
+		$role, '', { RaiseError => 1, PrintError => 0, PrintWarn => 0, pg_server_prepare => 0 });
+}
+
+sub value { my ($query, @values) = @_; return scalar $db->selectrow_array($query, undef, @values); }
+
+# Return the SQLSTATE that a statement raises, or an empty text.
+sub error_of
+{
+	my ($statement, @values) = @_;
+
+	return eval { $db->do($statement, undef, @values); 1 } ? '' : $db->state;
+}
+
+# Replace the queue "jobs", and give it tasks with the ids from 1 to $count.
+sub new_queue
+{
+	my ($count, $settings, $columns) = @_;
+
+	$db->do('SELECT ruststream.detach_queue(queue) FROM ruststream.subscriptions; DROP TABLE IF EXISTS jobs');
+	$db->do(q{SELECT ruststream.create_queue('jobs', 'lease'} . ($columns ? ", $columns)" : ')'));
+	$db->do(q{SELECT ruststream.subscribe('jobs', 'jobs', NULL, lease => '1 h', retry_delay => '1 us'}
+		  . ($settings ? ", $settings)" : ')'));
+	$db->do("SELECT ruststream.publish('jobs', to_jsonb(i)) FROM generate_series(1, $count) AS i");
+	return;
+}
+
+sub round
+{
+	my ($reports, $free, $ahead, $running) = @_;
+
+	return $json->decode(
+		value(
+			q{SELECT ruststream.exchange('jobs', ?, ?, ?, ?)},
+			ref $reports ? $json->encode($reports) : $reports,
+			$free // 0,
+			$ahead // 0,
+			$running // []));
+}
+
+sub claim { my (@room) = @_; return @{ round([], @room)->{tasks} }; }
+
+sub report
+{
+	my ($task, $action, %fields) = @_;
+
+	return { id => $task->{id}, lease => $task->{lease}, action => $action, %fields };
+}
+
+sub statuses
+{
+	my ($round) = @_;
+	return join ' ', map { $_->{status} } @{ $round->{results} };
+}
+
+sub send_reports { my (@reports) = @_; return statuses(round(\@reports)); }
+
+# Describe the claim of a round, as in "1#2 alone" for the second attempt of task 1.
+sub claimed
+{
+	my ($round) = @_;
+
+	return join ' ', (map { "$_->{id}#$_->{attempt}" } @{ $round->{tasks} }),
+	  grep { $round->{$_} } qw(alone needs_slot);
+}
+
+sub outcomes { return value(q{SELECT string_agg(coalesce(outcome, 'open'), ' ' ORDER BY id) FROM jobs}); }
+
+sub failures
+{
+	return value(
+		q{SELECT coalesce(string_agg(concat(id, '#', attempt, ':', sqlstate), ' ' ORDER BY id, attempt), '')
+		FROM ruststream.failure});
+}
+
+# Let all leases expire, as after a crash of the worker.
+sub crash
+{
+	$db->do(q{UPDATE jobs SET locked_until = now() - interval '1 s' WHERE locked_until IS NOT NULL});
+	return;
+}
+
+# Let the updates of "jobs" that meet a condition run a statement.
+sub on_update
+{
+	my ($condition, $statement, $kind) = @_;
+
+	$db->do(
+		"CREATE OR REPLACE FUNCTION meddle() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN $statement; RETURN new; END'");
+	$db->do(
+		$kind
+		? "CREATE CONSTRAINT TRIGGER meddle AFTER UPDATE ON jobs $kind FOR EACH ROW WHEN ($condition) EXECUTE FUNCTION meddle()"
+		: "CREATE OR REPLACE TRIGGER meddle BEFORE UPDATE ON jobs FOR EACH ROW WHEN ($condition) EXECUTE FUNCTION meddle()"
+	);
+	return;
+}
+
+sub test_round
+{
+	new_queue(9, 'max_attempts => 5');
+	$db->do(q{UPDATE jobs SET headers = '{"trace": "a"}', published_at = '2030-01-01 00:00:00.1239+00' WHERE id = 1});
+	my $round = round([], 8);
+	my @task = (undef, @{ $round->{tasks} });
+	is_deeply(
+		{ %{ $task[1] }, lease => undef },
+		{
+			id => '1',
+			attempt => 1,
+			lease => undef,
+			payload => '1',
+			headers => '{"trace": "a"}',
+			idempotency_key => '1@1893456000123'
+		},
+		"$edition: a task has its payload, headers and idempotency key");
+	is("@$round{qw(lease_ms wait_ms)}", '3600000 0', "$edition: a round has the length of leases, and more may be due");
+
+	$round = round(
+		[
+			report($task[1], 'ack'),
+			report($task[2], 'extend'),
+			report($task[3], 'failed', reason => 'no', sqlstate => 'P0002', delay => '1 h', worker => 'w:1'),
+			report($task[4], 'snooze', delay => '1 h'),
+			report($task[5], 'discard'),
+			report($task[6], 'dead_letter'),
+			report($task[7], 'unstarted'),
+			report($task[8], 'interrupted'),
+		],
+		5);
+	is(statuses($round), 'done extended done done done done done done', "$edition: each report has a result");
+	is(claimed($round), '7#1 8#1 9#1', "$edition: the same call claims, and a hand-back costs no attempt");
+	is(outcomes(), 'completed open open open discarded dead open open open', "$edition: the outcomes are applied");
+	is(value(q{SELECT concat_ws(' ', message, sqlstate, worker) FROM ruststream.failure WHERE id = '3'}),
+		'no P0002 w:1', "$edition: a failure has the fields of its report");
+	is(send_reports(report($task[2], 'ack', tries => 2)), 'lost', "$edition: an extension replaces the lease");
+	is(send_reports(report({ id => '2', lease => $round->{results}[1]{lease} }, 'ack')),
+		'done', "$edition: its result has the new lease");
+	is(round([])->{wait_ms}, undef, "$edition: a round without a claim has no time to wait");
+
+	$db->do(q{SELECT ruststream.alter_subscription('jobs', poll_interval => '1 h')});
+	$db->do(q{UPDATE jobs SET retry_after = now() + interval '15 s' WHERE id = 3});
+	my $wait = round([], 1)->{wait_ms};
+	my $left = value('SELECT extract(epoch FROM retry_after - clock_timestamp()) * 1000 FROM jobs WHERE id = 3');
+	ok($wait >= $left - 1 && $wait <= 15_000, "$edition: an empty claim has the time until the next due task")
+	  or diag($wait);
+
+	$db->do(
+		q{CREATE TABLE own (id text PRIMARY KEY, month int, locked_until timestamptz);
+		INSERT INTO own VALUES ('a b/' || chr(228), 5);
+		SELECT ruststream.attach_queue('own', id_column => 'id', locked_until_column => 'locked_until', delete_finished => true);
+		SELECT ruststream.subscribe('own', 'own', NULL)});
+	my $own = sub { return $json->decode(value(q{SELECT ruststream.exchange('own', free => 2)})) };
+	my ($task) = @{ $own->()->{tasks} };
+	is($task->{idempotency_key}, 'a%20b%2F%C3%A4', "$edition: the key encodes the id, and needs no published_at");
+	is($json->decode($task->{payload})->{month}, 5, "$edition: without a payload column, the payload is the row");
+	$db->do(q{UPDATE own SET locked_until = now() - interval '1 s'});
+	ok($own->()->{alone}, "$edition: a crash is noticed without an attempt column");
+	return;
+}
+
+sub test_isolation
+{
+	new_queue(8, 'max_attempts => 5');
+	my @task = (undef, claim(7));
+	$db->do(q{SELECT ruststream.cancel('jobs', 1); ALTER TABLE jobs ADD CHECK (id <> 3 OR outcome <> 'completed')});
+	$other->do('BEGIN; SELECT FROM jobs WHERE id = 2 FOR UPDATE');
+	my $round = round(
+		[
+			(map { report($task[$_], 'ack') } 1 .. 4),
+			report($task[5], 'snooze', delay => 'soon'),
+			report($task[6], 'explode'),
+			report({ id => '7', lease => 'none' }, 'ack')
+		]);
+	is( statuses($round),
+		'lost again refused done refused refused error',
+		"$edition: a lost, locked or refused task fails no other");
+	is($round->{results}[2]{sqlstate}, '23514', "$edition: a refusal has its error");
+	is(failures(), '3#1:23514 5#1:22007 6#1:22023', "$edition: a refusal is the failure of its task");
+	is(send_reports(report($task[2], 'extend')), 'again', "$edition: a locked row delays no extension");
+	$other->do('ROLLBACK');
+	is(send_reports(report($task[2], 'ack', tries => 2)), 'done', "$edition: the report succeeds after the lock");
+
+	new_queue(3);
+	@task = (undef, claim(3));
+	on_update('new.id = 1', 'RAISE check_violation', 'INITIALLY DEFERRED');
+	is( send_reports(report($task[2], 'ack'), report($task[1], 'extend'), report($task[3], 'extend')),
+		'done again extended',
+		"$edition: a deferred constraint that refuses an extension undoes no other report");
+
+	new_queue(2);
+	@task = (undef, claim(2));
+	$db->do('UPDATE jobs SET locked_until = NULL');
+	is(send_reports(report($task[1], 'ack'), report($task[2], 'snooze', delay => '0', tries => 2)),
+		'refused lost', "$edition: a cleared lease is a failure, unless an earlier try may have cleared it");
+	is(failures(), '1#1:55R01', "$edition: that failure is recorded");
+
+	foreach my $case ([ '55P03', 'RAISE lock_not_available', 0 ], [ '57014', 'PERFORM pg_sleep(1000)', '500 ms' ])
+	{
+		my ($code, $statement, $timeout) = @$case;
+		new_queue(2);
+		@task = claim(1);
+		on_update('new.id = 2', $statement);
+		$db->do("SET statement_timeout = '$timeout'");
+		$round = round([ report($task[0], 'ack') ], 1);
+		$db->do('RESET statement_timeout');
+		is( join(' ', statuses($round), $round->{error}{sqlstate}, claimed($round), outcomes()),
+			"done $code  completed open",
+			"$edition: a claim that fails with $code undoes no ack");
+	}
+
+	new_queue(1);
+	@task = claim(1);
+	my $reason = q{a\u0000b\ud83dc\ud83d\ude00d\ude00\\\\u0000};
+	round(qq{[{"id": "1", "lease": "$task[0]{lease}", "action": "failed", "reason": "$reason"}]});
+	is(value('SELECT message FROM ruststream.failure'),
+		"a?b?c\x{1F600}d?\\u0000", "$edition: only characters that cannot be stored are replaced");
+	return;
+}
+
+sub test_conflicts
+{
+	new_queue(3, 'max_attempts => 2');
+	my @task = (undef, claim(3));
+	my $round = round([ report($task[1], 'failed', sqlstate => '40001', tries => 9) ]);
+	is(statuses($round) . failures(), 'repeat', "$edition: a handler is repeated after a conflict");
+	$task[1]{lease} = $round->{results}[0]{lease};
+	on_update(q{new.outcome = 'completed'}, 'RAISE deadlock_detected');
+	is( send_reports(
+			report($task[1], 'failed', sqlstate => '40001', tries => 10),
+			report($task[2], 'ack', tries => 9),
+			report($task[3], 'ack', tries => 10)),
+		'done again refused',
+		"$edition: a conflict in the ack repeats only the ack");
+	is(failures(), '1#1:40001 3#1:40P01', "$edition: the tenth conflict is a failure");
+
+	new_queue(3, 'max_attempts => 1');
+	@task = (undef, claim(3));
+	send_reports(
+		report($task[1], 'failed', sqlstate => '40001'),
+		report($task[2], 'interrupted'),
+		report($task[3], 'unstarted'));
+	is(outcomes(), 'dead dead open', "$edition: a task with one attempt starts only once");
+	return;
+}
+
+sub test_ahead
+{
+	foreach my $settings ('max_attempts => 3', '')
+	{
+		new_queue(6, $settings);
+		is(claimed(round([], 1, 2)), '1#1 2#1 3#1', "$edition: a worker claims ahead with ($settings)");
+	}
+	$db->do('UPDATE jobs SET attempt = 2 WHERE id = 5');
+	is(claimed(round([], 0, 3)), '4#1 needs_slot', "$edition: a retry is not claimed ahead");
+	is(claimed(round([], 1, 3)), '5#2 6#1', "$edition: it is the next task for a free slot");
+
+	foreach my $case (
+		['max_attempts => 2'], ['rate_limit => 1000'],
+		[ 'rate_limit_per_key => 1000, fair => true', 'partition_key => true' ],
+		[ '', 'partition_key => true' ])
+	{
+		new_queue(3, @$case);
+		is(claimed(round([], 0, 2)), 'needs_slot', "$edition: nothing is claimed ahead with (@$case)");
+		is(claimed(round([], 1, 2)), '1#1 needs_slot', "$edition: but a free slot is filled");
+	}
+
+	new_queue(0, q{on_error => 'retry'}, 'groups => true, fifo => true');
+	$db->do(q{SELECT ruststream.publish('jobs', '1', 'jobs') FROM generate_series(1, 2)});
+	my $round = round([], 2, 2);
+	is(claimed($round), '1#1 needs_slot', "$edition: a FIFO group has one running task");
+	is( claimed(round([ report($round->{tasks}[0], 'ack') ], 2)),
+		'2#1 needs_slot',
+		"$edition: the round of its ack claims the next task");
+
+	new_queue(9, q{rate_limit => 150, rate_period => '1 min'});
+	is(scalar(claim(9)), 3, "$edition: a claim takes one second of a rate limit");
+	return;
+}
+
+# Serve "jobs" until no task is open, with four slots and $ahead more.  Task 3 crashes the worker.  Return the claims.
+sub serve_with_crashes
+{
+	my ($ahead) = @_;
+	my (@claims, @reports);
+
+	while (outcomes() =~ /open/ && @claims < 50)
+	{
+		my $round = round([ splice @reports ], 4, $ahead);
+		my @tasks = @{ $round->{tasks} };
+		push @claims, claimed($round) =~ s/ needs_slot//r if @tasks;
+		if (grep { $_->{id} eq '3' } @tasks)
+		{
+			crash();
+		}
+		else
+		{
+			@reports = map { report($_, 'ack') } @tasks;
+		}
+	}
+	return join ', ', @claims;
+}
+
+sub test_crashes
+{
+	new_queue(5, 'max_attempts => 3');
+	is( serve_with_crashes(1),
+		'1#1 2#1 3#1 4#1 5#1, 1#2 alone, 2#2 alone, 3#2 alone, 3#3 alone, 4#2 alone, 5#2 alone',
+		"$edition: after a crash, each task runs alone");
+	is(outcomes(), 'completed completed dead completed completed', "$edition: only the crashing task is dead");
+	is( failures(),
+		'1#1:55R01 2#1:55R01 3#1:55R01 3#2:55R01 3#3:55R01 4#1:55R01 5#1:55R01',
+		"$edition: it has cost the others one attempt each");
+
+	new_queue(4, 'max_attempts => 2, rate_limit => 100');
+	serve_with_crashes(0);
+	is( outcomes() . ' ' . failures(),
+		'completed completed dead completed 1#1:55R01 2#1:55R01 3#1:55R01 3#2:55R01 4#1:55R01',
+		"$edition: that also holds with a rate limit");
+
+	new_queue(3, 'max_attempts => 1');
+	is(serve_with_crashes(0), '1#1 2#1 3#1', "$edition: with one attempt, no task starts again");
+
+	# Tasks 1 and 3 have failed before, so the crash hits their last attempts.
+	new_queue(3, 'max_attempts => 2');
+	send_reports(map { report($_, $_->{id} eq '2' ? 'unstarted' : 'failed') } claim(3));
+	like(
+		serve_with_crashes(0),
+		qr/^[^,]*, (?:\d#\d alone(?:, |$)){3}$/,
+		"$edition: a lost last attempt is repeated alone");
+	is(outcomes(), 'completed completed dead', "$edition: so a crash does not cost another task its last attempt");
+
+	new_queue(2, 'max_attempts => 5');
+	claim(1);
+	crash();
+	send_reports(report(claim(1), 'unstarted'));
+	my $round = round([], 2);
+	is(claimed($round), '1#2 alone', "$edition: a hand-back does not hide a crash");
+	send_reports(report($round->{tasks}[0], 'failed'));
+	is(claimed(round([], 2)), '2#1 needs_slot', "$edition: a claim stops before a task that must run alone");
+	is(claimed(round([], 2)), '1#3 alone', "$edition: an ordinary failure does not hide a crash either");
+
+	new_queue(0, 'max_attempts => 2', 'partition_key => true');
+	my $publish = q{SELECT ruststream.publish('jobs', '1', partition_key => 'k'::text, priority => ?)};
+	value($publish, 5);
+	claim(1);
+	crash();
+	value($publish, 1);
+	is( claimed(round([ report(claim(1), 'ack') ], 2)),
+		'1#2 alone needs_slot',
+		"$edition: nor does the claim of another task of the key");
+
+	new_queue(1, 'max_attempts => 2');
+	$db->do('UPDATE jobs SET attempt = 7');
+	is(claimed(round([], 1)), '1#7 needs_slot', "$edition: without a crash, a task above max_attempts runs");
+
+	new_queue(1);
+	claim(1);
+	crash();
+	$round = round([], 1, 0, ['1']);
+	is(claimed($round) . $round->{error}{sqlstate} . failures(),
+		'55000', "$edition: a worker does not claim a task that it still runs");
+	is(claimed(round([], 1)), '1#2 alone', "$edition: without max_attempts, a task also runs alone after a crash");
+	return;
+}
+
+sub test_atomic
+{
+	my $commit = sub {
+		my @tasks = @_;
+		$db->do('BEGIN; INSERT INTO effect VALUES (1)');
+		my $error = error_of(
+			q{SELECT ruststream.exchange('jobs', ?, atomic => true)},
+			$json->encode([ map { report($_, 'ack') } @tasks ]));
+		$db->do('COMMIT');
+		return join ' ', $error || (), value('SELECT count(*) FROM effect'), outcomes();
+	};
+
+	new_queue(4);
+	$db->do('CREATE TABLE effect (n int)');
+	my @task = (undef, claim(4));
+	$db->do(q{SELECT ruststream.cancel('jobs', 4)});
+	is($commit->(@task[ 1, 4 ]), '55R01 0 open open open cancelled', "$edition: a lost task fails a shared commit");
+	is($commit->($task[4]), '55R01 0 open open open cancelled', "$edition: and its own transaction");
+	$other->do('BEGIN; SELECT FROM jobs WHERE id = 2 FOR UPDATE');
+	is($commit->(@task[ 1, 2 ]), '55P03 0 open open open cancelled', "$edition: a shared commit waits for no lock");
+	$db->do(q{SET statement_timeout = '200 ms'});
+	like($commit->($task[2]), qr/^57014 /, "$edition: a single ack waits for it");
+	$db->do('RESET statement_timeout');
+	$other->do('ROLLBACK');
+	is($commit->(@task[ 1, 2 ]), '1 completed completed open cancelled', "$edition: acks share a commit with writes");
+	is($commit->($task[3]), '2 completed completed completed cancelled', "$edition: so does a single ack");
+	return;
+}
+
+sub test_errors
+{
+	new_queue(1);
+	$db->do(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks'), NULL)});
+	my $snooze = '[{"id": "1", "lease": "1", "action": "snooze"}]';
+	my %errors = (
+		q{'missing'} => '42704',
+		q{'locks'} => '22023',
+		q{'jobs', NULL} => '22004',
+		q{'jobs', '{}'} => '22023',
+		q{'jobs', '[1]'} => '22023',
+		q{'jobs', '[{"id": "1", "action": "ack"}]'} => '22023',
+		q{'jobs', '[{"id": 1, "lease": "1", "action": "ack"}]'} => '22023',
+		q{'jobs', free => -1} => '22023',
+		q{'jobs', free => 1, atomic => true} => '22023',
+		"'jobs', '$snooze', atomic => true" => '22023',
+		q{'jobs', free => 2147483647, ahead => 2147483647} => '',);
+	is(error_of("SELECT ruststream.exchange($_)"), $errors{$_}, "$edition: exchange($_)") foreach sort keys %errors;
+	foreach my $case ([ 'READ ONLY', '25006' ], [ 'ISOLATION LEVEL REPEATABLE READ', '0A000' ])
+	{
+		$db->do("BEGIN $case->[0]");
+		is(error_of("SELECT ruststream.exchange('jobs', '$snooze')"), $case->[1],
+			"$edition: $case->[0] fails the call");
+		$db->do('ROLLBACK');
+	}
+	$db = connect_as('watcher');
+	is(error_of("SELECT ruststream.exchange('jobs', '$snooze')"), '42501', "$edition: a monitoring role is refused");
+	$db = connect_as('app');
+	return;
+}
+
+sub test_session
+{
+	my $settings = q{SELECT concat_ws(' ', current_setting('search_path'), current_setting('lock_timeout'))};
+
+	new_queue(4);
+	$db->do('CREATE SCHEMA mine; CREATE TABLE mine.seen (id bigint); SET search_path = mine, pg_catalog, public');
+	# Our code must not find these operators, but the trigger must find its table.
+	$db->do(
+		q{CREATE FUNCTION mine.trap(text, text) RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RAISE $$trap$$; END';
+		CREATE OPERATOR mine.= (FUNCTION = mine.trap, LEFTARG = text, RIGHTARG = text)});
+	on_update('true', 'INSERT INTO seen VALUES (new.id)');
+	$db->do('BEGIN');
+	my @task = claim(4);
+	is( send_reports(map { report($task[$_], (qw(ack extend unstarted failed))[$_]) } 0 .. 3),
+		'done extended done done',
+		"$edition: triggers run under the caller's search path");
+	is(value($settings), 'mine, pg_catalog, public 0', "$edition: a round leaves no setting in its transaction");
+	$db->do('COMMIT');
+	is( value(
+			'SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype OPERATOR(pg_catalog.=) ?',
+			'advisory'),
+		0,
+		"$edition: nor a lock in its session");
+	$db = connect_as('app');
+
+	# In the extension, the owner of a subscription needs three privileges.  The plain edition needs a member.
+	new_queue(2);
+	if ($edition eq 'extension')
+	{
+		$db->do(q{SELECT ruststream.unsubscribe('jobs'); GRANT SELECT, UPDATE, DELETE ON jobs TO worker});
+		connect_as('worker')->do(q{SELECT ruststream.subscribe('jobs', 'jobs', NULL, lease => '1 h')});
+	}
+	my $role = $edition eq 'extension' ? 'worker' : 'member';
+	$db = connect_as($role);
+	claim(2);
+	crash();
+	my @reports;
+	foreach my $expected ('1#2 alone', '2#2 alone', '')
+	{
+		$db = connect_as($role);
+		my $round = round([ splice @reports ], 2);
+		is(claimed($round) . ($round->{error}{message} // ''), $expected, "$edition: the fewest grants suffice");
+		@reports = map { report($_, 'ack') } @{ $round->{tasks} };
+	}
+	is(outcomes(), 'completed completed', "$edition: also if each round has another session");
+	return;
+}
+
+$node->safe_psql(
+	'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE worker LOGIN; CREATE ROLE member LOGIN IN ROLE app;
+	CREATE ROLE watcher LOGIN IN ROLE pg_monitor');
+foreach my $name (qw(extension plain))
+{
+	$edition = $name;
+	my $install = $edition eq 'plain' ? 'SET ROLE app;' . slurp_file(plain_script()) : 'CREATE EXTENSION ruststream';
+	$node->safe_psql('postgres', "CREATE DATABASE $edition OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+	$node->safe_psql($edition, $install);
+	($db, $other) = map { connect_as('app') } 1 .. 2;
+	test_round();
+	test_isolation();
+	test_conflicts();
+	test_ahead();
+	test_crashes();
+	test_atomic();
+	test_errors();
+	test_session();
+}
+
+$node->safe_psql('postgres', q{CREATE DATABASE latin OWNER app TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'});
+$node->safe_psql('latin', 'CREATE EXTENSION ruststream');
+$db = connect_as('app', 'latin');
+new_queue(1);
+send_reports(report(claim(1), 'failed', reason => "\x{e4}\x{20ac}\x{1F600}"));
+is(value(q{SELECT message = chr(228) || '??' FROM ruststream.failure}), 1, 'LATIN1 keeps the characters that it has');
+
+done_testing();
