@@ -1,0 +1,76 @@
+/** Commit the deferred writes of many tasks together, with their acks. */
+import { setImmediate as nextTurn } from "node:timers/promises";
+import type { Claim } from "./claim.ts";
+import type { Connections } from "./connections.ts";
+import type { Statement } from "./pipeline.ts";
+import { CHECK_CONSTRAINTS, Session } from "./session.ts";
+
+type Entry = { claim: Claim; writes: Statement[]; resolve(isCommitted: boolean): void };
+
+// A slow or blocked write must not hold up the other tasks, so it fails here and then runs alone.
+const LIMIT_TIME = "pg_catalog.set_config('statement_timeout', '1 s', true)";
+const DEFER_CONSTRAINTS = { text: "SET CONSTRAINTS ALL DEFERRED" };
+// This fails if a write has ended the transaction. The later writes would otherwise commit without acks.
+const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
+
+export class SharedCommits {
+    readonly #job: string;
+    readonly #connections: Connections;
+    #queue: Entry[] = [];
+    #isFlushing = false;
+
+    constructor(job: string, connections: Connections) {
+        this.#job = job;
+        this.#connections = connections;
+    }
+
+    /** Return true after the commit. Return false if the task needs a transaction of its own. */
+    add(claim: Claim, writes: Statement[]) {
+        if (!this.#isFlushing) void this.#flush();
+        return new Promise<boolean>((resolve) => this.#queue.push({ claim, writes, resolve }));
+    }
+
+    async #flush() {
+        this.#isFlushing = true;
+        await nextTurn();
+        while (this.#queue.length > 0) await this.#commit(this.#queue.splice(0));
+        this.#isFlushing = false;
+    }
+
+    /** Commit these tasks. After an error, separate the failed one, or else halve them. */
+    async #commit(entries: Entry[]) {
+        if (entries.length === 0) return;
+        const claims = entries.map((each) => each.claim);
+        let session: Session | undefined;
+        let culprit = entries.length === 1 ? 0 : -1;
+        try {
+            session = await Session.begin(this.#connections, this);
+            const reset = {
+                text: `SELECT ruststream_internal.restore_settings(${session.saved.settings}), ${LIMIT_TIME}`,
+            };
+            const groups = entries.map(({ writes }) => [
+                DEFER_CONSTRAINTS,
+                ...writes,
+                CHECK_GUARD,
+                CHECK_CONSTRAINTS,
+                reset,
+            ]);
+            // The acks take a second round trip, so that leases are renewed during the writes.
+            await session.connection.send([{ text: `SELECT ${LIMIT_TIME}` }, ...groups.flat()], (index) => {
+                culprit = Math.max(
+                    culprit,
+                    groups.findIndex((group) => (index -= group.length) <= 0),
+                );
+            });
+            await session.commit(this.#job, claims);
+            for (const entry of entries) entry.resolve(true);
+        } catch (error) {
+            await session?.rollBack(error);
+            for (const claim of claims) claim.isRenewable = true;
+            if (culprit >= 0) entries.splice(culprit, 1)[0]?.resolve(false);
+            const rest = entries.splice(culprit >= 0 ? culprit : entries.length >> 1);
+            await this.#commit(entries);
+            await this.#commit(rest);
+        }
+    }
+}

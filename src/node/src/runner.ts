@@ -1,0 +1,307 @@
+/** The slots and rounds of one job. All rules about attempts are in ruststream.exchange. */
+import { hostname } from "node:os";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { attempt, STOPPED } from "./attempt.ts";
+import { Claim, type Claimed, type Report } from "./claim.ts";
+import { type Connections, sqlstate } from "./connections.ts";
+import { SharedCommits } from "./deferred.ts";
+import type { Job } from "./job.ts";
+import { describe, type Log, withCauses } from "./log.ts";
+import { Pace } from "./pace.ts";
+import type { Statement } from "./pipeline.ts";
+import { type Middleware, Outcome, type Task } from "./task.ts";
+import * as turns from "./turns.ts";
+
+const EXCHANGE = "SELECT ruststream.exchange($1, $2, $3, $4, $5)::pg_catalog.text AS answer";
+const WORKER = `${hostname()}:${process.pid}`;
+
+// In milliseconds:
+const TICK = 100; // the longest delay of a report or a renewal
+const MAX_WAIT = 1000; // of a claimed task for a slot, before another worker may have it
+const PAUSE = 1000; // after an error
+
+type Result = { status: string; lease: string; message?: string };
+type Answer = {
+    results: Result[];
+    tasks: Claimed[];
+    lease_ms: number;
+    alone: boolean;
+    needs_slot: boolean;
+    wait_ms: number | null;
+    error: { message: string } | null;
+};
+
+/** The parts of a worker that its jobs share. */
+export interface Context {
+    log: Log;
+    control: Connections;
+    transactions: Connections;
+    middleware: readonly Middleware[];
+    /** False while the schema has another version. */
+    mayClaim: boolean;
+    /** Called when the claim that was sent at this time has found no due task. */
+    onIdle(runner: Runner, sentAt: number): void;
+    onError?(error: unknown): void;
+    onSettled?(): void;
+    onCompleted?(): void;
+    onFailed?(failure: { job: string; id: string; error: unknown }): void;
+}
+
+/** Escape all characters beyond ASCII, so that the server can replace those that it cannot store. */
+const toJson = (value: unknown) =>
+    JSON.stringify(value).replace(/[^ -~]/g, (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+export class Runner {
+    readonly job: Job;
+    readonly claims = new Set<Claim>();
+    /** True if a claim may find a task. */
+    isDue = true;
+    /** True while a call of ruststream.wait covers this job. */
+    isWatched = false;
+    /** The start of the round that has no answer yet. */
+    askedAt: number | undefined;
+    wake: () => void = () => undefined;
+    readonly #context: Context;
+    readonly #shared: SharedCommits;
+    readonly #pace = new Pace();
+    #ready: Claim[] = [];
+    #running = 0;
+    #needsSlot = false;
+    #isStopping = false;
+    #roundAt = 0;
+    #claimAt = 0;
+
+    constructor(job: Job, context: Context) {
+        this.job = job;
+        this.#context = context;
+        this.#shared = new SharedCommits(job.name, context.transactions);
+    }
+
+    get freeSlots() {
+        return this.#isStopping ? 0 : Math.max(this.job.concurrency - this.#running - this.#ready.length, 0);
+    }
+
+    poll() {
+        this.isDue = true;
+        this.wake();
+    }
+
+    /** Claim no more, and hand back the tasks that have not started. */
+    stop() {
+        this.#isStopping = true;
+        this.wake();
+    }
+
+    interrupt() {
+        for (const claim of this.claims) claim.abort?.(STOPPED);
+    }
+
+    /** Return after stop, when each task is settled, or when the connections are closed. */
+    async run() {
+        while (!this.#context.control.isClosed && !(this.#isStopping && this.claims.size === 0)) {
+            const woken = Promise.withResolvers<void>();
+            this.wake = woken.resolve;
+            const now = performance.now();
+            this.#fillSlots();
+            if (!this.isWatched && now - this.#roundAt >= TICK) this.isDue = true;
+            const room = this.#room(now);
+            if (!room) turns.skipTurn(this);
+            const claiming = room && turns.takeTurn(this) ? room : undefined;
+            // While tasks wait for slots, a claim follows soon, and can carry the reports.
+            const isTime = claiming || this.#ready.length === 0 || now - this.#roundAt >= TICK;
+            const reporting = isTime ? [...this.claims].filter((claim) => this.#hasNews(claim, now)) : [];
+            if (claiming || reporting.length > 0) {
+                const round = this.#round(reporting, claiming);
+                for (const claim of reporting) claim.renewal = round;
+                await round;
+                for (const claim of reporting) claim.renewal = undefined;
+                if (claiming) turns.endTurn();
+            } else {
+                const isIdle = this.isWatched && !this.isDue && this.claims.size === 0;
+                const timer = isIdle ? undefined : setTimeout(woken.resolve, TICK);
+                await woken.promise;
+                clearTimeout(timer);
+            }
+            await nextTurn(); // Tasks that finish together share a round.
+        }
+        turns.skipTurn(this);
+        this.claims.forEach(turns.noteSettled);
+    }
+
+    #hasNews(claim: Claim, now: number) {
+        return claim.pausedUntil <= now && (claim.report !== undefined || (claim.isRenewable && claim.renewAt <= now));
+    }
+
+    /** Return the numbers of tasks to claim, if it is time for a claim. */
+    #room(now: number) {
+        if (!this.isDue || this.#isStopping || now < this.#claimAt || !this.#context.mayClaim) return;
+        const { concurrency } = this.job;
+        const [free, waiting] = [this.freeSlots, this.#ready.length];
+        const target = this.#pace.ahead(concurrency, now);
+        // Finished tasks must not pile up behind slow commits.
+        if (this.claims.size - this.#running - waiting > 2 * (concurrency + target)) return;
+        const ahead = this.#needsSlot && free === 0 ? 0 : Math.max(target - waiting, 0);
+        // Refill when half of the waiting tasks have started, so that claims stay large.
+        return free + ahead > 0 && waiting <= ahead ? { free, ahead } : undefined;
+    }
+
+    async exchange(reports: unknown[], free = 0, ahead = 0, running: string[] = []): Promise<Answer> {
+        const values = [this.job.name, toJson(reports), free, ahead, running];
+        return JSON.parse((await this.#context.control.query(EXCHANGE, values)).rows[0].answer);
+    }
+
+    async #round(reporting: Claim[], room?: { free: number; ahead: number }) {
+        const sentAt = (this.askedAt = performance.now());
+        const reports = reporting.map(({ task: { id, lease }, report, tries }) =>
+            report ? { id, lease, tries, ...report } : { id, lease, action: "extend" },
+        );
+        const running = room && [...this.claims].filter((claim) => !claim.report).map((claim) => claim.task.id);
+
+        const answer = await this.exchange(reports, room?.free, room?.ahead, running).catch((error: unknown) =>
+            this.#pause(error),
+        );
+        this.askedAt = undefined;
+        this.#roundAt = performance.now();
+        for (const [index, claim] of reporting.entries()) {
+            const result = answer?.results[index] ?? { status: "again", lease: "" };
+            if (answer && result.lease) claim.setLease(result.lease, sentAt, answer.lease_ms);
+            if (result.status === "again") claim.pausedUntil = this.#roundAt + (answer ? TICK : PAUSE);
+            if (reports[index]?.action === "extend") this.#afterRenewal(claim, result);
+            else this.#afterReport(claim, result);
+        }
+        if (!answer || !room) return;
+        for (const task of answer.tasks) {
+            const claim = new Claim(task);
+            claim.setLease(task.lease, sentAt, answer.lease_ms);
+            this.claims.add(claim);
+            if (answer.alone) turns.runAlone(claim, answer.lease_ms);
+            this.#ready[answer.alone ? "unshift" : "push"](claim);
+        }
+        this.#needsSlot = answer.needs_slot || answer.tasks.length === 0;
+        this.#fillSlots();
+        if (answer.error) return this.#pause(new Error(answer.error.message));
+        if (!answer.wait_ms) return;
+        this.isDue = false;
+        this.#context.onIdle(this, sentAt);
+    }
+
+    #pause(error: unknown): undefined {
+        if (this.#context.control.isClosed) return;
+        this.#claimAt = performance.now() + PAUSE;
+        this.#context.log.add("error", `cannot serve ${this.job.name}`, describe(error, "message"));
+        this.#context.onError?.(error);
+    }
+
+    #afterRenewal(claim: Claim, { status, message }: Result) {
+        if (status === "extended" || status === "again") return;
+        if (status !== "lost") {
+            claim.pausedUntil = performance.now() + PAUSE;
+            return this.#context.log.add("warn", `cannot renew a lease of ${this.job.name}`, `${message}`);
+        }
+        claim.isRenewable = false;
+        claim.abort?.(new Error(`the task was cancelled, or its lease is lost: ${message}`));
+        if (!this.#ready.includes(claim)) return;
+        this.#ready = this.#ready.filter((each) => each !== claim);
+        this.#forget(claim);
+    }
+
+    #afterReport(claim: Claim, { status, message }: Result) {
+        claim.tries++;
+        if (status === "again") return;
+        if (status === "repeat") {
+            Object.assign(claim, { report: undefined, isRenewable: true, readyAt: Infinity });
+            return void this.#ready.unshift(claim);
+        }
+        if (status === "done" && claim.report?.action === "ack") this.#context.onCompleted?.();
+        else if (status !== "done" && !(status === "lost" && claim.report?.action === "failed"))
+            this.#noteFailure(
+                claim,
+                new Error(message),
+                `the server did not accept ${claim.report?.action}: ${message}`,
+            );
+        this.#forget(claim);
+    }
+
+    #forget(claim: Claim) {
+        this.claims.delete(claim);
+        turns.noteSettled(claim);
+        if (claim.report?.action !== "unstarted") this.#pace.noteSettled();
+        this.#context.onSettled?.();
+        this.poll(); // The next task of the same key may be due now.
+    }
+
+    /** Start waiting tasks, and hand back those that have waited for too long. */
+    #fillSlots() {
+        for (let claim; (claim = this.#ready[0]); this.#ready.shift()) {
+            if (this.#isStopping || performance.now() - claim.readyAt > MAX_WAIT) {
+                claim.report = { action: "unstarted" };
+            } else if (this.#running < this.job.concurrency && turns.mayStart(claim)) {
+                void this.#occupySlot(claim);
+            } else break;
+        }
+    }
+
+    async #occupySlot(claim: Claim) {
+        const { middleware } = this.#context;
+        const call = async (task: Task, index = 0): Promise<void> => {
+            const wrap = middleware[index];
+            await (wrap ? wrap(task, () => call(task, index + 1)) : this.job.run(task));
+        };
+        const startedAt = performance.now();
+        this.#running++;
+        const writes = await this.#attempt(claim, call);
+        this.#running--;
+        this.#pace.noteDuration(performance.now() - startedAt);
+        if (writes?.length === 0) claim.report = { action: "ack" };
+        else if (writes) void this.#commitDeferred(claim, writes);
+        this.#fillSlots();
+        this.wake();
+    }
+
+    async #commitDeferred(claim: Claim, writes: Statement[]) {
+        if (await this.#shared.add(claim, writes)) return this.#complete(claim);
+        // Repeat only the writes, in a transaction that has the job's timeout.
+        await this.#attempt(claim, async (task) => {
+            const transaction = await task.transaction();
+            for (const write of writes) await transaction.query({ ...write, queryMode: "extended" } as Statement);
+        });
+        this.wake();
+    }
+
+    /** Run a handler, and return its deferred writes unless the task has committed or failed. */
+    async #attempt(claim: Claim, handler: (task: Task) => unknown) {
+        const startedAt = performance.now();
+        try {
+            const writes = await attempt(this.job, claim, this.#context.transactions, handler);
+            return writes === "committed" ? this.#complete(claim) : writes;
+        } catch (error) {
+            const duration = `${(performance.now() - startedAt).toFixed(3)} ms`;
+            claim.report = { ...this.#reportOf(claim, error), worker: WORKER, duration };
+            return undefined;
+        }
+    }
+
+    #complete(claim: Claim): undefined {
+        this.#context.onCompleted?.();
+        this.#forget(claim);
+    }
+
+    #reportOf(claim: Claim, error: unknown): Report {
+        if (error === STOPPED) return { action: "interrupted", reason: STOPPED.message };
+        const outcome = error instanceof Outcome ? error : undefined;
+        const action = outcome?.action ?? "failed";
+        const delay = outcome?.delay === undefined ? undefined : `${outcome.delay.toFixed(3)} ms`;
+        if (action === "snooze" || action === "discard")
+            return { action, delay, reason: outcome?.message || undefined };
+        const detail = describe(error, "stack");
+        this.#noteFailure(claim, error, detail);
+        // An ORM wraps the server's error in its own.
+        const code = withCauses(error).map(sqlstate).find(Boolean);
+        return { action, delay, reason: describe(error, "message"), sqlstate: code, detail };
+    }
+
+    #noteFailure({ task: { id, attempt } }: Claim, error: unknown, detail: string) {
+        this.#context.log.add("error", `a task of ${this.job.name} failed`, `id ${id}, attempt ${attempt}: ${detail}`);
+        this.#context.onFailed?.({ job: this.job.name, id, error });
+    }
+}

@@ -1,0 +1,140 @@
+/** A transaction that commits the writes of handlers with their acks, and leaves no state behind. */
+import { setTimeout as sleep } from "node:timers/promises";
+import type { QueryConfig, QueryResult } from "pg";
+import type { Claim } from "./claim.ts";
+import { type Connection, type Connections, sqlstate } from "./connections.ts";
+import { describe, ignore } from "./log.ts";
+import type { Statement } from "./pipeline.ts";
+
+const DESCRIBE = `SELECT pg_catalog.pg_backend_pid() AS pid, pg_catalog.version() AS server,
+  ruststream_internal.find_settings($1)`;
+const SAVE = `SELECT pg_catalog.quote_ident(CURRENT_USER) AS role,
+  pg_catalog.quote_literal(ruststream_internal.save_settings()) AS settings`;
+// This setting stops a running statement when the worker disconnects.
+const CHECK_CLIENT = "SET LOCAL client_connection_check_interval = '1 s'";
+// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
+const GUARD = `DECLARE ruststream_guard CURSOR WITH HOLD
+  FOR SELECT pg_catalog.current_setting('a handler must not commit')`;
+const ACK = "SELECT ruststream.exchange($1, $2, atomic => true)";
+
+/** Deferred triggers must run before a reset, so that they see the settings of their task. */
+export const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
+
+type Saved = { role: string; settings: string };
+/** Behind a pooler, each transaction may get another session, so `saved` is read each time. */
+const known = new WeakMap<Connection, { begin: string; saved: Saved | undefined }>();
+
+/** Return true if another connection may succeed: this one is lost, or leads to an old primary. */
+const needsReconnect = (error: unknown) => /^(08|57P|25006)/.test(sqlstate(error) ?? "08");
+
+async function prepare(connection: Connection) {
+    const { pid, server } = (await connection.query(DESCRIBE, [connection.setup])).rows[0];
+    // A pooler invents the process id that the driver knows.
+    const isShared = !("processID" in connection.client) || connection.client.processID !== Number(pid);
+    const isWindows = /windows|mingw|msvc|Visual C/i.test(server); // It refuses CHECK_CLIENT.
+    const begin = ["BEGIN", isShared && SAVE, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
+    const facts = { begin, saved: isShared ? undefined : ((await connection.query(SAVE)).rows[0] as Saved) };
+    known.set(connection, facts);
+    return facts;
+}
+
+export class Session {
+    readonly connection: Connection;
+    readonly saved: Saved;
+    #isOpen = true;
+    #pending = 0;
+    #last: Promise<unknown> = Promise.resolve();
+
+    private constructor(connection: Connection, saved: Saved) {
+        this.connection = connection;
+        this.saved = saved;
+    }
+
+    /** Begin a transaction. Wait while the server is away, because nothing has been written yet. */
+    static async begin(connections: Connections, borrower: unknown, signal?: AbortSignal) {
+        for (let pause = 0; ; pause = Math.min(2 * pause + 1, 1000)) {
+            let connection;
+            try {
+                connection = await connections.borrow(borrower);
+                const { begin, saved } = known.get(connection) ?? (await prepare(connection));
+                const results = (await connection.query(begin)) as unknown as QueryResult[];
+                return new Session(connection, saved ?? results[1]?.rows[0]);
+            } catch (error) {
+                connection?.destroy();
+                if (connections.isClosed || (connection && !needsReconnect(error))) throw error;
+                connections.log.add("warn", "cannot begin a transaction", describe(error, "message"));
+                await sleep(pause, null, { signal });
+            }
+        }
+    }
+
+    /** Run a handler's statement after the previous one, because that may end the transaction. */
+    query(query: string | QueryConfig, values?: unknown[]) {
+        const { client } = this.connection;
+        this.#pending++;
+        const result = this.#last.then(async () => {
+            try {
+                this.#checkOpen();
+                return await client.query(query, values);
+            } catch (error) {
+                // node-postgres reports an error before it has read the new status of the transaction.
+                if (this.#isOpen && sqlstate(error)) await client.query("").catch(ignore);
+                if (this.#isOpen && sqlstate(error)) this.#checkOpen();
+                throw error;
+            } finally {
+                this.#pending--;
+            }
+        });
+        this.#last = result.catch(ignore);
+        return result;
+    }
+
+    #checkOpen() {
+        if (!this.#isOpen) throw new Error("the task's transaction was rolled back");
+        if (this.connection.client.getTransactionStatus() === "I")
+            throw new Error("a handler must not commit or roll back its transaction: use a savepoint");
+    }
+
+    /** The task's role may lack the privilege for reset_session. */
+    get #reset() {
+        const { role, settings } = this.saved;
+        return [
+            "SET SESSION AUTHORIZATION DEFAULT",
+            `SET ROLE ${role}`,
+            `SELECT ruststream_internal.reset_session(${settings})`,
+        ];
+    }
+
+    /**
+     * Write, ack and commit in one round trip. The reset precedes the ack, which must not depend on a
+     * task's settings. After an error, the caller must roll back.
+     */
+    async commit(job: string, claims: Claim[], writes: Statement[] = []) {
+        await this.#last;
+        this.#checkOpen();
+        await Promise.all(claims.map((claim) => claim.freeze()));
+        const acks = claims.map(({ task: { id, lease } }) => ({ id, lease, action: "ack" }));
+        this.#pending++;
+        const sent = this.connection.send([
+            ...writes,
+            CHECK_CONSTRAINTS,
+            ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text })),
+            { text: ACK, values: [job, JSON.stringify(acks)] },
+            { text: "COMMIT" },
+        ]);
+        await sent.finally(() => this.#pending--);
+        this.#isOpen = false;
+        this.connection.release();
+    }
+
+    /** Roll back after an error. Disconnect if a statement is still running. Never throw. */
+    async rollBack(error: unknown) {
+        if (!this.#isOpen) return;
+        this.#isOpen = false;
+        if (this.#pending > 0 || sqlstate(error) === "25006") return this.connection.destroy();
+        await this.connection.query(["ROLLBACK", ...this.#reset].join("; ")).then(
+            () => this.connection.release(),
+            () => this.connection.destroy(),
+        );
+    }
+}

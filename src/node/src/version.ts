@@ -1,0 +1,36 @@
+/**
+ * The worker serves only the schema of its own version, because it uses internal objects.
+ *
+ * Twin: src/python/pg_ruststream/api/versions.py
+ */
+import { createRequire } from "node:module";
+
+// npm needs three numbers, but the version of the schema omits a final zero.
+export const VERSION: string = createRequire(import.meta.url)("../package.json").version.replace(/\.0$/, "");
+
+// Read the function instead of calling it, because its owner can change what it does.
+const INSTALLED = `SELECT pg_catalog.split_part(p.prosrc, pg_catalog.chr(39), 2) AS version,
+    EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname OPERATOR(pg_catalog.=) 'ruststream') AS "isExtension"
+  FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) p.pronamespace
+  WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream' AND p.proname OPERATOR(pg_catalog.=) 'version'
+    AND p.pronargs OPERATOR(pg_catalog.=) 0 AND pg_catalog.pg_has_role(p.proowner, n.nspowner, 'MEMBER')`;
+
+type Database = { query(text: string): Promise<{ rows: unknown[] }> };
+type Installed = { version: string; isExtension: boolean };
+
+export class VersionMismatch extends Error {}
+
+export const installed = async (db: Database) => (await db.query(INSTALLED)).rows[0] as Installed | undefined;
+
+/** Throw VersionMismatch with the remedy, unless this package serves the database's schema. */
+export async function checkVersion(db: Database) {
+    const found = await installed(db);
+    if (!found) throw new VersionMismatch("ruststream is not installed in this database: call apply");
+    if (found.version === VERSION) return;
+    let remedy = found.isExtension ? "run ALTER EXTENSION ruststream UPDATE as a superuser" : "call apply";
+    if (found.version.localeCompare(VERSION, "en", { numeric: true }) > 0)
+        remedy = `update the package pg-ruststream to ${found.version}`;
+    throw new VersionMismatch(
+        `the database has ruststream ${found.version}, but this package needs ${VERSION}: ${remedy}`,
+    );
+}

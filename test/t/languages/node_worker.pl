@@ -1,0 +1,12 @@
+# The worker of the Node package.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use NodeTest;
+use Test::More;
+
+run_node_tests(qw(worker));
+
+done_testing();
