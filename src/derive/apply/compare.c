@@ -231,8 +231,9 @@ static char *
 describe_key(const RsDefinition *definition, const TupleTableSlot *row)
 {
 	StringInfo values = makeStringInfo();
+	int count = list_length(definition->key);
 
-	for (int i = 0; i < list_length(definition->key); i++)
+	for (int i = 0; i < count; i++)
 	{
 		Oid type = TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid;
 
