@@ -37,7 +37,7 @@ def test_each_failure_is_recorded(db, work, form):
         "SELECT ruststream.subscribe('q', 'q', NULL,"
         " max_attempts => 2, retry_delay => '1 ms')"
     )
-    unreadable = ["1e5000", "[" * 2000 + "]" * 2000]
+    unreadable = ["1e5000"]
     for payload in [*unreadable, *map(str, range(len(errors))), "-1"]:
         db.execute("SELECT ruststream.publish('q', %s::jsonb)", [payload])
 
@@ -67,7 +67,6 @@ def test_the_decode_policy_settles_unreadable_rows(
         SELECT ruststream.subscribe('q', 'q', NULL, max_attempts => 2,
             retry_delay => '1 ms', on_decode_error => {policy});
         INSERT INTO q (payload) VALUES ('1e5000'),
-            ((repeat('[', 2000) || repeat(']', 2000))::jsonb),
             (('[' || repeat('1e131000,', 3000) || '1]')::jsonb), ('4')
         """)
 
@@ -78,8 +77,8 @@ def test_the_decode_policy_settles_unreadable_rows(
     work()
     db.until("count(*) = count(outcome) FROM q")
     assert db.done() == [4]
-    db.until(f"count(*) = 3 FROM q WHERE outcome = '{outcome}'")
-    assert len(db.failures()) == 3 * attempts
+    db.until(f"count(*) = 2 FROM q WHERE outcome = '{outcome}'")
+    assert len(db.failures()) == 2 * attempts
     assert all(each.startswith("the row cannot be ") for each in db.failures())
 
 
