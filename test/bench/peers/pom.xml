@@ -8,6 +8,12 @@
     <maven.compiler.release>25</maven.compiler.release>
   </properties>
   <dependencies>
+    <!-- It comes first, so that Maven chooses its version of slf4j-api. -->
+    <dependency>
+      <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-simple</artifactId>
+      <version>2.0.20</version>
+    </dependency>
     <dependency>
       <groupId>com.github.kagkarlsson</groupId>
       <artifactId>db-scheduler</artifactId>
@@ -22,11 +28,6 @@
       <groupId>org.mariadb.jdbc</groupId>
       <artifactId>mariadb-java-client</artifactId>
       <version>4.0.0</version>
-    </dependency>
-    <dependency>
-      <groupId>org.slf4j</groupId>
-      <artifactId>slf4j-simple</artifactId>
-      <version>2.0.20</version>
     </dependency>
     <!-- The driver needs it for Unix sockets. -->
     <dependency>
