@@ -98,8 +98,9 @@ export class Connections {
                 connection.setup.push(...[text, values].flat().flatMap((v) => (typeof v === "string" ? `'${v}` : [])));
                 return Reflect.apply(query, client, sent);
             }) as typeof query;
-            await options.onConnect?.(client);
-            await Promise.all(application.listeners("connect").map((hook) => hook.call(application, client)));
+            await this.watch(connection, Promise.resolve(options.onConnect?.(client)));
+            const listeners = application.listeners("connect");
+            await this.watch(connection, Promise.all(listeners.map((each) => each.call(application, client))));
             client.query = query;
         };
         this.#pool = new pg.Pool({ ...this.#options, max: Infinity, onConnect }).on("error", ignore);
