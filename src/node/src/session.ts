@@ -15,7 +15,6 @@ const CHECK_CLIENT = "SET LOCAL client_connection_check_interval = '1 s'";
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const GUARD = `DECLARE ruststream_guard CURSOR WITH HOLD
   FOR SELECT pg_catalog.current_setting('a handler must not commit')`;
-const ACK = "SELECT ruststream.exchange($1, $2, atomic => true)";
 
 /** Deferred triggers must run before a reset, so that they see the settings of their task. */
 export const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
@@ -26,6 +25,15 @@ const known = new WeakMap<Connection, { begin: string; saved: Saved | undefined 
 
 /** Return true if another connection may succeed: this one is lost, or leads to an old primary. */
 const needsReconnect = (error: unknown) => /^(08|57P|25006)/.test(sqlstate(error) ?? "08");
+
+/** Return a statement that acks all tasks, or raises an error. For one task, settle is much cheaper. */
+function ackAll(job: string, claims: Claim[]): Statement {
+    const acks = claims.map(({ task: { id, lease } }) => ({ id, lease, action: "ack" }));
+    const [only] = acks;
+    return only && acks.length === 1
+        ? { text: "SELECT ruststream.settle($1, $2, lease => $3)", values: [job, only.id, only.lease] }
+        : { text: "SELECT ruststream.exchange($1, $2, atomic => true)", values: [job, JSON.stringify(acks)] };
+}
 
 async function prepare(connection: Connection) {
     const { pid, server } = (await connection.query(DESCRIBE, [connection.setup])).rows[0];
@@ -113,13 +121,12 @@ export class Session {
         await this.#last;
         this.#checkOpen();
         await Promise.all(claims.map((claim) => claim.freeze()));
-        const acks = claims.map(({ task: { id, lease } }) => ({ id, lease, action: "ack" }));
         this.#pending++;
         const sent = this.connection.send([
             ...writes,
             CHECK_CONSTRAINTS,
             ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text })),
-            { text: ACK, values: [job, JSON.stringify(acks)] },
+            ackAll(job, claims),
             { text: "COMMIT" },
         ]);
         await sent.finally(() => this.#pending--);
