@@ -1,6 +1,8 @@
 // The worker: tasks, slots, transactions and deferred writes.
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
 import { apply, DeadLetter, Discard, Retry, runDueTasks, Snooze } from "../../src/node/src/index.ts";
 import { asSuperuser, column, newPool, testEditions, until } from "./harness.ts";
 import { countTrips, newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
@@ -231,6 +233,7 @@ testEditions("the worker", async (t, pool) => {
             pool,
             {},
             async (task) => {
+                assert.equal(task.payload.pop(), "unchanged");
                 if (++calls < 3)
                     await (
                         await task.transaction()
@@ -240,7 +243,7 @@ testEditions("the worker", async (t, pool) => {
                             throw new Error("an ORM's error", { cause });
                         });
             },
-            [0],
+            [["unchanged"]],
         );
         await run([job]);
         assert.deepEqual([calls, await outcomes(pool, job)], [3, ["completed 1"]]);
@@ -341,6 +344,27 @@ testEditions("the worker", async (t, pool) => {
         const running = run([job]);
         await until(async () => (await effects()).length === 2).finally(() => blocker.release(true));
         assert.deepEqual(await running, { completed: 3, failures: [] });
+    });
+
+    await t.test("a running worker keeps nothing of settled tasks", async (t) => {
+        setFlagsFromString("--expose-gc");
+        const collectGarbage = runInNewContext("gc");
+        const kept = [];
+        const job = await newJob(
+            pool,
+            { maxAttempts: 1 },
+            async (task) => {
+                kept.push(new WeakRef(task), new WeakRef(task.signal));
+                if (task.payload % 4 === 1) task.defer(WRITE, [task.payload]);
+                if (task.payload % 4 === 2) await task.transaction();
+                if (task.payload % 4 === 3) throw new Error("failed");
+            },
+            numbers(100),
+        );
+        await start(t, pool, [job]);
+        await until(() => kept.length === 200);
+        // A connection or a timer may still refer to the task that has created it.
+        await until(() => (collectGarbage(), kept.filter((each) => each.deref()).length < 20));
     });
 
     await t.test("the log is limited", async () => {

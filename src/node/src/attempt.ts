@@ -22,6 +22,9 @@ export async function attempt(
     connections: Connections,
     handler: (task: Task) => unknown,
 ): Promise<Statement[] | "committed"> {
+    // Parse for each call, so that a repeated handler does not see its earlier changes.
+    const payload: unknown = JSON.parse(claim.task.payload ?? "null");
+    const headers: Task["headers"] = JSON.parse(claim.task.headers ?? "null") ?? {};
     const controller = new AbortController();
     const aborted = Promise.withResolvers<never>();
     const writes: Statement[] = [];
@@ -61,13 +64,13 @@ export async function attempt(
         };
     };
 
-    const { id, attempt, payload, headers, idempotency_key: idempotencyKey } = claim.task;
+    const { id, attempt, idempotency_key: idempotencyKey } = claim.task;
     const task: Task = {
         job: job.name,
         id,
         attempt,
         payload,
-        headers: headers ?? {},
+        headers,
         idempotencyKey,
         // Node creates the signal on first use, which is expensive.
         get signal() {

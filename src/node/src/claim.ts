@@ -6,8 +6,9 @@ export type Claimed = {
     id: string;
     attempt: number;
     lease: string;
-    payload: unknown;
-    headers: Record<string, unknown> | null;
+    /** The payload and the headers are JSON texts. */
+    payload: string | null;
+    headers: string | null;
     idempotency_key: string;
 };
 
