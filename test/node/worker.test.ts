@@ -346,6 +346,28 @@ testEditions("the worker", async (t, pool) => {
         assert.deepEqual(await running, { completed: 3, failures: [] });
     });
 
+    await t.test("a task with a transaction keeps its lease during a blocked deferred write", async (t) => {
+        const job = await newJob(
+            pool,
+            { lease: 1000 },
+            async ({ transaction, defer }) => {
+                await (await transaction()).query(WRITE, [1]);
+                defer(WRITE, [2]);
+                defer("SELECT pg_advisory_xact_lock(7)");
+            },
+            [0],
+        );
+        const blocker = await pool.connect();
+        await blocker.query("SELECT pg_advisory_lock(7)");
+        await start(t, pool, [job]);
+        const leases = new Set();
+        await until(
+            async () => leases.add(...(await column(pool, `SELECT locked_until::text FROM ${job.table}`))).size > 3,
+        ).finally(() => blocker.release(true));
+        await until(async () => (await effects()).length > 0);
+        assert.deepEqual([await effects(), await outcomes(pool, job)], [[1, 2], ["completed 1"]]);
+    });
+
     await t.test("a running worker keeps nothing of settled tasks", async (t) => {
         setFlagsFromString("--expose-gc");
         const collectGarbage = runInNewContext("gc");

@@ -95,7 +95,7 @@ export async function attempt(
         await Promise.race([aborted.promise, handled]);
         if (!begun) return writes;
         await Promise.race([aborted.promise, begun]);
-        await Promise.race([aborted.promise, session?.commit(job.name, [claim], writes)]);
+        await Promise.race([aborted.promise, session?.commitWith(job.name, claim, writes)]);
         return "committed";
     } catch (error) {
         hasFailed = true;

@@ -31,7 +31,7 @@ export class Claim {
     isRenewable = true;
     /** Set while an attempt runs. */
     abort: ((reason: Error) => void) | undefined;
-    #leaseMs = 0;
+    leaseMs = 0;
 
     constructor(task: Claimed) {
         this.task = task;
@@ -39,7 +39,7 @@ export class Claim {
 
     setLease(lease: string, sentAt: number, leaseMs: number) {
         this.task.lease = lease;
-        this.#leaseMs = leaseMs;
+        this.leaseMs = leaseMs;
         this.renewAt = sentAt + leaseMs / 3;
     }
 
@@ -49,6 +49,6 @@ export class Claim {
      */
     async freeze() {
         this.isRenewable = false;
-        if (this.renewal) await Promise.race([this.renewal, sleep(this.#leaseMs / 10, null, { ref: false })]);
+        if (this.renewal) await Promise.race([this.renewal, sleep(this.leaseMs / 10, null, { ref: false })]);
     }
 }

@@ -117,21 +117,46 @@ export class Session {
      * Write, ack and commit in one round trip. The reset precedes the ack, which must not depend on a
      * task's settings. After an error, the caller must roll back.
      */
-    async commit(job: string, claims: Claim[], writes: Statement[] = []) {
+    async commit(job: string, claims: Claim[], writes: Statement[] = [], onError?: (index: number) => void) {
         await this.#last;
         this.#checkOpen();
         await Promise.all(claims.map((claim) => claim.freeze()));
         this.#pending++;
-        const sent = this.connection.send([
-            ...writes,
-            CHECK_CONSTRAINTS,
-            ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text })),
-            ackAll(job, claims),
-            { text: "COMMIT" },
-        ]);
+        const sent = this.connection.send(
+            [
+                ...writes,
+                CHECK_CONSTRAINTS,
+                ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text })),
+                ackAll(job, claims),
+                { text: "COMMIT" },
+            ],
+            onError,
+        );
         await sent.finally(() => this.#pending--);
         this.#isOpen = false;
         this.connection.release();
+    }
+
+    /**
+     * Commit one task with its deferred writes. No renewal is possible while the ack waits behind them. So if they are
+     * slow, undo them, and run them in round trips of their own.
+     */
+    async commitWith(job: string, claim: Claim, writes: Statement[]) {
+        if (writes.length === 0) return this.commit(job, [claim]);
+        const limit = Math.ceil(Math.min(claim.leaseMs / 3, 1000) / writes.length);
+        const first = [{ text: "SAVEPOINT ruststream_deferred" }, { text: `SET LOCAL statement_timeout = ${limit}` }];
+        // The limit must not apply to the ack.
+        const limited = [...first, ...writes, { text: "SET LOCAL statement_timeout = DEFAULT" }];
+        let failedAt = Infinity;
+        try {
+            return await this.commit(job, [claim], limited, (index) => (failedAt = index));
+        } catch (error) {
+            if (sqlstate(error) !== "57014" || failedAt >= limited.length) throw error;
+        }
+        claim.isRenewable = true;
+        await this.query("ROLLBACK TO ruststream_deferred");
+        for (const write of writes) await this.query(write);
+        await this.commit(job, [claim]);
     }
 
     /** Roll back after an error. Disconnect if a statement is still running. Never throw. */
