@@ -51,6 +51,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version-file: src/node/package.json
       - run: pip install build
       - run: make dist
       - run: make plain
@@ -61,6 +64,7 @@ jobs:
             dist/*.zip
             dist/*.tar.gz
             dist/*.whl
+            dist/*.tgz
       - uses: actions/upload-artifact@v4
         with:
           name: plain
