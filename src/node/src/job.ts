@@ -37,19 +37,18 @@ export interface JobSettings {
     partitioned: boolean;
 }
 
-/** Only a job without a payload may omit it. */
-export type Cron<Payload> = {
+export interface Cron<Payload> {
     /** A cron expression such as "0 3 * * *", or an interval such as "10 seconds". */
     schedule: string;
     /** A name such as "Europe/Berlin".  The default is UTC. */
     timeZone?: string;
     payload?: Payload;
-} & (undefined extends Payload ? unknown : { payload: Payload });
+}
 
 export interface JobDefinition<Payload> extends Partial<JobSettings> {
     name: string;
-    /** Enqueue a task at these times.  A string alone suits a job without a payload. */
-    cron?: Cron<Payload> | (undefined extends Payload ? string : never);
+    /** Enqueue a task at these times.  Only a job without a payload may omit it, or pass a string alone. */
+    cron?: undefined extends Payload ? Cron<Payload> | string : Cron<Payload> & { payload: Payload };
     run(task: Task<Payload>): unknown;
 }
 
@@ -108,7 +107,7 @@ export function defineJob<Payload = void>(definition: JobDefinition<Payload>): J
     checkOptions(subject, definition, RULES, ["name", "run"]);
 
     const { name, run, cron: times } = definition;
-    const cron = typeof times === "string" ? ({ schedule: times } as Cron<Payload>) : times;
+    const cron: Cron<Payload> | undefined = typeof times === "string" ? { schedule: times } : times;
     if (cron) {
         checkOptions(`cron of ${subject}`, cron, CRON_RULES, ["schedule"]);
         toJson(name, cron.payload);

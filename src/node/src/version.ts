@@ -22,13 +22,15 @@ export class VersionMismatch extends Error {}
 
 export const installed = async (db: Database) => (await db.query(INSTALLED)).rows[0] as Installed | undefined;
 
+export const isNewer = (version: string) => version.localeCompare(VERSION, "en", { numeric: true }) > 0;
+
 /** Throw VersionMismatch with the remedy, unless this package serves the database's schema. */
 export async function checkVersion(db: Database) {
     const found = await installed(db);
     if (!found) throw new VersionMismatch("ruststream is not installed in this database: call apply");
     if (found.version === VERSION) return;
     let remedy = found.isExtension ? "run ALTER EXTENSION ruststream UPDATE as a superuser" : "call apply";
-    if (found.version.localeCompare(VERSION, "en", { numeric: true }) > 0)
+    if (isNewer(found.version))
         remedy = `update the package pg-ruststream to ${found.version}`;
     throw new VersionMismatch(
         `the database has ruststream ${found.version}, but this package needs ${VERSION}: ${remedy}`,

@@ -8,6 +8,6 @@ use NodeTest;
 use Test::More;
 
 npm_install('test/node/libraries');
-run_node_tests(qw(libraries/orms));
+run_node_tests(qw(libraries/orms libraries/savepoints));
 
 done_testing();
