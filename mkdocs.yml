@@ -66,6 +66,7 @@ nav:
       - Middleware: docs/python/middleware.md
       - Python workers: docs/python/python-workers.md
       - Python and Django reference: docs/python/python-reference.md
+  - Node.js: docs/node/node.md
   - Materialized views:
       - Materialized views and derived tables: docs/derive/derive.md
       - Functions that run after a change: docs/derive/on-change.md

@@ -1,0 +1,12 @@
+# The guide for Node.js, with the archive of "npm pack".
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use NodeTest;
+use Test::More;
+
+run_node_tests('guide');
+
+done_testing();
