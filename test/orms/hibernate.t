@@ -66,7 +66,7 @@ on_databases
 {
 	my ($db) = @_;
 	my $url = "jdbc:sqlite:$db->{file}";
-	my $java = sub { in_project(qw(java -cp lib/*:. App), @_) };
+	my $java = sub { in_project(qw(java --enable-native-access=ALL-UNNAMED -cp lib/*:. App), @_) };
 
 	attach_invoices($db);
 	check_migration($db, sub { $java->($url, 'update') });

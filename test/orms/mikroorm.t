@@ -9,7 +9,7 @@ use Test::More;
 
 my %PACKAGE = (sqlite => 'sqlite', mariadb => 'mariadb', postgres => 'postgresql');
 
-npm(map { "\@mikro-orm/$_\@7.3.1" } 'core', sort values %PACKAGE);
+npm(map { "\@mikro-orm/$_\@7.2.16" } 'core', sort values %PACKAGE);
 
 # Return code that connects with a filter.
 sub connection
