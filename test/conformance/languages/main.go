@@ -31,13 +31,12 @@ func main() {
 	w := Worker{Handlers: Handlers{"jobs": handle}, Concurrency: 1, PoolSize: 1, Timeout: time.Hour}
 	w.open()
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		delete(w.settings, "jobs") // each scenario has a new subscription
-		tasks, err := w.claim("jobs", 1)
-		for ; len(tasks) > 0; tasks, err = w.claim("jobs", 1) {
-			w.deliver(context.Background(), tasks[0])
+		jobs := w.subscriptions[0]
+		for jobs.isDue, jobs.isPaused = true, false; jobs.isDue || w.running > 0; {
+			w.step(context.Background())
 		}
-		if err != nil {
-			log.Fatal(err)
+		if jobs.isPaused {
+			log.Fatal("a claim has failed")
 		}
 		w.pool.Reset()
 		w.control.Reset()

@@ -238,7 +238,16 @@ sub test_cases
 	$sql->(qq{TRUNCATE report; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
 	$sql->(q{CREATE OR REPLACE VIEW dead AS SELECT * FROM cases WHERE outcome = 'dead'});
 	$start->();
-	$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
+	if ($language eq 'Go')
+	{
+		my $id = $publish->('neighbour');
+		$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', 'a subscription needs no max_attempts');
+		$worker->signal('TERM');
+	}
+	else
+	{
+		$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
+	}
 	$worker->finish;
 	$sql->(qq{SELECT ruststream.unsubscribe('cases'); $subscribe, max_attempts => 1)});
 
@@ -347,6 +356,24 @@ SQL
 	$prints->(qr/cancelled $id\b/, 'the second SIGTERM cancels it');
 	ok($worker->finish, "$language: the worker then exits") or diag($output);
 
+	if ($language eq 'Go')
+	{
+		$sql->(<<'SQL');
+DELETE FROM cases;
+CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(1000); RETURN new; END $$;
+CREATE TRIGGER stall BEFORE UPDATE ON cases FOR EACH ROW EXECUTE FUNCTION stall();
+SQL
+		$publish->('hang');
+		$start->();
+		$prints->(qr/waiting for the server/, 'a round without an answer is logged');
+		$worker->signal('KILL');
+		eval { $worker->finish };
+		$sql->(
+			q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query ~ 'exchange'}
+		);
+		$sql->('DROP FUNCTION stall CASCADE');
+	}
+
 	# A trigger makes a claim wait until both signals have been sent.
 	my $gate = $node->background_psql($database);
 	$gate->query_safe('SELECT pg_advisory_lock(1)');
@@ -447,7 +474,7 @@ SQL
 		'SELECT count(*) FROM claims GROUP BY transaction ORDER BY transaction',
 		"3\n2",
 		'a claim takes one second of a rate limit, rounded up');
-	my @claims = grep { /ruststream\.claim\(/ } split /\n(?!\t)/, slurp_file($node->logfile, $logged);
+	my @claims = grep { /ruststream\.(?:claim|exchange)\(/ } split /\n(?!\t)/, slurp_file($node->logfile, $logged);
 	ok(@claims && !grep({ /subscriptions/ } @claims), "$language, $edition: a claim does not read the settings");
 	$worker->signal('KILL');    # SIGTERM would wait for the hanging tasks
 	eval { $worker->finish };
