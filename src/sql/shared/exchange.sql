@@ -20,6 +20,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	settings pg_catalog.jsonb;
+	owner pg_catalog.name;
 BEGIN
 	SELECT s.queue_settings || jsonb_build_object(
 		'max_attempts', s.max_attempts,
@@ -27,12 +28,13 @@ BEGIN
 		-- The server grants a claim of any size, so take at most one second of a rate limit.
 		'burst', ceil(s.rate_limit / extract(epoch FROM s.rate_period)),
 		'is_limited', s.rate_limit IS NOT NULL OR s.rate_limit_per_key IS NOT NULL,
-		'is_ordered', s.queue_settings -> 'fifo' = 'true' OR s.queue_settings ? 'partition_key_column')
-	INTO settings
+		'is_ordered', s.queue_settings -> 'fifo' = 'true' OR s.queue_settings ? 'partition_key_column'),
+		s.owner
+	INTO settings, owner
 	FROM ruststream.subscriptions AS s
-	WHERE s.name = subscription AND pg_has_role(s.owner, 'USAGE');
+	WHERE s.name = subscription;
 	-- These errors concern the whole call.  Let claim raise them now, or each task would seem to have failed.
-	IF settings IS NULL OR current_setting('transaction_read_only')::boolean
+	IF pg_has_role(owner, 'USAGE') IS NOT TRUE OR current_setting('transaction_read_only')::boolean
 		OR current_setting('transaction_isolation') <> 'read committed'
 	THEN
 		PERFORM ruststream.claim(subscription, 0);

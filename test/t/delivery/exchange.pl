@@ -436,6 +436,13 @@ sub test_errors
 			"$edition: $case->[0] fails the call");
 		$db->do('ROLLBACK');
 	}
+	$node->safe_psql($edition,
+		q{SET session_replication_role = replica; UPDATE ruststream_internal.subscription SET owner = 0 WHERE name = 'locks'}
+	);
+	$db = connect_as('watching_member');
+	is(error_of(q{SELECT ruststream.exchange('jobs')}), '', "$edition: another subscription may have lost its owner");
+	$node->safe_psql($edition,
+		($edition eq 'plain' ? 'SET ROLE app;' : '') . q{SELECT ruststream.unsubscribe('locks')});
 	$db = connect_as('watcher');
 	is(error_of("SELECT ruststream.exchange('jobs', '$snooze')"), '42501', "$edition: a monitoring role is refused");
 	$db = connect_as('app');
@@ -492,7 +499,7 @@ sub test_session
 
 $node->safe_psql(
 	'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE worker LOGIN; CREATE ROLE member LOGIN IN ROLE app;
-	CREATE ROLE watcher LOGIN IN ROLE pg_monitor');
+	CREATE ROLE watcher LOGIN IN ROLE pg_monitor; CREATE ROLE watching_member LOGIN IN ROLE pg_monitor, app');
 foreach my $name (qw(extension plain))
 {
 	$edition = $name;
