@@ -1,7 +1,7 @@
 // apply: repeated and concurrent deployments, cron, and the installation of the plain SQL edition.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { apply, defineJob } from "../../src/node/src/index.ts";
+import { apply, defineJob, startWorker } from "../../src/node/src/index.ts";
 import { asSuperuser, column, editions, newDatabase, newPool, testEditions, until } from "./harness.ts";
 
 const define = (name, options = {}) => defineJob({ name, run() {}, ...options });
@@ -170,3 +170,32 @@ test(
         await until(async () => (await column(pool, "SELECT id FROM ruststream_jobs.a")).length);
     },
 );
+
+testEditions("apply while a worker runs", async (t, pool) => {
+    const started = Promise.withResolvers();
+    const mayFinish = Promise.withResolvers();
+    const slow = define("slow", {
+        async run(task) {
+            await (await task.transaction()).query("SELECT 1");
+            started.resolve();
+            await mayFinish.promise;
+        },
+    });
+    const jobs = [slow, define("tick", { cron: "1 second" })];
+    await apply(pool, jobs);
+    const problems = [];
+    const logger = { info() {}, warn: (line) => problems.push(line), error: (line) => problems.push(line) };
+    await using worker = await startWorker({ pool, jobs, logger, handleSignals: false, grace: 0 });
+    await slow.enqueue(pool);
+    await started.promise;
+
+    // The slow task finishes only afterwards, so these calls cannot have waited for it.
+    await until(async () => {
+        await Promise.all([apply(pool, jobs), apply(pool, jobs.toReversed())]);
+        return (await column(pool, "SELECT id FROM ruststream_jobs.tick WHERE outcome = 'completed'")).length >= 2;
+    });
+    mayFinish.resolve();
+    await worker.stop({ grace: 60_000 });
+    assert.deepEqual(await column(pool, "SELECT outcome FROM ruststream_jobs.slow"), ["completed"]);
+    assert.deepEqual(problems, []);
+});
