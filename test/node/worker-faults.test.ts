@@ -8,7 +8,7 @@ import { tmpdir } from "node:os";
 import { promisify } from "node:util";
 import { apply, defineJob, runDueTasks, startWorker } from "../../src/node/src/index.ts";
 import { asSuperuser, column, newPool, pg, testEditions, until } from "./harness.ts";
-import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
+import { newJob, numbers, outcomes, start } from "./worker-tools.ts";
 
 const { PGHOST, PGPORT } = process.env;
 const WRITE = "INSERT INTO effect VALUES ($1)";
