@@ -270,6 +270,26 @@ testEditions("the worker's life", async (t, pool, edition) => {
         assert.deepEqual([calls, await effects()], [numbers(3), [1, 2]]);
     });
 
+    await t.test("the ack stays prepared, and a handler may deallocate it", async (t) => {
+        const seen = [];
+        const COUNT = "SELECT count(*) FROM pg_prepared_statements WHERE statement ~ 'settle'";
+        const statements = ["", "DEALLOCATE ALL", "SELECT; DEALLOCATE ALL", "DEALLOCATE ALL; SELECT 1 / 0", "", ""];
+        const job = await newJob(
+            pool,
+            { concurrency: 1, maxAttempts: 1 },
+            async ({ payload, transaction }) => {
+                const tx = await transaction();
+                seen.push(...(await column(tx, COUNT)));
+                await tx.query(payload);
+            },
+            statements,
+        );
+        await start(t, pool, [job]);
+        await until(async () => (await outcomes(pool, job)).every((each) => !each.startsWith("waiting")));
+        assert.deepEqual(await outcomes(pool, job), Array(6).fill("completed 1").with(3, "dead 1"));
+        assert.deepEqual(seen, ["0", "1", "1", "1", "0", "1"]);
+    });
+
     await t.test("behind PgBouncer, tasks commit once, and leave no settings", async (t) => {
         const host = await newDirectory(t);
         await writeFile(

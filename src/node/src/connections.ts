@@ -27,6 +27,8 @@ export class Connection {
     readonly setup: string[] = [];
     /** Starts each of our statements, so that a probe finds it even behind a pooler. */
     readonly marker = `/* ruststream ${randomUUID()} */ `;
+    /** The names of our prepared statements, by their text. Undefined if a pooler may change the session. */
+    prepared: Map<string, string> | undefined;
     /** Set while the connection is borrowed. */
     onRelease: (() => void) | undefined;
     readonly #source: Connections;
@@ -40,9 +42,12 @@ export class Connection {
         return this.#source.watch(this, this.client.query(this.marker + text, values));
     }
 
-    /** Run statements in one round trip. On an error, first pass the index of the failed one. */
-    async send(statements: Statement[], onError: (index: number) => void = ignore) {
-        const pipeline = this.client.query(new Pipeline(statements, this.marker));
+    /**
+     * Run statements in one round trip. On an error, first pass the index of the failed one. Pass `keep` only for
+     * a fixed set of texts, because they may stay prepared.
+     */
+    async send(statements: Statement[], onError: (index: number) => void = ignore, keep = false) {
+        const pipeline = this.client.query(new Pipeline(statements, this.marker, keep ? this.prepared : undefined));
         await this.#source.watch(this, pipeline.done).catch((error: unknown) => {
             onError(pipeline.completed);
             throw error;

@@ -22,25 +22,29 @@ export class Pipeline extends pg.Query {
     readonly done: Promise<void>;
     readonly #statements: Statement[];
     readonly #prefix: string;
+    readonly #kept: Map<string, string> | undefined;
 
-    constructor(statements: Statement[], prefix: string) {
+    /** With `kept`, the statements stay prepared in the session. That map has the name of each prepared text. */
+    constructor(statements: Statement[], prefix: string, kept?: Map<string, string>) {
         const { promise, resolve, reject } = Promise.withResolvers<void>();
         super("", (error) => (error ? reject(error) : resolve()));
         this.done = promise;
         this.#statements = statements;
         this.#prefix = prefix;
+        this.#kept = kept;
     }
 
-    /** Parse a repeated text only once. No name outlives the message, because of poolers. */
+    /** Parse a repeated text only once. Unless it is kept, no name outlives the message. */
     override submit = (connection: pg.Connection) => {
         const uses = Map.groupBy(this.#statements, (each) => each.text);
-        const names = new Map<string, string>();
+        const kept = this.#kept;
+        const names = kept ?? new Map<string, string>();
         connection.stream.cork();
         for (const { text, values } of this.#statements) {
             let name = names.get(text) ?? "";
             if (!name) {
-                if (uses.get(text)?.length !== 1) {
-                    names.set(text, (name = `ruststream_${names.size}`));
+                if (kept || uses.get(text)?.length !== 1) {
+                    names.set(text, (name = `ruststream_${kept ? "kept_" : ""}${names.size}`));
                     connection.close({ type: "S", name }, true); // A failed pipeline leaves its names behind.
                 }
                 connection.parse({ name, text: this.#prefix + text, types: [] }, true);
@@ -48,7 +52,7 @@ export class Pipeline extends pg.Query {
             connection.bind({ statement: name, values }, true);
             connection.execute({}, true);
         }
-        for (const name of names.values()) connection.close({ type: "S", name }, true);
+        if (!kept) for (const name of names.values()) connection.close({ type: "S", name }, true);
         connection.sync();
         connection.stream.uncork();
     };

@@ -43,6 +43,7 @@ async function prepare(connection: Connection) {
     const begin = ["BEGIN", isShared && SAVE, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
     const facts = { begin, saved: isShared ? undefined : ((await connection.query(SAVE)).rows[0] as Saved) };
     known.set(connection, facts);
+    if (!isShared) connection.prepared = new Map();
     return facts;
 }
 
@@ -83,7 +84,9 @@ export class Session {
         const result = this.#last.then(async () => {
             try {
                 this.#checkOpen();
-                return await client.query(query, values);
+                const answer = await client.query(query, values);
+                if ([answer].flat().some((each) => each.command === "DEALLOCATE")) this.connection.prepared?.clear();
+                return answer;
             } catch (error) {
                 // node-postgres reports an error before it has read the new status of the transaction.
                 if (this.#isOpen && sqlstate(error)) await client.query("").catch(ignore);
@@ -131,6 +134,7 @@ export class Session {
                 { text: "COMMIT" },
             ],
             onError,
+            writes.length === 0, // Parsing and planning would take a quarter of the server's time per task.
         );
         await sent.finally(() => this.#pending--);
         this.#isOpen = false;
@@ -163,6 +167,7 @@ export class Session {
     async rollBack(error: unknown) {
         if (!this.#isOpen) return;
         this.#isOpen = false;
+        this.connection.prepared?.clear(); // A failed commit has not parsed all of its statements.
         if (this.#pending > 0 || sqlstate(error) === "25006") return this.connection.destroy();
         await this.connection.query(["ROLLBACK", ...this.#reset].join("; ")).then(
             () => this.connection.release(),
