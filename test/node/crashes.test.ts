@@ -1,0 +1,115 @@
+// A task that crashes its process costs each other task at most one attempt, and never its last one.
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { apply, runDueTasks, Snooze } from "../../src/node/src/index.ts";
+import { column, testEditions, until } from "./harness.ts";
+import { newJob, newLogger, numbers, outcomes } from "./worker-tools.ts";
+
+const CRASHES = { crashes: true };
+const LEASE = 3_600_000; // Leases expire only when the test says so, however slow the machine is.
+
+/**
+ * Run crashing-worker.ts until each task has ended, and start it again after each crash.  The first crash follows when
+ * isReady accepts the started tasks.  Return the number of crashes, and each start as "JOB ID".
+ */
+async function supervise(t, pool, jobs, isReady) {
+    const program = [`${import.meta.dirname}/crashing-worker.ts`, ...jobs.map((job) => job.name)];
+    const env = { ...process.env, PGDATABASE: pool.options.database };
+    const sessions = `SELECT FROM pg_stat_activity
+        WHERE application_name = 'crashing' AND datname = current_database()`;
+    const unfinished = jobs.map((job) => `SELECT FROM ${job.table} WHERE outcome IS NULL`).join(" UNION ALL ");
+    const isEmpty = async (query) => (await column(pool, query)).length === 0;
+    let output = "";
+    const starts = () => output.match(/^job\d+ \d+$/gm) ?? [];
+
+    await pool.query("DELETE FROM effect; DELETE FROM may_crash");
+    for (let crashes = 0; crashes < 10; crashes++) {
+        const child = spawn(process.execPath, program, { env, stdio: ["ignore", "pipe", "ignore"] });
+        t.after(() => child.kill("SIGKILL"));
+        child.stdout.on("data", (data) => (output += data));
+        let hasCrashed = false;
+        const closed = once(child, "close").then(() => (hasCrashed = true));
+        if (crashes === 0) {
+            await until(() => isReady(starts()));
+            await pool.query("INSERT INTO may_crash DEFAULT VALUES");
+        }
+        await until(async () => hasCrashed || isEmpty(unfinished));
+        if (!hasCrashed) {
+            child.kill("SIGTERM");
+            await closed;
+            return { crashes, starts: starts() };
+        }
+        // The server may still commit the last round of the process.
+        await until(() => isEmpty(sessions));
+        for (const { table } of jobs)
+            await pool.query(`UPDATE ${table} SET locked_until = now() - interval '1 s' WHERE locked_until > now()`);
+    }
+    assert.fail("the worker keeps crashing");
+}
+
+testEditions("crashes of the process", async (t, pool) => {
+    await apply(pool, []);
+    await pool.query("CREATE TABLE effect (job text, id int); CREATE TABLE may_crash ()");
+    const effects = (job) => column(pool, "SELECT id FROM effect WHERE job = $1 ORDER BY id", [job.name]);
+    const create = (maxAttempts, payloads, run = () => {}) =>
+        newJob(pool, { maxAttempts, lease: LEASE, retryDelay: 0 }, run, payloads);
+
+    await t.test("running tasks of each job lose one attempt, and only the cause is dead", async (t) => {
+        const waits = { waits: 1 };
+        const own = await create(4, [waits, CRASHES, waits]);
+        const other = await create(2, [waits, waits, waits, {}]);
+        const { crashes } = await supervise(t, pool, [own, other], (starts) => starts.length === 6);
+
+        assert.equal(crashes, 4);
+        assert.deepEqual(await outcomes(pool, own), ["completed 2", "dead 4", "completed 2"]);
+        assert.deepEqual((await outcomes(pool, other)).slice(0, 3), Array(3).fill("completed 2"));
+        assert.match((await outcomes(pool, other))[3], /^completed [12]$/);
+        assert.deepEqual(await effects(own), [1, 3]);
+        assert.deepEqual(await effects(other), [1, 2, 3, 4]);
+    });
+
+    await t.test("tasks of a backlog, which are claimed ahead, lose at most one attempt", async (t) => {
+        const payloads = numbers(150).map((n) => (n === 60 || n === 61 ? CRASHES : n === 62 ? { waits: 1 } : {}));
+        const job = await create(3, payloads);
+        await supervise(t, pool, [job], (starts) => starts.length >= 63);
+
+        const others = numbers(150).filter((n) => payloads[n] !== CRASHES);
+        const found = await outcomes(pool, job);
+        assert.deepEqual(
+            others.filter((n) => !/^completed [12]$/.test(found[n])),
+            [],
+        );
+        assert.deepEqual([found[60], found[61]], ["dead 3", "dead 3"]);
+        assert.deepEqual(
+            await effects(job),
+            others.map((n) => n + 1),
+        );
+    });
+
+    await t.test("a task that is in its last attempt gets another one", async (t) => {
+        const failing = await create(2, [{ waits: 2 }, { waits: 2 }], ({ attempt }) => {
+            throw attempt === 1 ? new Error("the first attempt fails") : new Snooze(LEASE);
+        });
+        await runDueTasks({ pool, jobs: [failing], logger: newLogger() });
+        await pool.query(`UPDATE ${failing.table} SET retry_after = now()`);
+        const crashing = await create(2, [CRASHES]);
+        const { crashes } = await supervise(t, pool, [crashing, failing], (starts) => starts.length === 3);
+
+        assert.equal(crashes, 2);
+        assert.deepEqual(await outcomes(pool, crashing), ["dead 2"]);
+        assert.deepEqual(await outcomes(pool, failing), ["completed 3", "completed 3"]);
+        assert.deepEqual(await effects(failing), [1, 2]);
+    });
+
+    await t.test("a task with one attempt never starts twice, and is lost only if it has started", async (t) => {
+        const job = await create(1, [{}, {}, { waits: 1 }, CRASHES, { waits: 1 }, {}, {}]);
+        const isReady = async (starts) => starts.length === 5 && (await effects(job)).length === 2;
+        const { crashes, starts } = await supervise(t, pool, [job], isReady);
+
+        assert.deepEqual([crashes, starts.length, new Set(starts).size], [1, 7, 7]);
+        const [completed, dead] = ["completed 1", "dead 1"];
+        assert.deepEqual(await outcomes(pool, job), [completed, completed, dead, dead, dead, completed, completed]);
+        assert.deepEqual(await effects(job), [1, 2, 6, 7]);
+    });
+});
