@@ -166,6 +166,7 @@ DECLARE
 	claim pg_catalog.record;
 	verdict pg_catalog.record;
 	claimed pg_catalog.json[];
+	started pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 BEGIN
 	tasks := '{}';
 	is_alone := false;
@@ -181,6 +182,14 @@ BEGIN
 		END IF;
 		BEGIN
 			claim := ruststream_internal.claim_tasks(path, subscription, settings, wanted);
+			-- The claim also revokes an expired lease if another task of the same key or group is more urgent.
+			IF running <> '{}' AND settings -> 'is_ordered' = 'true' AND EXISTS (
+				SELECT FROM ruststream.failure AS f
+				WHERE f.subscription = $2 AND f.at >= started AND f.sqlstate = '55R01' AND f.id = ANY (running))
+			THEN
+				RAISE object_not_in_prerequisite_state USING
+					MESSAGE = 'claims wait until the expired lease of a running task is renewed';
+			END IF;
 			claimed := coalesce(claim.tasks, '{}');
 			IF claim.retries IS NULL THEN
 				tasks := claimed;

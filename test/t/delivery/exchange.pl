@@ -379,6 +379,18 @@ sub test_crashes
 	is(claimed($round) . $round->{error}{sqlstate} . failures(),
 		'55000', "$edition: a worker does not claim a task that it still runs");
 	is(claimed(round([], 1)), '1#2 alone', "$edition: without max_attempts, a task also runs alone after a crash");
+
+	new_queue(0, '', 'partition_key => true');
+	value($publish, 5);
+	claim(1);
+	crash();
+	value($publish, 1);
+	$round = round([], 1, 0, ['1']);
+	is(claimed($round) . ($round->{error}{sqlstate} // '') . failures(),
+		'55000', "$edition: nor does a worker revoke its own lease for a more urgent task of the key");
+	is(claimed(round([], 1)), '2#1 needs_slot', "$edition: another worker does");
+	value(q{SELECT ruststream.publish('jobs', '1', partition_key => 'other'::text)});
+	is(claimed(round([], 1, 0, ['1'])), '3#1 needs_slot', "$edition: a lease that is lost already stops no claim");
 	return;
 }
 
