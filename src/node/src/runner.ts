@@ -297,7 +297,9 @@ export class Runner {
         this.#noteFailure(claim, error, detail);
         // An ORM wraps the server's error in its own.
         const code = withCauses(error).map(sqlstate).find(Boolean);
-        return { action, delay, reason: describe(error, "message"), sqlstate: code, detail };
+        // Use the server's words, but send them, because the server records a retry_after only if it has a reason.
+        const reason = outcome?.message === "" ? `the handler returned ${action}` : describe(error, "message");
+        return { action, delay, reason, sqlstate: code, detail };
     }
 
     #noteFailure({ task: { id, attempt } }: Claim, error: unknown, detail: string) {

@@ -6,6 +6,13 @@ use warnings;
 use engines::language;
 our @ISA = ('Conformance::language');
 
-sub program { return (main => 'main.go', build => 'go build -modcacherw -o worker .', run => './worker'); }
+sub program
+{
+	return (
+		sources => ['examples/workers/go/.'],
+		main => 'main.go',
+		build => 'go build -modcacherw -o worker .',
+		run => './worker');
+}
 
 1;

@@ -1,6 +1,6 @@
-# The base class of the example workers in other languages.  Each scenario runs on both editions.
+# The base class of the workers in Go and for Node.  Each scenario runs on both editions.
 #
-# A program in languages/ calls the example's delivery loop.  Its handler calls the function answer, and turns the result
+# A program in languages/ calls the worker's delivery loop.  Its handler calls the function answer, and turns the result
 # into an outcome or an exception of its language.  The workers report no trace.
 package Conformance::language;
 use strict;
@@ -45,16 +45,21 @@ sub available
 	my $reason = $self->SUPER::available;
 	return $reason if $reason;
 
-	my $build = $self->{build} // 'true';
+	my $top = "$self->{home}/../..";
+	my $sources = join ' ', map { "'$top/$_'" } @{ $self->{sources} };
 	my $output = `exec 2>&1; cd '$self->{directory}' &&
-		cp -r '$self->{home}/../../examples/workers/$language/.' . && cp '$self->{home}/languages/$self->{main}' . && $build`;
-	die "cannot build the worker in $language: $output" if $?;
-	$self->sql('CREATE DATABASE plain');
-	$self->{server}->sql('plain', "\\i $self->{home}/../../ruststream.sql");
+		cp -r $sources . && cp '$self->{home}/languages/$self->{main}' . && $self->{build}`;
+	die "cannot build the worker of the engine $language: $output" if $?;
+	for my $database (grep { $_ ne 'postgres' } $self->databases)
+	{
+		$self->sql("CREATE DATABASE $database");
+		$self->{server}
+		  ->sql($database, $database =~ /plain/ ? "\\i $top/ruststream.sql" : 'CREATE EXTENSION ruststream');
+	}
 	return '';
 }
 
-# The example workers are transactional, decode payloads themselves, and need leases at read committed.  They show no
+# These workers are transactional, decode payloads themselves, and need leases at read committed.  They show no
 # warnings of the server, and cannot be stopped after a commit.
 sub applies
 {
@@ -71,6 +76,8 @@ sub applies
 }
 
 sub databases { return qw(postgres plain); }
+sub port { return 5432; }
+sub after_kill { return; }
 sub has_trace { return 0; }
 sub can_stop { return 1; }
 sub handler { return 'NULL'; }
@@ -79,8 +86,8 @@ sub spawn
 {
 	my ($self) = @_;
 	my %worker;
-	local @ENV{qw(PGHOST PGUSER PGDATABASE DATABASE_URL)} =
-	  ($self->{server}{directory}, 'postgres', $self->database, '');
+	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE DATABASE_URL)} =
+	  ($self->{server}{directory}, $self->port, 'postgres', $self->database, '');
 	$worker{pid} = open2($worker{out}, $worker{in}, 'sh', '-c', "cd '$self->{directory}' && exec $self->{run} 2>&1");
 	return \%worker;
 }
@@ -188,6 +195,7 @@ sub kill
 	delete $self->{pid};
 	CORE::kill 'KILL', $worker->{pid};
 	waitpid $worker->{pid}, 0;
+	$self->after_kill;
 	$self->open_gate;
 	$self->sql('BEGIN', 'LOCK jobs', 'COMMIT');
 	return;
