@@ -1,7 +1,7 @@
-"""Workers that are programs outside the server: those of src/python and examples/workers, and those of other queues.
+"""Workers that are programs outside the server: ours in Python, Node and Go, and those of other queues.
 
 All of them get the same kills and have the same handler, which runs for two tasks in parallel.  It prints
-"ID HANDLER", sleeps for 20 ms, calls leave_effect, and prints "ID SETTLE".
+"ID HANDLER", sleeps for 20 ms, calls leave_effect, and prints "ID SETTLE".  node.py describes a variant.
 """
 
 import contextlib
@@ -45,13 +45,17 @@ class Program(Postgres):
 
 	def set_up(self):
 		super().set_up()
-		self.environment = {'DATABASE_URL': f'postgres://app@/postgres?host={self.host}&application_name=worker',
+		self.environment = {'DATABASE_URL': f'postgres://app@/postgres?host={self.worker_host()}&application_name=worker',
 			'PYTHONPATH': f'{HERE}:{HERE}/build/python:{HERE}/../../../src/python'}
 		self.install()
 		self.worker = Service(self.command, f'{self.place}/worker', **self.environment)
 		self.cleanup.callback(self.worker.end)
 		self.tasks = Trace(self.worker.log, r'(\d+) ')
 		self.repeat(self.publish, 0.5)
+
+	def worker_host(self):
+		"""Return the directory of the socket to which the worker connects."""
+		return self.host
 
 	def install(self):
 		"""Let the program create its tables.  It prints its version."""
@@ -91,21 +95,29 @@ class Program(Postgres):
 			self.tasks.clear()
 			if not (is_alive and steps and sessions):
 				return None
-			old = family_of(self.worker.pid) if kind == WORKER else self.processes()
 			killed_at = time.monotonic()
-			if kind == WORKER:
-				self.worker.end()
-				self.worker.start()
-			elif kind == FAIL_OVER:
-				self.fail_over()
-			else:
-				kill(self.server.pid if kind == POSTMASTER else random.choice(sessions))
+			old = self.hit(kind, sessions)
 		self.wait_for_exit(old)
 		self.tasks.clear()
 		# Wait for a handler's write, because a worker may call handlers before it notices that the server is gone.
-		self.until(lambda: 'settlement' in self.tasks.steps.values(), f'a delivery after a kill of {kind}', 0.005)
+		self.until(self.has_written, f'a delivery after a kill of {kind}', 0.005)
 		self.times[kind].append(time.monotonic() - killed_at)
 		return random.choice(steps)
+
+	def hit(self, kind, sessions):
+		"""Kill a process of this kind.  Return the ids of the processes that must exit as a result."""
+		old = family_of(self.worker.pid) if kind == WORKER else self.processes()
+		if kind == WORKER:
+			self.worker.end()
+			self.worker.start()
+		elif kind == FAIL_OVER:
+			self.fail_over()
+		else:
+			kill(self.server.pid if kind == POSTMASTER else random.choice(sessions))
+		return old
+
+	def has_written(self):
+		return 'settlement' in self.tasks.steps.values()
 
 	def count(self, condition):
 		return self.sql(f'SELECT count(*) FROM ({self.unfinished}) AS t WHERE {condition}')[0][0]
@@ -151,11 +163,6 @@ class Python(Example):
 
 	def children(self):
 		return [child for zygote in children_of(self.worker.pid) for child in children_of(zygote)]
-
-
-class TypeScript(Example):
-	name = 'The worker in TypeScript'
-	command = ['node', f'{HERE}/ours.mjs']
 
 
 class Go(Example):
@@ -205,5 +212,5 @@ class RiverTx(River):
 	command = [*River.command, '-transactional']
 
 
-PROGRAMS = {'python': Python, 'typescript': TypeScript, 'go': Go,
+PROGRAMS = {'python': Python, 'go': Go,
 	'pgmq': Pgmq, 'graphile-worker': GraphileWorker, 'procrastinate': Procrastinate, 'river': River, 'river-tx': RiverTx}

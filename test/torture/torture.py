@@ -13,6 +13,7 @@ import tempfile
 
 from children import Children, PlainChildren
 from client import Mariadb, MariadbWithoutPipeline, Mysql, MysqlWithoutPipeline, SharingSqlite, Sqlite
+from node import NODE_SUBJECTS
 from process import STEPS
 from programs import PROGRAMS
 from queues import Extension, Plain
@@ -20,7 +21,7 @@ from queues import Extension, Plain
 SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'sqlite-shared': SharingSqlite,
 	'mariadb': Mariadb, 'mariadb-no-pipeline': MariadbWithoutPipeline,
 	'mysql': Mysql, 'mysql-no-pipeline': MysqlWithoutPipeline,
-	'children': Children, 'children-plain': PlainChildren, **PROGRAMS}
+	'children': Children, 'children-plain': PlainChildren, **NODE_SUBJECTS, **PROGRAMS}
 
 
 def print_table(head, rows):

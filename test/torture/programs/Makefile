@@ -1,10 +1,11 @@
 # Build the programs of the systems under test (SUBJECTS), and install the packages that they need into build/.
 
-EXAMPLES = ../../../examples/workers
+TOP = ../../..
 PIP = $(RUSTSTREAM_PYTHON) -m pip install --upgrade --quiet --root-user-action=ignore --target build/python
 NPM_FLAGS = --loglevel=error --no-audit --no-fund
 
-BUILT = python children children-plain typescript go pgmq graphile-worker procrastinate river river-tx
+NODE = node node-plain node-pooled node-plain-pooled
+BUILT = python children children-plain $(NODE) go pgmq graphile-worker procrastinate river river-tx
 .PHONY: all $(BUILT)
 all: $(filter $(BUILT),$(SUBJECTS))
 
@@ -13,12 +14,16 @@ python:
 
 children children-plain: python
 
-typescript:
-	cd $(EXAMPLES)/typescript && npm ci $(NPM_FLAGS) && npm run --silent build
+# In the package's directory, the package's name leads to the compiled files.
+node:
+	cd $(TOP)/src/node && npm ci $(NPM_FLAGS) && npm run --silent prepack
+	cp ours.mjs $(TOP)/src/node/torture.mjs
+
+$(filter-out node,$(NODE)): node
 
 go:
 	mkdir -p build/go
-	cp ours.go $(addprefix $(EXAMPLES)/go/,worker.go go.mod go.sum) build/go
+	cp ours.go $(addprefix $(TOP)/examples/workers/go/,worker.go go.mod go.sum) build/go
 	cd build/go && go build -o worker .
 
 # The peers have the versions of the results in docs/evaluation/reliability.md.
