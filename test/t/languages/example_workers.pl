@@ -1,4 +1,4 @@
-# The workers of examples/workers, on both editions: each task has one effect, also if the worker or its
+# The worker of examples/workers/go, on both editions: each task has one effect, also if the worker or its
 # session is killed during a task.
 #
 # A gate keeps a handler in the middle of its task: a prepared transaction has inserted the same month, so the
@@ -9,7 +9,6 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
-use IO::Socket::INET;
 use IPC::Run ();
 use Pooler;
 use RuststreamTest;
@@ -19,22 +18,8 @@ use Test::More;
 # Keep Go's module cache writable, so that it can be deleted.
 $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
 
-my %languages = (
-	Go => {
-		checks => [ [qw(go build -o worker .)], [qw(go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ] ],
-		test => [qw(go test -count=1 .)],
-		worker => [ qw(sh -c), 'exec ./worker' ],
-		build_cases => [ qw(sh -c), 'cp "$0/cases.go" . && go build -o cases worker.go cases.go' ],
-		cases => [ qw(sh -c), 'exec ./cases "$0" "$@"' ],
-		pooler_url => 'postgres://?default_query_exec_mode=exec',
-	},
-	TypeScript => {
-		checks => [ [qw(npm ci --no-audit --no-fund)], [qw(npm run build)], [qw(npm run lint)] ],
-		test => [qw(npm test)],
-		worker => [qw(node dist/main.js)],
-		build_cases => [ qw(sh -c), 'cp "$0/cases.mjs" .' ],
-		cases => [qw(node cases.mjs)],
-	},);
+my @WORKER = (qw(sh -c), 'exec ./worker');
+my @CASES = (qw(sh -c), 'exec ./cases "$0" "$@"');
 
 my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");
 my $directory = PostgreSQL::Test::Utils::tempdir();
@@ -49,20 +34,19 @@ my $pooler = start_pooler($node, 3);
 # Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
 {
-	my ($language, @command) = @_;
-	my $done =
-	  IPC::Run::run(\@command, '<', \undef, '>&', \my $output, init => sub { chdir "$directory/$language" or die $! });
+	my @command = @_;
+	my $done = IPC::Run::run(\@command, '<', \undef, '>&', \my $output, init => sub { chdir $directory or die $! });
 	diag($output) if !$done;
 	return $done;
 }
 
 sub test_worker
 {
-	my ($language, $edition) = @_;
-	my $database = lc "${language}_$edition";
+	my ($edition) = @_;
+	my $database = "go_$edition";
 	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
 	my $has = sub {
-		return wait_for($node, "SELECT count(*) = $_[0] FROM report", "$language, $edition: $_[1]", 't', $database);
+		return wait_for($node, "SELECT count(*) = $_[0] FROM report", "$edition: $_[1]", 't', $database);
 	};
 	my $publish = sub {
 		$sql->(
@@ -78,8 +62,7 @@ sub test_worker
 	};
 	my $output = '';
 	my $start = sub {
-		return IPC::Run::start($languages{$language}{worker},
-			'<', \undef, '>&', \$output, init => sub { chdir "$directory/$language" or die $! });
+		return IPC::Run::start(\@WORKER, '<', \undef, '>&', \$output, init => sub { chdir $directory or die $! });
 	};
 
 	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
@@ -88,7 +71,7 @@ sub test_worker
 	$node->safe_psql($database, $install{$edition}, extra_params => $edition eq 'plain' ? [ '-U', 'app' ] : []);
 	$sql->('CREATE TABLE report (month integer PRIMARY KEY); INSERT INTO report VALUES (5)');
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
-	ok(succeeds($language, @{ $languages{$language}{test} }), "$language, $edition: the test of the handler passes");
+	ok(succeeds(qw(go test -count=1 .)), "$edition: the test of the handler passes");
 	$sql->(
 		q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease');
 		CREATE VIEW dead AS SELECT * FROM reports WHERE outcome = 'dead'}
@@ -115,7 +98,7 @@ sub test_worker
 	wait_for(
 		$node,
 		"SELECT count(*) > 0 $waits AND pid <> $killed",
-		"$language, $edition: the worker connects again after its session was killed",
+		"$edition: the worker connects again after its session was killed",
 		't', $database);
 	$open->();
 	$has->(200, 'all tasks are handled after the session was killed');
@@ -126,12 +109,12 @@ sub test_worker
 	wait_for(
 		$node,
 		'SELECT count(*) FROM dead WHERE id < 0',
-		"$language, $edition: payloads that cannot be decoded fail",
+		"$edition: payloads that cannot be decoded fail",
 		'2', $database);
 	wait_for(
 		$node,
 		'SELECT payload FROM dead WHERE id > 0',
-		"$language, $edition: the duplicate month is a dead letter",
+		"$edition: the duplicate month is a dead letter",
 		'{"month": 7}', $database);
 
 	$shut->(201);
@@ -139,10 +122,10 @@ sub test_worker
 	$wait_at_gate->();
 	$worker->signal('TERM');
 	$open->();
-	ok($worker->finish, "$language, $edition: the worker exits after SIGTERM") or diag($output);
-	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: the worker has finished the running task");
+	ok($worker->finish, "$edition: the worker exits after SIGTERM") or diag($output);
+	is($sql->('SELECT count(*) FROM report'), '201', "$edition: the worker has finished the running task");
 	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}),
-		'1', "$language, $edition: no other month was inserted twice");
+		'1', "$edition: no other month was inserted twice");
 
 	# The server logs the duration of a statement only if the statement succeeds.  It adds the statement's text only
 	# if log_statement has not logged it.
@@ -153,7 +136,7 @@ sub test_worker
 	my $logged = -s $node->logfile;
 	$worker = $start->();
 	ok($node->wait_for_log(qr/duration: .* execute .*: CALL ruststream\.wait/, $logged),
-		"$language, $edition: a wait returns before statement_timeout");
+		"$edition: a wait returns before statement_timeout");
 	$worker->signal('TERM');
 	$worker->finish;
 	$sql->("$settings RESET $_") for qw(statement_timeout log_min_duration_statement log_statement);
@@ -165,7 +148,7 @@ sub test_worker
 	$publish->(7, 7);
 	$output = '';
 	my @pooled = map {
-		local @ENV{qw(PGHOST PGPORT DATABASE_URL)} = ($pooler, 6432, $languages{$language}{pooler_url} // '');
+		local @ENV{qw(PGHOST PGPORT DATABASE_URL)} = ($pooler, 6432, 'postgres://?default_query_exec_mode=exec');
 		$start->()
 	} 1 .. 2;
 	$wait_at_gate->();
@@ -176,7 +159,7 @@ sub test_worker
 	wait_for(
 		$node,
 		'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports WHERE outcome IS NULL)',
-		"$language, $edition: again, only the duplicate month has failed",
+		"$edition: again, only the duplicate month has failed",
 		'{"month": 7}', $database);
 
 	# Three handlers fill the pooler, so the extensions of their leases wait for it.  Repeated months fail.
@@ -191,63 +174,46 @@ sub test_worker
 		wait_for(
 			$node,
 			"SELECT count(*) FROM reports WHERE outcome = '$outcome'",
-			"$language, $edition: tasks that fill the pooler end as $outcome",
+			"$edition: tasks that fill the pooler end as $outcome",
 			'3', $database);
 	}
 	$pooled[1]->signal('TERM');
 	$pooled[1]->finish;
-	unlike($output, qr/cannot send a heartbeat/, "$language, $edition: heartbeats pass the pooler");
-	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
+	unlike($output, qr/cannot send a heartbeat/, "$edition: heartbeats pass the pooler");
+	unlike($output, qr/prepared statement/, "$edition: the worker keeps no prepared statements");
 	return;
 }
 
 # Run the handlers of test/t/languages/workers, which misbehave.  Use the plain edition, because it checks less at a commit.
 sub test_cases
 {
-	my ($language) = @_;
-	my $database = lc "${language}_plain";
+	my $database = 'go_plain';
 	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
-	my $becomes = sub { return wait_for($node, $_[0], "$language: $_[2]", $_[1], $database) };
+	my $becomes = sub { return wait_for($node, $_[0], $_[2], $_[1], $database) };
 	my $publish = sub { return $sql->(qq{SELECT ruststream.publish('cases', '"$_[0]"')}) };
 	my ($worker, $output);
 	my $start = sub {
 		$output = '';
 		$worker = IPC::Run::start(
-			[ @{ $languages{$language}{cases} }, $_[0] // 3_600_000 ], '<', \undef, '>&', \$output,
-			init => sub { chdir "$directory/$language" or die $! },
+			[ @CASES, $_[0] // 3_600_000 ], '<', \undef, '>&', \$output,
+			init => sub { chdir $directory or die $! },
 			IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
 	};
 	my $prints = sub {
 		$worker->pump until $output =~ $_[0] || !$worker->pumpable;
-		return like($output, $_[0], "$language: $_[1]");
+		return like($output, $_[0], $_[1]);
 	};
 	my $subscribe = q{SELECT ruststream.subscribe('cases', 'cases', handler => NULL, lease => '1 s'};
 
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} = ($node->host, $node->port, 'app', $database, 'cases');
-	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"),
-		"$language: the cases are built");
-	# This listener never answers.  In Go, the driver has its own limit of two minutes.
-	if ($language eq 'TypeScript')
-	{
-		my $silent = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1') or die "listen: $!";
-		local @ENV{qw(PGHOST PGPORT)} = ('127.0.0.1', $silent->sockport);
-		$start->();
-		$prints->(qr/trying again/, 'connecting has a time limit');
-		$worker->kill_kill(grace => 0.1);
-	}
+	ok( succeeds(qw(sh -c), 'cp "$0/cases.go" . && go build -o cases worker.go cases.go', "$FindBin::RealBin/workers"),
+		'the cases are built');
 	$sql->(qq{TRUNCATE report; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
 	$sql->(q{CREATE OR REPLACE VIEW dead AS SELECT * FROM cases WHERE outcome = 'dead'});
 	$start->();
-	if ($language eq 'Go')
-	{
-		my $id = $publish->('neighbour');
-		$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', 'a subscription needs no max_attempts');
-		$worker->signal('TERM');
-	}
-	else
-	{
-		$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
-	}
+	my $id = $publish->('neighbour');
+	$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', 'a subscription needs no max_attempts');
+	$worker->signal('TERM');
 	$worker->finish;
 	$sql->(qq{SELECT ruststream.unsubscribe('cases'); $subscribe, max_attempts => 1)});
 
@@ -260,7 +226,7 @@ sub test_cases
 			FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'",
 		't|1|55R01',
 		'a task that crashes its worker becomes a dead letter, with one failure');
-	my $id = $publish->('hang');
+	$id = $publish->('hang');
 	$prints->(qr/cancelled $id\b/, 'the timeout cancels a handler');
 	$publish->('sleep');
 	$becomes->(
@@ -275,7 +241,7 @@ sub test_cases
 	$worker->kill_kill;
 
 	$start->();
-	foreach my $word (qw(COMMIT ROLLBACK), $language eq 'Go' ? 'batch' : ())
+	foreach my $word (qw(COMMIT ROLLBACK batch))
 	{
 		$id = $publish->($word);
 		$becomes->(
@@ -305,15 +271,7 @@ sub test_cases
 		"SELECT count(duration) $failures AND id IN ('$id', '$panic') AND worker LIKE '%:$worker->{KIDS}[0]{PID}'",
 		'2', 'a failure names its worker and its duration');
 
-	if ($language eq 'TypeScript')
-	{
-		$id = $publish->('late');
-		$prints->(qr/ended $id\b/, 'a handler writes after its failure');
-		$becomes->(
-			"SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'",
-			'22012', 'a wrapped error keeps its SQLSTATE');
-	}
-	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
+	is($sql->('SELECT count(*) FROM report'), '0', 'these handlers have committed nothing');
 	$becomes->(
 		q{SELECT count(*) FILTER (WHERE state = 'active' AND query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
 		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '1',
@@ -339,7 +297,7 @@ CREATE TRIGGER refuse BEFORE UPDATE ON cases FOR EACH ROW WHEN (new.attempt = ol
 SQL
 	$worker->pump until $output =~ /claims wait|(?:started $id\b.*){2}/s;
 	is($sql->("SELECT attempt FROM cases WHERE id = $id"),
-		$attempt, "$language: the worker does not claim its own task after the lease has expired");
+		$attempt, 'the worker does not claim its own task after the lease has expired');
 	$sql->('DROP FUNCTION refuse CASCADE');
 	$sql->('DELETE FROM cases');
 	$prints->(qr/cancelled $id\b/, 'a lost lease cancels a handler');
@@ -354,25 +312,21 @@ SQL
 	$prints->(qr/finishing/, 'the first SIGTERM waits for it');
 	$worker->signal('TERM');
 	$prints->(qr/cancelled $id\b/, 'the second SIGTERM cancels it');
-	ok($worker->finish, "$language: the worker then exits") or diag($output);
+	ok($worker->finish, 'the worker then exits') or diag($output);
 
-	if ($language eq 'Go')
-	{
-		$sql->(<<'SQL');
+	$sql->(<<'SQL');
 DELETE FROM cases;
 CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(1000); RETURN new; END $$;
 CREATE TRIGGER stall BEFORE UPDATE ON cases FOR EACH ROW EXECUTE FUNCTION stall();
 SQL
-		$publish->('hang');
-		$start->();
-		$prints->(qr/waiting for the server/, 'a round without an answer is logged');
-		$worker->signal('KILL');
-		eval { $worker->finish };
-		$sql->(
-			q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query ~ 'exchange'}
-		);
-		$sql->('DROP FUNCTION stall CASCADE');
-	}
+	$publish->('hang');
+	$start->();
+	$prints->(qr/waiting for the server/, 'a round without an answer is logged');
+	$worker->signal('KILL');
+	eval { $worker->finish };
+	$sql->(
+		q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query ~ 'exchange'});
+	$sql->('DROP FUNCTION stall CASCADE');
 
 	# A trigger makes a claim wait until both signals have been sent.
 	my $gate = $node->background_psql($database);
@@ -389,25 +343,25 @@ SQL
 	$prints->(qr/finishing/, 'the first SIGTERM waits for a claim');
 	$worker->signal('TERM');
 	$gate->quit;
-	ok($worker->finish, "$language: the second SIGTERM also cancels the task of that claim") or diag($output);
+	ok($worker->finish, 'the second SIGTERM also cancels the task of that claim') or diag($output);
 	return;
 }
 
 # Run many tasks in one process, which has 200 slots and a pool of two connections.
 sub test_dispatcher
 {
-	my ($language, $edition) = @_;
-	my $database = lc "${language}_$edition";
+	my ($edition) = @_;
+	my $database = "go_$edition";
 	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
-	my $becomes = sub { return wait_for($node, $_[0], "$language, $edition: $_[2]", $_[1], $database) };
+	my $becomes = sub { return wait_for($node, $_[0], "$edition: $_[2]", $_[1], $database) };
 	my $publish = sub { $sql->(qq{SELECT ruststream.publish('cases', '"$_[0]"') FROM generate_series(1, $_[1])}) };
 	my $output = '';
 	my $start = sub {
 		local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} =
 		  ($node->host, $node->port, 'app', $database, 'many');
 		return IPC::Run::start(
-			[ @{ $languages{$language}{cases} }, 3_600_000 ], '<', \undef, '>&', \$output,
-			init => sub { chdir "$directory/$language" or die $! },
+			[ @CASES, 3_600_000 ], '<', \undef, '>&', \$output,
+			init => sub { chdir $directory or die $! },
 			IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
 	};
 	my $sessions = q{FROM pg_stat_activity WHERE application_name = 'many' AND datname = current_database()};
@@ -429,14 +383,14 @@ SQL
 	$worker->pump until (() = $output =~ /^started/mg) >= 200;
 	$becomes->("SELECT count(*) <= 3 AND every(state = 'idle') $sessions", 't',
 		'200 sleeping tasks hold no connection');
-	is($sql->('SELECT count(locked_until) FROM cases'), '200', "$language, $edition: only free slots are claimed");
+	is($sql->('SELECT count(locked_until) FROM cases'), '200', "$edition: only free slots are claimed");
 
 	# One task loses its lease, and four rows are locked.  The writers wait for their table.
 	$sql->(q{SELECT ruststream.cancel('cases', 10)});
 	$sql->(q{BEGIN; LOCK report; SELECT FROM cases WHERE id BETWEEN 21 AND 24 FOR UPDATE; PREPARE TRANSACTION 'gate'});
 	$worker->signal('USR2');
 	$becomes->($completed, '145', 'a lost lease, locked rows and a busy pool delay no other ack');
-	cmp_ok($sql->('SELECT count(DISTINCT transaction) FROM acks'), '<', 50, "$language, $edition: acks share commits");
+	cmp_ok($sql->('SELECT count(DISTINCT transaction) FROM acks'), '<', 50, "$edition: acks share commits");
 	$becomes->(
 		"SELECT count(*) <= 5, count(*) FILTER (WHERE wait_event = 'relation') $sessions",
 		't|2', 'the writers share the pool');
@@ -475,7 +429,7 @@ SQL
 		"3\n2",
 		'a claim takes one second of a rate limit, rounded up');
 	my @claims = grep { /ruststream\.(?:claim|exchange)\(/ } split /\n(?!\t)/, slurp_file($node->logfile, $logged);
-	ok(@claims && !grep({ /subscriptions/ } @claims), "$language, $edition: a claim does not read the settings");
+	ok(@claims && !grep({ /subscriptions/ } @claims), "$edition: a claim does not read the settings");
 	$worker->signal('KILL');    # SIGTERM would wait for the hanging tasks
 	eval { $worker->finish };
 	return;
@@ -484,10 +438,10 @@ SQL
 # Serve twenty more subscriptions in the same process.
 sub test_subscriptions
 {
-	my ($language, $edition) = @_;
-	my $database = lc "${language}_$edition";
+	my ($edition) = @_;
+	my $database = "go_$edition";
 	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
-	my $becomes = sub { return wait_for($node, $_[0], "$language, $edition: $_[2]", $_[1], $database) };
+	my $becomes = sub { return wait_for($node, $_[0], "$edition: $_[2]", $_[1], $database) };
 	my $publish = sub { return $sql->(qq{SELECT ruststream.publish('$_[0]', '"$_[1]"')}) };
 	my $completes = sub {
 		my $id = $publish->($_[0], 'nap');
@@ -508,9 +462,9 @@ SQL
 		local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} =
 		  ($node->host, $node->port, 'app', $database, 'kinds');
 		IPC::Run::start(
-			[ @{ $languages{$language}{cases} }, 3_600_000, @names ],
+			[ @CASES, 3_600_000, @names ],
 			'<', \undef, '>', "$directory/handlers.log", '2>', \$output,
-			init => sub { chdir "$directory/$language" or die $! },
+			init => sub { chdir $directory or die $! },
 			IPC::Run::timeout(3 * $PostgreSQL::Test::Utils::timeout_default));
 	};
 	my $listed = "FROM ruststream.external_workers WHERE pid = $worker->{KIDS}[0]{PID}";
@@ -521,11 +475,11 @@ SQL
 	is_deeply(
 		[ sort(slurp_file("$directory/handlers.log") =~ /^handler of (\w+)/mg) ],
 		[ sort(@names, @names) ],
-		"$language, $edition: each subscription has its own handler");
+		"$edition: each subscription has its own handler");
 	$worker->signal('USR2');
 	$becomes->("SELECT count(*) FROM ($tasks) AS t WHERE outcome = 'completed'", '40', 'all subscriptions are served');
 	cmp_ok($sql->(q{SELECT count(*) FROM pg_stat_activity WHERE application_name = 'kinds'}),
-		'<=', 5, "$language, $edition: the subscriptions share five connections");
+		'<=', 5, "$edition: the subscriptions share five connections");
 
 	$publish->('kind1', 'cause');
 	$becomes->(
@@ -553,18 +507,17 @@ SQL
 
 	$worker->signal('TERM');
 	$worker->finish;
-	is($sql->("SELECT count(*) $listed"), '0', "$language, $edition: the worker signs off");
+	is($sql->("SELECT count(*) $listed"), '0', "$edition: the worker signs off");
 	return;
 }
 
 # Compare the starts of handlers with the recorded failures.  The subscription "once" allows one attempt, "twice" two.
 sub test_attempts
 {
-	my ($language, $edition) = @_;
-	my $database = lc "${language}_$edition";
-	my $label = "$language, $edition";
+	my ($edition) = @_;
+	my $database = "go_$edition";
 	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
-	my $becomes = sub { return wait_for($node, $_[0], "$label: $_[2]", $_[1], $database) };
+	my $becomes = sub { return wait_for($node, $_[0], "$edition: $_[2]", $_[1], $database) };
 	my $log = "$directory/attempts.log";
 	my $starts = sub { return scalar(() = slurp_file($log) =~ /^started $_[0]$/mg) };
 	my $failures = q{FROM ruststream.failure WHERE subscription IN ('once', 'twice')};
@@ -590,22 +543,22 @@ SQL
 	my $worker = do
 	{
 		local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE SLOTS)} = ($node->host, $node->port, 'app', $database, 4);
-		IPC::Run::start([ @{ $languages{$language}{cases} }, 3_600_000, qw(once twice) ],
-			'<', \undef, '>&', $log, init => sub { chdir "$directory/$language" or die $! });
+		IPC::Run::start([ @CASES, 3_600_000, qw(once twice) ],
+			'<', \undef, '>&', $log, init => sub { chdir $directory or die $! });
 	};
 	$becomes->(
 		q{SELECT string_agg(outcome, ' ' ORDER BY id) FROM (TABLE once UNION ALL TABLE twice) AS t},
 		'dead dead dead completed dead dead',
 		'max_attempts bounds all failures');
-	is($starts->(1), 1, "$label: a conflict does not repeat a task with one attempt");
-	is($starts->(5), 20, "$label: with more attempts, each tenth conflict is a failure");
-	is($starts->(4), 1, "$label: a conflict in the ack repeats only the ack");
-	is($starts->(6), 2, "$label: an ack that always has a conflict costs one start per attempt");
+	is($starts->(1), 1, "$edition: a conflict does not repeat a task with one attempt");
+	is($starts->(5), 20, "$edition: with more attempts, each tenth conflict is a failure");
+	is($starts->(4), 1, "$edition: a conflict in the ack repeats only the ack");
+	is($starts->(6), 2, "$edition: an ack that always has a conflict costs one start per attempt");
 	$becomes->("SELECT string_agg(id, ' ' ORDER BY id) $failures", '1 2 3 5 5 6 6', 'each failure is recorded');
 	is( join(' ', sort(slurp_file($log) =~ /task (\d+) of \w+ failed/g)),
 		'1 2 3 5 5 6 6',
-		"$label: each failure is logged");
-	is($sql->("SELECT detail ~ 'findStock' $failures AND id = '3'"), 't', "$label: a cause keeps its stack trace");
+		"$edition: each failure is logged");
+	is($sql->("SELECT detail ~ 'findStock' $failures AND id = '3'"), 't', "$edition: a cause keeps its stack trace");
 
 	$sql->(q{INSERT INTO twice (id, payload) SELECT i, '"hang"' FROM generate_series(101, 110) AS i});
 	$becomes->('SELECT count(locked_until) FROM twice WHERE id > 100', '3', 'a busy subscription leaves one slot');
@@ -617,29 +570,26 @@ SQL
 	$worker->signal($_) foreach qw(INT TERM);
 	$worker->finish;
 	is($sql->("SELECT id, message ~ 'was stopped' $failures AND id::int >= 7"),
-		'7|t', "$label: a shutdown is a failure only for a task with one attempt");
-	is($sql->('SELECT outcome FROM once WHERE id = 7'), 'dead', "$label: that task is dead");
+		'7|t', "$edition: a shutdown is a failure only for a task with one attempt");
+	is($sql->('SELECT outcome FROM once WHERE id = 7'), 'dead', "$edition: that task is dead");
 	is($sql->('SELECT count(*) FROM twice WHERE outcome IS NULL AND attempt = 1 AND locked_until IS NULL'),
-		'10', "$label: the other tasks are handed back, and keep their attempts");
+		'10', "$edition: the other tasks are handed back, and keep their attempts");
 	return;
 }
 
-foreach my $language (sort keys %languages)
+my $source = source_dir() . '/examples/workers/go';
+my @files = map { slurp_file($_) } glob("$source/*.*");
+my @shown = slurp_file("$source/README.md") =~ /^```\w+\n(.*?)^```$/msg;
+foreach my $code (grep { !/^SELECT/ } @shown)
 {
-	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');
-	my @shown =
-	  slurp_file(source_dir() . '/examples/workers/' . lc($language) . '/README.md') =~ /^```\w+\n(.*?)^```$/msg;
-	foreach my $code (grep { !/^SELECT/ } @shown)
-	{
-		ok((grep { $_ eq $code } @files), "$language: the README shows the files of the example");
-	}
-	system_or_bail('cp', '-r', source_dir() . '/examples/workers/' . lc $language, "$directory/$language");
-	ok(succeeds($language, @$_), "$language: @$_") foreach @{ $languages{$language}{checks} };
-	test_worker($language, $_) foreach sort keys %install;
-	test_cases($language);
-	test_dispatcher($language, $_) foreach sort keys %install;
-	test_subscriptions($language, $_) foreach sort keys %install;
-	test_attempts($language, $_) foreach sort keys %install;
+	ok((grep { $_ eq $code } @files), 'the README shows the files of the example');
 }
+system_or_bail('cp', '-r', "$source/.", $directory);
+ok(succeeds(@$_), "@$_") foreach [qw(go build -o worker .)], [qw(go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ];
+test_worker($_) foreach sort keys %install;
+test_cases();
+test_dispatcher($_) foreach sort keys %install;
+test_subscriptions($_) foreach sort keys %install;
+test_attempts($_) foreach sort keys %install;
 
 done_testing();
