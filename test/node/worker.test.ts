@@ -163,6 +163,24 @@ testEditions("the worker", async (t, pool) => {
         await until(async () => (await outcomes(pool, job)).every((each) => each === "completed 1"));
     });
 
+    await t.test("a task that is cancelled while it waits for a slot is no failure", async (t) => {
+        const release = Promise.withResolvers();
+        const hanging = [];
+        const hang = ({ id, payload }) => payload >= 100 && hanging.push(id) && release.promise;
+        const job = await newJob(pool, { concurrency: 1 }, hang, numbers(400));
+        t.after(release.resolve);
+        const { logger, stop } = await start(t, pool, [job]);
+        await until(() => hanging.length > 0);
+        await pool.query(
+            `SELECT ruststream.cancel($1, id) FROM ${job.table} WHERE locked_until IS NOT NULL AND id > $2`,
+            [job.table, hanging[0]],
+        );
+        const stopped = stop();
+        release.resolve();
+        await stopped;
+        assert.ok(!logger.has("failed"), logger.lines.join("\n"));
+    });
+
     await t.test("a task that follows a crash runs alone in the process", async () => {
         const events = [];
         const suspect = await newJob(

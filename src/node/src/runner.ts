@@ -212,13 +212,12 @@ export class Runner {
             Object.assign(claim, { report: undefined, isRenewable: true, readyAt: Infinity });
             return void this.#ready.unshift(claim);
         }
-        if (status === "done" && claim.report?.action === "ack") this.#context.onCompleted?.();
-        else if (status !== "done" && !(status === "lost" && claim.report?.action === "failed"))
-            this.#noteFailure(
-                claim,
-                new Error(message),
-                `the server did not accept ${claim.report?.action}: ${message}`,
-            );
+        const action = claim.report?.action;
+        // A failure is logged already, and a task that has not started cannot have failed.
+        const isHarmless = status === "lost" && (action === "failed" || action === "unstarted");
+        if (status === "done" && action === "ack") this.#context.onCompleted?.();
+        else if (status !== "done" && !isHarmless)
+            this.#noteFailure(claim, new Error(message), `the server did not accept ${action}: ${message}`);
         this.#forget(claim);
     }
 
