@@ -122,8 +122,9 @@ export class Session {
      */
     async commit(job: string, claims: Claim[], writes: Statement[] = [], onError?: (index: number) => void) {
         await this.#last;
-        this.#checkOpen();
         await Promise.all(claims.map((claim) => claim.freeze()));
+        // No await may follow this check, because after an abort the connection can belong to another task.
+        this.#checkOpen();
         this.#pending++;
         const sent = this.connection.send(
             [

@@ -7,6 +7,6 @@ use lib "$FindBin::RealBin/../lib";
 use NodeTest;
 use Test::More;
 
-run_node_tests(qw(worker worker-faults));
+run_node_tests(qw(worker worker-faults worker-hazards));
 
 done_testing();
