@@ -21,6 +21,47 @@ test("the worker's hazards", async (t) => {
     const run = (jobs) => runDueTasks({ pool, jobs, logger: newLogger() });
     t.beforeEach(() => pool.query("DELETE FROM effect"));
 
+    await t.test("a task does not see the AsyncLocalStorage of another", async () => {
+        const tenant = new AsyncLocalStorage();
+        const seen = [];
+        const handler = ({ payload }) => {
+            seen.push(tenant.getStore());
+            tenant.enterWith(payload);
+        };
+        await run([await newJob(pool, {}, handler, numbers(3))]);
+        assert.deepEqual(seen, Array(3).fill(undefined));
+    });
+
+    await t.test("the commit waits for statements that lack an await, and for those that follow them", async () => {
+        const handler = (task) =>
+            [1, 3].forEach(async (n) => {
+                const tx = await task.transaction();
+                await tx.query(WRITE, [n]);
+                await tx.query(WRITE, [n + 1]);
+            });
+        assert.deepEqual(await run([await newJob(pool, {}, handler, [0])]), { completed: 1, failures: [] });
+        assert.deepEqual(await effects(), [1, 2, 3, 4]);
+    });
+
+    await t.test("a failed statement that the handler has ignored is the task's failure", async () => {
+        const handler = async ({ payload, transaction }) => {
+            const tx = await transaction();
+            tx.query(WRITE, [1]);
+            tx.query("SELECT 1 / 0");
+            tx.query(WRITE, [2]);
+            if (payload) throw new Error("its own");
+        };
+        const job = await newJob(pool, { maxAttempts: 1 }, handler, numbers(2));
+        await run([job]);
+        assert.deepEqual(
+            await column(pool, "SELECT message FROM ruststream.failure WHERE subscription = $1 ORDER BY id", [
+                job.name,
+            ]),
+            ["division by zero", "its own"],
+        );
+        assert.deepEqual(await effects(), []);
+    });
+
     await t.test("a task that is aborted while its commit waits for a renewal commits no other task", async (t) => {
         const job = await newJob(pool, {}, () => {}, [0]);
         const [{ tasks }] = await column(pool, "SELECT ruststream.exchange($1, free => 1)", [job.name]);

@@ -1,6 +1,8 @@
 /** One call of a handler, with its timeout and its transaction. */
+import { AsyncResource } from "node:async_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Claim } from "./claim.ts";
-import type { Connections } from "./connections.ts";
+import { type Connections, sqlstate } from "./connections.ts";
 import type { Job } from "./job.ts";
 import { ignore } from "./log.ts";
 import { type Statement, statement } from "./pipeline.ts";
@@ -10,6 +12,7 @@ import type { Task, Transaction } from "./task.ts";
 export const STOPPED = new Error("the worker was stopped");
 
 const MAX_TIMER = 2 ** 31 - 1; // A longer timer would fire immediately.
+const IS_ABORTED = "25P02";
 const CONTROLS_TRANSACTION = /^\s*(abort|begin|commit|end|prepare|release|rollback|savepoint|start)\b/i;
 
 /**
@@ -29,11 +32,14 @@ export async function attempt(
     const aborted = Promise.withResolvers<never>();
     const writes: Statement[] = [];
     let reason: Error | undefined;
-    let hasReturned = false;
+    let hasEnded = false;
     let isConnecting = false;
     let begun: Promise<Transaction> | undefined;
     let session: Session | undefined;
-    let hasFailed = false;
+    /** Fulfilled after the handler's last request to the server. Undefined if all have their answers. */
+    let answered: Promise<void> | undefined;
+    /** The error that has aborted the transaction. Later statements do not name it. */
+    let aborting: unknown;
 
     const abort = (claim.abort = (error: Error) => {
         reason ??= error;
@@ -46,7 +52,12 @@ export async function attempt(
         Math.min(job.timeout, MAX_TIMER),
     );
     const checkRunning = () => {
-        if (reason || hasReturned) throw reason ?? new Error("the task has finished: await each of its statements");
+        if (reason || hasEnded) throw reason ?? new Error("the task has finished: await each of its statements");
+    };
+    const track = <T>(request: Promise<T>) => {
+        const onAnswer = () => void (answered === own && (answered = undefined));
+        const own: Promise<void> = (answered = request.then(onAnswer, onAnswer));
+        return request;
     };
     const begin = async (): Promise<Transaction> => {
         isConnecting = true;
@@ -55,11 +66,19 @@ export async function attempt(
             timer.refresh();
         });
         session = opened;
-        if (hasFailed) await opened.rollBack(reason);
+        if (hasEnded) await opened.rollBack(reason);
         return {
-            async query(query, values) {
-                checkRunning();
-                return opened.query(query, values);
+            query(query, values) {
+                const request = Promise.try(() => (checkRunning(), track(opened.query(query, values))));
+                const isAccepted = !reason && !hasEnded;
+                const result = request.catch((error: unknown) => {
+                    const code = sqlstate(error);
+                    if (code && code !== IS_ABORTED) aborting = error;
+                    // The task's failure reports this error, so a missing await must not end the process.
+                    if (isAccepted && (code || hasEnded)) result.catch(ignore);
+                    throw error;
+                });
+                return result;
             },
         };
     };
@@ -78,7 +97,7 @@ export async function attempt(
         },
         async transaction() {
             checkRunning();
-            return (begun ??= begin());
+            return (begun ??= track(begin()));
         },
         defer(sql, values = []) {
             checkRunning();
@@ -90,19 +109,23 @@ export async function attempt(
         },
     };
 
-    const handled = Promise.try(handler, task).finally(() => (hasReturned = true));
+    // Without a scope of its own, AsyncLocalStorage.enterWith would reach the tasks that start next.
+    const handled = new AsyncResource("ruststream").runInAsyncScope(() => Promise.try(handler, task));
     try {
         await Promise.race([aborted.promise, handled]);
+        // If the handler lacks an await, its statements may lead to further ones. Do not commit only the first.
+        while (answered) await Promise.race([aborted.promise, answered.then(() => nextTurn())]);
+        hasEnded = true;
         if (!begun) return writes;
         await Promise.race([aborted.promise, begun]);
         await Promise.race([aborted.promise, session?.commitWith(job.name, claim, writes)]);
         return "committed";
     } catch (error) {
-        hasFailed = true;
+        hasEnded = true;
         await session?.rollBack(error);
         // After a hand-back, another worker starts the task immediately, so this handler must have returned.
         if (reason === STOPPED) await handled.catch(ignore);
-        throw reason ?? error;
+        throw reason ?? (sqlstate(error) === IS_ABORTED && aborting ? aborting : error);
     } finally {
         clearTimeout(timer);
         claim.abort = undefined;
