@@ -80,4 +80,28 @@ test("the worker's hazards", async (t) => {
         await assert.rejects(commit, /rolled back/);
         assert.deepEqual([await effects(), await outcomes(pool, job)], [[], ["waiting 1"]]);
     });
+
+    await t.test("a shared commit does not make the application the victim of a deadlock", async (t) => {
+        await pool.query("INSERT INTO effect VALUES (0), (1)");
+        const LOCK = "SELECT FROM effect WHERE n = $1 FOR UPDATE";
+        // The first task holds its row until the application waits for it.
+        const HOLD = `DO $$ BEGIN
+            WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))
+                AND NOT EXISTS (SELECT FROM effect WHERE n = 2)
+            LOOP PERFORM pg_sleep(0.01); END LOOP; END $$`;
+        const handler = ({ payload, defer }) => {
+            defer(LOCK, [payload]);
+            if (payload === 0) defer(HOLD);
+        };
+        const job = await newJob(pool, {}, handler, numbers(2));
+        const application = await pool.connect();
+        t.after(() => application.release(true));
+        await application.query("BEGIN");
+        await application.query(LOCK, [1]);
+        await start(t, pool, [job]);
+        await until(async () => (await column(pool, `${LOCK} SKIP LOCKED`, [0])).length === 0);
+        await application.query(LOCK, [0]);
+        await application.query("INSERT INTO effect VALUES (2); COMMIT");
+        await until(async () => (await outcomes(pool, job)).every((each) => each === "completed 1"));
+    });
 });

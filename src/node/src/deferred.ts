@@ -8,7 +8,9 @@ import { CHECK_CONSTRAINTS, Session } from "./session.ts";
 type Entry = { claim: Claim; writes: Statement[]; resolve(isCommitted: boolean): void };
 
 // A slow or blocked write must not hold up the other tasks, so it fails here and then runs alone.
-const LIMIT_TIME = "pg_catalog.set_config('statement_timeout', '1 s', true)";
+// The tasks together lock rows in no order. So give way long before the application would detect a deadlock.
+const LIMIT_TIME = `pg_catalog.set_config('statement_timeout', '1 s', true),
+  pg_catalog.set_config('lock_timeout', '100 ms', true)`;
 const DEFER_CONSTRAINTS = { text: "SET CONSTRAINTS ALL DEFERRED" };
 // This fails if a write has ended the transaction. The later writes would otherwise commit without acks.
 const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
