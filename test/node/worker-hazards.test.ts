@@ -104,4 +104,17 @@ test("the worker's hazards", async (t) => {
         await application.query("INSERT INTO effect VALUES (2); COMMIT");
         await until(async () => (await outcomes(pool, job)).every((each) => each === "completed 1"));
     });
+
+    await t.test("crons that are due together share the worker's connections", async (t) => {
+        const fired = new Set();
+        const jobs = numbers(8).map((n) => defineJob({ name: `cron${n}`, cron: "1 second", run: () => fired.add(n) }));
+        await apply(pool, jobs);
+        await pool.query("SELECT pg_sleep(1)");
+        let connections = 0;
+        const counted = newPool(t, database, { idleTimeoutMillis: 0, onConnect: () => connections++ });
+        const worker = await start(t, counted, jobs);
+        await until(() => fired.size === jobs.length);
+        await worker.stop();
+        assert.ok(connections <= 5, `${connections} connections`);
+    });
 });

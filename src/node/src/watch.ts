@@ -10,8 +10,9 @@ const WAIT = `CALL ruststream.wait($1::pg_catalog.text[], LEAST('1 s',
     NULLIF(pg_catalog.current_setting('statement_timeout'), '0')::interval OPERATOR(pg_catalog./) 2), NULL)`;
 
 /** Enqueue the task of a due cron time. Without background workers, the server does not do that. */
-export const runSchedule = (control: Connections, job: Job) =>
-    control.query("CALL ruststream.drain($1)", [job.scheduleName], job);
+export const runSchedule = (control: Connections, job: Job): Promise<unknown> =>
+    // All schedules are one borrower, because many are due at the same time.
+    control.query("CALL ruststream.drain($1)", [job.scheduleName], runSchedule);
 
 export class Watch {
     /** Call this when a job has found no due task. */
