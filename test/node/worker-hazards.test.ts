@@ -62,6 +62,16 @@ test("the worker's hazards", async (t) => {
         assert.deepEqual(await effects(), []);
     });
 
+    await t.test("defer copies its bytes", async () => {
+        const handler = ({ defer }) => {
+            const bytes = Uint8Array.of(7);
+            defer("INSERT INTO effect VALUES (get_byte($1, 0))", [bytes]);
+            bytes[0] = 0;
+        };
+        await run([await newJob(pool, {}, handler, [0])]);
+        assert.deepEqual(await effects(), [7]);
+    });
+
     await t.test("a task that is aborted while its commit waits for a renewal commits no other task", async (t) => {
         const job = await newJob(pool, {}, () => {}, [0]);
         const [{ tasks }] = await column(pool, "SELECT ruststream.exchange($1, free => 1)", [job.name]);

@@ -13,7 +13,9 @@ export type Statement = { text: string; values?: (string | Buffer | null)[] };
 /** Convert the values now, so that later changes have no effect, and a bad one fails its own task. */
 export const statement = (text: string, values: readonly unknown[]): Statement => ({
     text,
-    values: values.map((value) => utils.prepareValue(Buffer.isBuffer(value) ? Buffer.from(value) : value)),
+    values: values
+        .map((value) => utils.prepareValue(value))
+        .map((value) => (Buffer.isBuffer(value) ? Buffer.from(value) : value)),
 });
 
 export class Pipeline extends pg.Query {
