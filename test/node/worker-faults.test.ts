@@ -164,7 +164,7 @@ testEditions("the worker's life", async (t, pool, edition) => {
         assert.deepEqual([started, await effects()], [2, [0]]);
     });
 
-    await t.test("SIGTERM stops the process, and a second signal ends the grace", async (t) => {
+    await t.test("SIGTERM stops the process, and a later Ctrl-C ends the grace", async (t) => {
         const job = await newJob(pool, {}, () => {}, [0]);
         const { child, printed, status } = await spawnWorker(
             t,
@@ -175,8 +175,16 @@ testEditions("the worker's life", async (t, pool, edition) => {
         );
         child.kill("SIGTERM");
         await printed("stopping");
-        child.kill("SIGINT");
+        await until(() => !child.kill("SIGINT"));
         assert.deepEqual([await status, await outcomes(pool, job)], [0, ["waiting 0"]]);
+    });
+
+    await t.test("a signal that a launcher repeats does not end the grace", async (t) => {
+        const job = await newJob(pool, {}, () => {}, [0]);
+        const code = `process.emit("SIGTERM", "SIGTERM"); process.emit("SIGTERM", "SIGTERM");
+            await new Promise((resolve) => setTimeout(resolve, 50));`;
+        const { status } = await spawnWorker(t, job, { PGDATABASE: database }, 1e6, code);
+        assert.deepEqual([await status, await outcomes(pool, job)], [0, ["completed 1"]]);
     });
 
     // This takes 6 seconds, and reaches no code of an edition.

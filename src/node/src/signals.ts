@@ -2,17 +2,21 @@
 type Stop = (grace?: number) => Promise<boolean>;
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
+const ECHO = 1000; // milliseconds
 const stops = new Set<Stop>();
-let isStopping = false;
+let signalledAt: number | undefined;
 
-/** A second signal ends the grace. */
+/**
+ * A further Ctrl-C ends the grace. One signal to a process group can arrive twice, because a launcher such as
+ * "npm start" passes on its own copy.
+ */
 async function onSignal(signal: NodeJS.Signals) {
     // Our listener has replaced Node's exit. An application that listens too decides when to exit.
     const mustExit = process.listenerCount(signal) === 1;
-    const grace = isStopping ? 0 : undefined;
-    isStopping = true;
+    signalledAt ??= performance.now();
+    const grace = signal === "SIGINT" && performance.now() > signalledAt + ECHO ? 0 : undefined;
     const areSettled = await Promise.all([...stops].map((stop) => stop(grace)));
-    isStopping = false;
+    signalledAt = undefined;
     if (mustExit) process.exit(areSettled.includes(false) ? 1 : undefined);
 }
 
