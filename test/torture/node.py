@@ -57,9 +57,8 @@ class Node(Example):
 
     def finish(self):
         results = super().finish()
-        self.events[SHARED] = len(
-            self.sql("SELECT FROM effect GROUP BY xmin::text HAVING count(*) > 1")
-        )
+        commits = "SELECT 1 FROM effect GROUP BY xmin::text HAVING count(*) > 1"
+        self.events[SHARED] = len(self.sql(commits))
         if not self.events[SHARED]:
             self.problems.append("No deferred writes have shared a commit.")
         return results
