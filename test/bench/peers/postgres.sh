@@ -2,11 +2,14 @@
 # shellcheck shell=bash
 
 PEER_CONCURRENCIES=(1 4 16)
+GRAPHILE='graphile-worker, completing in batches'
+RIVER_TX='River, completing in the transaction'
 
 # The rows of the tables.  A row has these fields:
 #
-#   table     "single" or "shared", which compare_peers prints
-#   side      "ours" or "peer".  The ratios refer to the fastest peer in the same table and column.
+#   table     "single", "shared" or "node", which compare_peers prints
+#   side      "ours" or "peer".  The ratios refer to the fastest peer in the same table and column.  In the table
+#             "node", this field has the title of the peer to which they refer.
 #   title
 #   database
 #   queue     the branch of postgres.sql that fills the queue
@@ -16,23 +19,42 @@ PEER_CONCURRENCIES=(1 4 16)
 PEER_ROWS=(
 	'single|ours|extension|extension|default|0.2|'
 	'single|ours|plain SQL edition|plain|default|0.2|./ruststream work postgresql:///plain --workers'
-	'single|peer|graphile-worker, completing in batches|extension|graphile|1|node graphile.mjs'
+	"single|peer|$GRAPHILE|extension|graphile|1|node graphile.mjs"
 	'single|peer|River, completing in batches|extension|river|0.2|../languages/bench river'
-	'single|peer|River, completing in the transaction|extension|river|0.2|../languages/bench river_tx'
+	"single|peer|$RIVER_TX|extension|river|0.2|../languages/bench river_tx"
 	'single|peer|pg-boss, completing in the transaction|extension|pg_boss|1|node pg_boss.mjs 1'
 	"shared|ours|extension, \`deliveries_per_commit => 50\`|extension|shared|0.2|"
 	"shared|peer|pg-boss, \`batchSize: 50\`|extension|pg_boss|1|node pg_boss.mjs 50"
+	"node|$GRAPHILE|Node.js, \`defer\`|extension|node|1|node ruststream.mjs defer"
+	"node|$GRAPHILE|Node.js, the pool|extension|node|1|node ruststream.mjs pool"
+	"node|$RIVER_TX|Node.js, a transaction|extension|node|1|node ruststream.mjs transaction"
+	"node|$GRAPHILE|Node.js, \`defer\`, plain SQL edition|plain|node|1|node ruststream.mjs defer"
+	"node|$GRAPHILE|Node.js, the pool, plain SQL edition|plain|node|1|node ruststream.mjs pool"
+	"node|$RIVER_TX|Node.js, a transaction, plain SQL edition|plain|node|1|node ruststream.mjs transaction"
 )
 
-# Install the peers into the temporary directory, and create their tables.
+# Keep only the rows and the column that the goals of the package for Node.js need.
+select_node_goals() {
+	PEER_CONCURRENCIES=(16)
+	mapfile -t PEER_ROWS < <(printf '%s\n' "${PEER_ROWS[@]}" | grep -F -e "|$GRAPHILE|" -e "|$RIVER_TX|")
+}
+
+# run_npm DIRECTORY COMMAND..
+run_npm() { env -C "$1" npm "${@:2}" --no-audit --no-fund --no-update-notifier --loglevel=error >/dev/null; }
+
+# Install the peers and our package for Node.js into the temporary directory, and create their tables.
 install_peers() {
 	local -x PGDATABASE=extension
 	ln -s "$PROGRAM" "$BENCH/peers/ruststream"
 	install_river
-	env -C "$BENCH/peers" npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier --loglevel=error \
-		>/dev/null
+	run_npm "$WORK/source/src/node" ci --ignore-scripts
+	run_npm "$WORK/source/src/node" pack --pack-destination "$WORK/tmp"
+	run_npm "$BENCH/peers" ci --ignore-scripts
+	run_npm "$BENCH/peers" install --ignore-scripts --no-save "$WORK"/tmp/pg-ruststream-*.tgz
 	node "$BENCH/peers/graphile.mjs" migrate
 	node "$BENCH/peers/pg_boss.mjs" migrate
+	node "$BENCH/peers/ruststream.mjs" migrate
+	PGDATABASE=plain node "$BENCH/peers/ruststream.mjs" migrate
 }
 
 # start_peer COMMAND CONCURRENCY: start a row's worker.  Sets PEER_JOB, if the worker is a program.
@@ -94,17 +116,21 @@ record_peer() {
 	say "$cpu" >>"$cell.cpu"
 }
 
-# best_peer TABLE CONCURRENCY: print the index of the peer with the highest median rate.
+# best_peer ROW CONCURRENCY: print the index of the peer to which a row's ratio refers.
 best_peer() {
-	local i
+	local i table side
+	IFS='|' read -r table side _ <<<"$1"
 	for i in "${!PEER_ROWS[@]}"; do
-		[[ ${PEER_ROWS[i]} != "$1|peer|"* ]] || say "$(median <"peers/$i.$2.rate") $i"
+		case ${PEER_ROWS[i]} in
+		"$table|peer|"* | *"|peer|$side|"*) say "$(median <"peers/$i.$2.rate") $i" ;;
+		esac
 	done | sort -n | tail -n 1 | cut -d ' ' -f 2
 }
 
 # print_peers TABLE FIGURE HEADING: print a table.  FIGURE is "rate" or "cpu".  The TABLE "*" has all rows.
 print_peers() {
-	local i table title concurrency cell cells=$3 rule='| --- |'
+	local i table title concurrency cell peer cells=$3 rule='| --- |'
+	[[ $1 = '*' || " ${PEER_ROWS[*]}" = *" $1|"* ]] || return 0
 	for concurrency in "${PEER_CONCURRENCIES[@]}"; do
 		cells+="|$concurrency at a time" rule+=' ---: |'
 	done
@@ -119,7 +145,8 @@ print_peers() {
 			cell=peers/$i.$concurrency.$2
 			cells+="|$(median <"$cell")"
 			[ "$2" = rate ] || continue
-			cells+=" ($(median_ratio "$cell" "peers/$(best_peer "$table" "$concurrency").$concurrency.rate"))"
+			peer=$(best_peer "${PEER_ROWS[i]}" "$concurrency")
+			cells+=" ($(median_ratio "$cell" "peers/$peer.$concurrency.rate"))"
 		done
 		print_rows <<<"$cells"
 	done
@@ -148,6 +175,7 @@ compare_peers() {
 	done
 	print_peers single rate 'tasks per second, with a commit for each write'
 	print_peers shared rate 'tasks per second, up to 50 per commit'
+	print_peers node rate 'tasks per second, our package for Node.js'
 	print_peers '*' cpu "the server's CPU per task, µs"
 	say
 }

@@ -1,12 +1,12 @@
 -- One measurement of script/bench peers: fill the queue :queue with :tasks tasks, and empty the table of results.
--- Our queue has default settings, and a paused subscription with :workers workers.
+-- The queue of our SQL handler has default settings, and a paused subscription with :workers workers.
 SET client_min_messages = error;
-SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
+SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions WHERE name = 'task';
 DROP TABLE IF EXISTS task, result CASCADE;
 CREATE TABLE result (task bigint NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp());
 
 SELECT :'queue' IN ('default', 'shared') AS is_ours, :'queue' = 'shared' AS is_shared, :'queue' = 'river' AS is_river,
-	:'queue' = 'graphile' AS is_graphile, :'queue' = 'pg_boss' AS is_pg_boss \gset
+	:'queue' = 'graphile' AS is_graphile, :'queue' = 'pg_boss' AS is_pg_boss, :'queue' = 'node' AS is_node \gset
 \if :is_ours
 	SELECT ruststream.create_queue('task');
 	CREATE FUNCTION work(t task) RETURNS void LANGUAGE plpgsql AS $$
@@ -17,6 +17,11 @@ SELECT :'queue' IN ('default', 'shared') AS is_ours, :'queue' = 'shared' AS is_s
 	SELECT ruststream.alter_subscription('task', deliveries_per_commit => 50) WHERE :'is_shared';
 	INSERT INTO task (payload) SELECT jsonb_build_object('number', i) FROM generate_series(1, :tasks) AS i;
 	VACUUM (ANALYZE) task;
+\elif :is_node
+	TRUNCATE ruststream_jobs.node;
+	INSERT INTO ruststream_jobs.node (payload)
+	SELECT jsonb_build_object('number', i) FROM generate_series(1, :tasks) AS i;
+	VACUUM (ANALYZE) ruststream_jobs.node;
 \elif :is_river
 	TRUNCATE river_job;
 	SELECT publish_to_river(1, :tasks);
