@@ -115,6 +115,33 @@ test("the worker's hazards", async (t) => {
         await until(async () => (await outcomes(pool, job)).every((each) => each === "completed 1"));
     });
 
+    await t.test("a worker that cannot connect does not hold up another worker of the process", async (t) => {
+        const back = Promise.withResolvers();
+        let isDown = false;
+        let hanging = 0;
+        const cutOff = newPool(t, database, {
+            maxUses: 1,
+            onConnect() {
+                if (!isDown) return;
+                if (!worker.logger.has("cannot serve")) throw new Error("refused");
+                hanging++;
+                return back.promise;
+            },
+        });
+        const first = await newJob(pool, {}, () => {});
+        const second = await newJob(pool, {}, () => {}, [0]);
+        t.mock.timers.enable({ apis: ["setInterval"] }); // no heartbeats and no probes
+        t.after(back.resolve);
+        const worker = await start(t, cutOff, [first]);
+        isDown = true;
+        await until(() => hanging > 0);
+        await start(t, pool, [second]);
+        await until(async () => (await outcomes(pool, second))[0] === "completed 1");
+        back.resolve();
+        await first.enqueue(pool);
+        await until(async () => (await outcomes(pool, first))[0] === "completed 1");
+    });
+
     await t.test("crons that are due together share the worker's connections", async (t) => {
         const fired = new Set();
         const jobs = numbers(8).map((n) => defineJob({ name: `cron${n}`, cron: "1 second", run: () => fired.add(n) }));

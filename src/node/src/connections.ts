@@ -71,6 +71,8 @@ export class Connection {
 
 export class Connections {
     isClosed = false;
+    /** True if the last request for a connection has failed. */
+    isUnreachable = false;
     readonly log: Log;
     readonly #options: pg.PoolConfig;
     readonly #pool: pg.Pool;
@@ -122,11 +124,13 @@ export class Connections {
         };
         try {
             const client = await this.#pool.connect();
+            this.isUnreachable = false;
             const connection = this.#all.get(client);
             if (connection && !this.isClosed) return Object.assign(connection, { onRelease });
             client.release(true);
             throw new Error("the connection was closed");
         } catch (error) {
+            this.isUnreachable = true;
             onRelease();
             throw error;
         }

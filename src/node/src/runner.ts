@@ -105,12 +105,14 @@ export class Runner {
             this.#fillSlots();
             if (!this.isWatched && now - this.#roundAt >= TICK) this.isDue = true;
             const room = this.#room(now);
-            if (!room) turns.skipTurn(this);
-            const claiming = room && turns.takeTurn(this) ? room : undefined;
+            // Reconnect in a round without a claim, because the workers of other databases wait for the turn.
+            const mustReconnect = room && this.#context.control.isUnreachable;
+            if (!room || mustReconnect) turns.skipTurn(this);
+            const claiming = room && !mustReconnect && turns.takeTurn(this) ? room : undefined;
             // While tasks wait for slots, a claim follows soon, and can carry the reports.
             const isTime = claiming || this.#ready.length === 0 || now - this.#roundAt >= TICK;
             const reporting = isTime ? [...this.claims].filter((claim) => this.#hasNews(claim, now)) : [];
-            if (claiming || reporting.length > 0) {
+            if (claiming || mustReconnect || reporting.length > 0) {
                 const round = this.#round(reporting, claiming);
                 for (const claim of reporting) claim.renewal = round;
                 await round;
