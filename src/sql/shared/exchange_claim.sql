@@ -166,6 +166,9 @@ DECLARE
 	claim pg_catalog.record;
 	verdict pg_catalog.record;
 	claimed pg_catalog.json[];
+	-- A worker reads the result as one text, and Node.js crashes at 512 MB.
+	max_bytes CONSTANT integer := 64000000;
+	fitting integer;
 	started pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 BEGIN
 	tasks := '{}';
@@ -191,13 +194,24 @@ BEGIN
 					MESSAGE = 'claims wait until the expired lease of a running task is renewed';
 			END IF;
 			claimed := coalesce(claim.tasks, '{}');
-			IF claim.retries IS NULL THEN
+			fitting := cardinality(claimed);
+			IF pg_column_size(claimed) > max_bytes THEN
+				SELECT greatest(count(*), 1) INTO fitting
+				FROM (SELECT sum(pg_column_size(c.task)) OVER (ORDER BY c.place)
+					FROM unnest(claimed) WITH ORDINALITY AS c (task, place)) AS s (bytes)
+				WHERE s.bytes <= max_bytes;
+			END IF;
+			IF claim.retries IS NULL AND fitting = cardinality(claimed) THEN
 				tasks := claimed;
 				is_empty := claim.tasks IS NULL;
 				RETURN;
 			END IF;
 			verdict := ruststream_internal.limit_claim(
 				subscription, settings, free, running, cardinality(claimed), claim.retries);
+			-- A task that runs alone is the only one in the result.
+			IF NOT verdict.is_alone THEN
+				verdict.kept := least(verdict.kept, fitting);
+			END IF;
 			needs_slot := needs_slot OR verdict.needs_slot;
 			-- A rollback does not return the slots of a rate limit, so the smaller claim would never get a row.
 			EXIT WHEN verdict.kept = cardinality(claimed) OR is_limited;

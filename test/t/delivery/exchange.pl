@@ -293,6 +293,13 @@ sub test_ahead
 
 	new_queue(9, q{rate_limit => 150, rate_period => '1 min'});
 	is(scalar(claim(9)), 3, "$edition: a claim takes one second of a rate limit");
+
+	# Each of these characters takes 7 bytes in the result.
+	new_queue(0);
+	$db->do(q{SELECT ruststream.publish('jobs', to_jsonb(repeat(chr(1), n))) FROM unnest('{1,9200000,1}'::int[]) AS n});
+	is(claimed(round([], 3)), '1#1', "$edition: a claim ends before 64 MB");
+	$db->do(q{SELECT ruststream.exchange('jobs', free => 3) IS NULL});
+	is(claimed(round([], 3)), '3#1', "$edition: a larger task comes singly");
 	return;
 }
 
