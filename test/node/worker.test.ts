@@ -364,6 +364,29 @@ testEditions("the worker", async (t, pool) => {
         assert.deepEqual(await running, { completed: 3, failures: [] });
     });
 
+    await t.test("deferred writes run while the previous commit waits for its ack", async (t) => {
+        const blocker = await pool.connect();
+        const job = await newJob(
+            pool,
+            {},
+            async ({ id, payload, defer }) => {
+                if (payload === 0) await blocker.query(`BEGIN; SELECT FROM ${job.table} WHERE id = ${id} FOR UPDATE`);
+                defer(WRITE, [payload]);
+            },
+            [0],
+        );
+        const WAITING = "SELECT FROM pg_stat_activity WHERE datname = $1 AND wait_event = 'transactionid'";
+        try {
+            await start(t, pool, [job]);
+            await until(async () => (await pool.query(WAITING, [database])).rowCount);
+            await job.enqueue(pool, 1);
+            await until(async () => (await effects()).includes(1));
+        } finally {
+            blocker.release(true);
+        }
+        await until(async () => (await effects()).length === 2);
+    });
+
     await t.test("a task with a transaction keeps its lease during a blocked deferred write", async (t) => {
         const job = await newJob(
             pool,

@@ -20,6 +20,7 @@ export class SharedCommits {
     readonly #connections: Connections;
     #queue: Entry[] = [];
     #isFlushing = false;
+    #lastCommit: Promise<void> | undefined;
 
     constructor(job: string, connections: Connections) {
         this.#job = job;
@@ -32,15 +33,24 @@ export class SharedCommits {
         return new Promise<boolean>((resolve) => this.#queue.push({ claim, writes, resolve }));
     }
 
+    /**
+     * Start the writes of a group while the previous group acks and commits. The writes of two groups do not overlap,
+     * because they could deadlock.
+     */
     async #flush() {
         this.#isFlushing = true;
         await nextTurn();
-        while (this.#queue.length > 0) await this.#commit(this.#queue.splice(0));
+        while (this.#queue.length > 0) {
+            const written = Promise.withResolvers<void>();
+            const previous = this.#lastCommit;
+            this.#lastCommit = this.#commit(this.#queue.splice(0), written.resolve).finally(written.resolve);
+            await Promise.all([previous, written.promise]);
+        }
         this.#isFlushing = false;
     }
 
     /** Commit these tasks. After an error, separate the failed one, or else halve them. */
-    async #commit(entries: Entry[]) {
+    async #commit(entries: Entry[], onWritten?: () => void) {
         if (entries.length === 0) return;
         const claims = entries.map((each) => each.claim);
         let session: Session | undefined;
@@ -64,6 +74,7 @@ export class SharedCommits {
                     groups.findIndex((group) => (index -= group.length) <= 0),
                 );
             });
+            onWritten?.();
             await session.commit(this.#job, claims);
             for (const entry of entries) entry.resolve(true);
         } catch (error) {
