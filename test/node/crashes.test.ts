@@ -1,4 +1,4 @@
-// A task that crashes its process costs each other task at most one attempt, and never its last one.
+// A task that crashes its process costs each other task at most one attempt.
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -87,7 +87,7 @@ testEditions("crashes of the process", async (t, pool) => {
         );
     });
 
-    await t.test("a task that is in its last attempt gets another one", async (t) => {
+    await t.test("a crash lets no task start more often than maxAttempts", async (t) => {
         const failing = await create(2, [{ waits: 2 }, { waits: 2 }], ({ attempt }) => {
             throw attempt === 1 ? new Error("the first attempt fails") : new Snooze(LEASE);
         });
@@ -98,8 +98,8 @@ testEditions("crashes of the process", async (t, pool) => {
 
         assert.equal(crashes, 2);
         assert.deepEqual(await outcomes(pool, crashing), ["dead 2"]);
-        assert.deepEqual(await outcomes(pool, failing), ["completed 3", "completed 3"]);
-        assert.deepEqual(await effects(failing), [1, 2]);
+        assert.deepEqual(await outcomes(pool, failing), ["dead 2", "dead 2"]);
+        assert.deepEqual(await effects(failing), []);
     });
 
     await t.test("a task with one attempt never starts twice, and is lost only if it has started", async (t) => {

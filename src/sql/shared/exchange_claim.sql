@@ -6,7 +6,6 @@
  *
  * - Only a first attempt may wait in a worker, and only if two more attempts remain.
  * - After a lost attempt, each further attempt of the task runs alone.  So the same task cannot harm it again.
- * - If a task loses its last attempt, and that did not run alone, the task gets one more, which does.
  *
  * The signs of a lost attempt are an expired lease in the claimed row, and SQLSTATE 55R01 in ruststream.failure.  Both
  * are needed: that view keeps only the newest failures, and a hand-back or a claim of the same key clears the lease.
@@ -94,17 +93,12 @@ BEGIN
 		SELECT f.id, f.attempt FROM ruststream.failure AS f WHERE f.subscription = $1 AND f.sqlstate = '55R01')
 	SELECT r.place, CASE
 		WHEN r.has_expired AND r.id = ANY (running) THEN 'running'
-		-- An earlier failure shows that the history is complete enough to tell that no earlier attempt was lost.
-		WHEN r.attempt = max_attempts + 1 AND l.first = max_attempts AND EXISTS (
-			SELECT FROM ruststream.failure AS f
-			WHERE f.subscription = $1 AND f.attempt < max_attempts AND f.id = r.id) THEN 'alone'
 		-- A high attempt alone proves no crash, because a reopened row keeps its attempt.
 		WHEN r.attempt > max_attempts AND (r.has_expired OR is_ordered OR l.last = r.attempt - 1) THEN 'spent'
-		WHEN r.has_expired OR l.first IS NOT NULL THEN 'alone'
+		WHEN r.has_expired OR l.last IS NOT NULL THEN 'alone'
 		ELSE 'ordinary' END
 	FROM jsonb_to_recordset(retries) AS r (place integer, id text, attempt bigint, has_expired boolean),
-		LATERAL (SELECT min(loss.attempt), max(loss.attempt) FROM loss
-			WHERE loss.id = r.id AND loss.attempt < r.attempt) AS l (first, last)
+		LATERAL (SELECT max(loss.attempt) FROM loss WHERE loss.id = r.id AND loss.attempt < r.attempt) AS l (last)
 	ORDER BY r.place;
 END $$;
 

@@ -349,11 +349,8 @@ sub test_crashes
 	# Tasks 1 and 3 have failed before, so the crash hits their last attempts.
 	new_queue(3, 'max_attempts => 2');
 	send_reports(map { report($_, $_->{id} eq '2' ? 'unstarted' : 'failed') } claim(3));
-	like(
-		serve_with_crashes(0),
-		qr/^[^,]*, (?:\d#\d alone(?:, |$)){3}$/,
-		"$edition: a lost last attempt is repeated alone");
-	is(outcomes(), 'completed completed dead', "$edition: so a crash does not cost another task its last attempt");
+	like(serve_with_crashes(0), qr/^[^,]*, 2#2 alone$/, "$edition: no task starts more often than max_attempts");
+	is(outcomes(), 'dead completed dead', "$edition: a task that has lost its last attempt is dead");
 
 	new_queue(2, 'max_attempts => 5');
 	claim(1);
