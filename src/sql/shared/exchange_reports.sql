@@ -94,16 +94,20 @@ DECLARE
 	id pg_catalog.text := report ->> 'id';
 	lease pg_catalog.text := report ->> 'lease';
 	outcome ruststream.outcome;
+	extended pg_catalog.text;
 BEGIN
 	IF operation IN ('extend', 'unstarted') THEN
-		-- At the commit, a violation would undo the whole round.  settle checks the constraints itself.
 		path := set_config('search_path', path, true);
-		SET CONSTRAINTS ALL IMMEDIATE;
 		IF operation OPERATOR(pg_catalog.=) 'extend' THEN
-			RETURN ruststream.extend(subscription, id, lease);
+			extended := ruststream.extend(subscription, id, lease);
+		ELSE
+			PERFORM ruststream.release(subscription, id, lease);
 		END IF;
-		PERFORM ruststream.release(subscription, id, lease);
-		RETURN NULL;
+		-- At the commit, a violation would undo the whole round.  So check the constraints now, as settle does, and
+		-- defer them again for the triggers of the later reports and the claim.
+		SET CONSTRAINTS ALL IMMEDIATE;
+		SET CONSTRAINTS ALL DEFERRED;
+		RETURN extended;
 	ELSIF operation = 'ack' THEN
 		outcome := ruststream.ack();
 	ELSE

@@ -207,6 +207,13 @@ sub test_isolation
 		"$edition: a deferred constraint that refuses an extension undoes no other report");
 
 	new_queue(2);
+	@task = claim(1);
+	$db->do('CREATE TABLE parent (id int UNIQUE); CREATE TABLE child (id int REFERENCES parent (id) INITIALLY DEFERRED)');
+	on_update('true', 'INSERT INTO child VALUES (new.id); INSERT INTO parent VALUES (new.id)');
+	$round = round([ report($task[0], 'extend') ], 1);
+	is(statuses($round) . ' ' . claimed($round), 'extended 2#1', "$edition: a trigger may rely on a deferred key");
+
+	new_queue(2);
 	@task = (undef, claim(2));
 	$db->do('UPDATE jobs SET locked_until = NULL');
 	is(send_reports(report($task[1], 'ack'), report($task[2], 'snooze', delay => '0', tries => 2)),
