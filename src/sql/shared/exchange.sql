@@ -85,6 +85,10 @@ BEGIN
 		path, subscription, (settings ->> 'max_attempts')::integer, ruststream_internal.read_reports(reports));
 	IF free > 0 OR ahead > 0 THEN
 		BEGIN
+			-- If a report has used up the statement_timeout, nothing would limit the claim.
+			IF to_jsonb(results) @> '[{"sqlstate": "57014"}]' THEN
+				RAISE query_canceled USING MESSAGE = 'the statement was cancelled before its claim';
+			END IF;
 			claimed := ruststream_internal.claim_round(path, subscription, settings, free, ahead, running);
 			wait_ms := 0;
 			IF claimed.is_empty THEN

@@ -61,7 +61,10 @@ BEGIN
 	RETURN list;
 END $$;
 
--- Ack the tasks that are reported as successful, unless they are lost or locked.  Return the acked ids, in their order.
+/*
+ * Ack the tasks that are reported as successful, unless they are lost or locked.  Return the acked ids, in their order.
+ * Skip repeated reports, because one of them may have made this statement time out.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.ack_reported(path text, subscription text, reports jsonb)
 RETURNS text[]
 LANGUAGE plpgsql
@@ -73,7 +76,7 @@ DECLARE
 	leases pg_catalog.text[];
 BEGIN
 	SELECT array_agg(r ->> 'id'), array_agg(r ->> 'lease') INTO ids, leases
-	FROM jsonb_array_elements(reports) AS r WHERE r ->> 'action' = 'ack';
+	FROM jsonb_array_elements(reports) AS r WHERE r ->> 'action' = 'ack' AND (r -> 'tries' > '1') IS NOT TRUE;
 	IF ids IS NULL THEN
 		RETURN '{}';
 	END IF;
@@ -139,6 +142,7 @@ DECLARE
 	lease pg_catalog.text;
 	code pg_catalog.text;
 	message pg_catalog.text;
+	began pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 BEGIN
 	IF operation = 'extend' THEN
 		status := 'extended';
@@ -156,11 +160,14 @@ BEGIN
 		lease := ruststream_internal.write_report(path, subscription, operation, report);
 		RETURN json_strip_nulls(json_build_object('status', status, 'lease', lease));
 	EXCEPTION
-		WHEN OTHERS OR assert_failure THEN
+		WHEN OTHERS OR assert_failure OR query_canceled THEN
 			GET STACKED DIAGNOSTICS code = RETURNED_SQLSTATE, message = MESSAGE_TEXT;
 	END;
 
 	IF code = '55P03' OR code = ANY (conflicts) AND may_repeat OR status = 'extended' AND code <> '55R01' THEN
+		status := 'again';
+	-- A statement_timeout is the task's failure only if its report has taken most of the time.
+	ELSIF code = '57014' AND clock_timestamp() - began < began - statement_timestamp() THEN
 		status := 'again';
 	-- If an earlier try has committed without an answer, its lease looks like one that the handler has cleared.
 	ELSIF code = '55R01'
@@ -187,7 +194,12 @@ BEGIN
 	RETURN json_build_object('status', status, 'sqlstate', code, 'message', message);
 END $$;
 
--- Apply all reports, and return a result for each.  A locked row must not delay the other tasks for long.
+/*
+ * Apply all reports, and return a result for each.  A locked row must not delay the other tasks for long.
+ *
+ * If a statement_timeout failed the call, the worker would send the same slow report for ever.  So catch it, but apply
+ * no further report, because the timeout fires only once.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.apply_reports(
 	path text, subscription text, max_attempts integer, reports jsonb)
 RETURNS json[]
@@ -200,6 +212,7 @@ DECLARE
 	acked pg_catalog.text[] := '{}';
 	next_acked integer := 1;
 	report pg_catalog.jsonb;
+	postponed pg_catalog.json; -- after a timeout, the result of the remaining reports
 BEGIN
 	IF reports = '[]' THEN
 		RETURN results;
@@ -207,6 +220,8 @@ BEGIN
 	BEGIN
 		acked := ruststream_internal.ack_reported(path, subscription, reports);
 	EXCEPTION
+		WHEN query_canceled THEN
+			postponed := json_build_object('status', 'again', 'sqlstate', SQLSTATE, 'message', SQLERRM);
 		WHEN OTHERS OR assert_failure THEN
 			NULL; -- The loop finds the task that has caused the error.
 	END;
@@ -218,11 +233,16 @@ BEGIN
 		IF report ->> 'action' = 'ack' AND report ->> 'id' = acked[next_acked] THEN
 			next_acked := next_acked + 1;
 			CONTINUE;
+		ELSIF postponed IS NOT NULL THEN
+			results[i] := postponed;
+			CONTINUE;
 		END IF;
 		results[i] := ruststream_internal.apply_report(path, subscription, max_attempts, report);
 		-- If the whole table is locked, the waits of hundreds of reports would add up.
 		IF results[i] ->> 'sqlstate' = '55P03' THEN
 			PERFORM set_config('lock_timeout', '1 ms', true);
+		ELSIF results[i] ->> 'sqlstate' = '57014' THEN
+			postponed := results[i]::jsonb || '{"status": "again"}';
 		END IF;
 	END LOOP;
 	RETURN results;

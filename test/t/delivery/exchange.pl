@@ -234,6 +234,25 @@ sub test_isolation
 			"$edition: a claim that fails with $code undoes no ack");
 	}
 
+	new_queue(4);
+	@task = claim(3);
+	on_update(q{new.id = 2 AND new.outcome = 'completed'}, 'PERFORM pg_sleep(1000)');
+	$db->do(q{SET statement_timeout = '500 ms'});
+	$round = round([ map { report($_, 'ack') } @task ], 1);
+	is( join(' ', statuses($round), $round->{error}{sqlstate}, claimed($round)),
+		'again again again 57014 ',
+		"$edition: a timeout postpones the acks and the claim");
+	# On a busy machine, the slow report may begin too late in a round to be blamed.
+	for (my $tries = 2; @task && $tries < 50; $tries++)
+	{
+		my @results = @{ round([ map { report($_, 'ack', tries => $tries) } @task ])->{results} };
+		@task = grep { shift(@results)->{status} eq 'again' } @task;
+	}
+	$db->do('RESET statement_timeout');
+	is( outcomes() . ' ' . failures(),
+		'completed open completed open 2#1:57014',
+		"$edition: an ack that always times out fails only its task");
+
 	new_queue(1);
 	@task = claim(1);
 	my $reason = q{a\u0000b\ud83dc\ud83d\ude00d\ude00\\\\u0000};
