@@ -4,7 +4,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { apply, runDueTasks, Snooze } from "../../src/node/src/index.ts";
 import { column, testEditions, until } from "./harness.ts";
-import { newJob, newLogger, numbers, outcomes } from "./worker-tools.ts";
+import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
 const CRASHES = { crashes: true };
 const LEASE = 3_600_000; // Leases expire only when the test says so, however slow the machine is.
@@ -100,6 +100,26 @@ testEditions("crashes of the process", async (t, pool) => {
         assert.deepEqual(await outcomes(pool, crashing), ["dead 2"]);
         assert.deepEqual(await outcomes(pool, failing), ["dead 2", "dead 2"]);
         assert.deepEqual(await effects(failing), []);
+    });
+
+    await t.test("while a long task is repeated, new tasks run, but no other task of that crash", async (t) => {
+        const started = [];
+        const finish = Promise.withResolvers();
+        t.after(() => finish.resolve());
+        const run = ({ payload }) => started.push(payload) === 1 && finish.promise;
+        const withLostTask = () => newJob(pool, { lease: 1000 }, run, ["lost"]);
+        const jobs = [await withLostTask(), await withLostTask()];
+        for (const { name, table } of jobs)
+            await pool.query(`SELECT ruststream.claim('${name}'); UPDATE ${table} SET locked_until = now()`);
+        await start(t, pool, jobs);
+        const postponed = jobs.map(({ table }) => `SELECT FROM ${table} WHERE headers ? 'ruststream-released'`);
+        await until(async () => started.length > 1 || (await column(pool, postponed.join(" UNION "))).length);
+        for (const job of jobs) await job.enqueue(pool, "new");
+        await until(() => started.length >= 3);
+        assert.deepEqual(started, ["lost", "new", "new"]);
+
+        finish.resolve();
+        await until(() => started.length === 4);
     });
 
     await t.test("a task with one attempt never starts twice, and is lost only if it has started", async (t) => {

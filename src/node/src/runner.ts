@@ -176,8 +176,9 @@ export class Runner {
             const claim = new Claim(task);
             claim.setLease(task.lease, sentAt, answer.lease_ms);
             this.claims.add(claim);
-            if (answer.alone) turns.runAlone(claim, answer.lease_ms);
-            this.#ready[answer.alone ? "unshift" : "push"](claim);
+            if (!answer.alone) this.#ready.push(claim);
+            else if (turns.runAlone(claim, answer.lease_ms)) this.#ready.unshift(claim);
+            else claim.report = { action: "unstarted", delay: `${answer.lease_ms} ms` };
         }
         this.#needsSlot = answer.needs_slot || answer.tasks.length === 0;
         this.#fillSlots();

@@ -9,9 +9,11 @@ import type { Claim } from "./claim.ts";
 type Claimer = { wake(): void };
 
 const waiting = new Set<Claimer>();
-const suspects = new Set<Claim>();
+/** The unsettled task that has followed a crash. It may have outlasted its time alone. */
+let suspect: Claim | undefined;
 let isClaiming = false;
-let alone: { claim: Claim; timer: NodeJS.Timeout } | undefined;
+/** Set while the suspect runs alone. */
+let alone: NodeJS.Timeout | undefined;
 
 const next = () => waiting.values().next().value;
 
@@ -32,23 +34,27 @@ export function endTurn() {
     next()?.wake();
 }
 
-export const mayStart = (claim: Claim) => !alone || alone.claim === claim;
+export const mayStart = (claim: Claim) => !alone || suspect === claim;
 
 function resume() {
-    clearTimeout(alone?.timer);
+    clearTimeout(alone);
     alone = undefined;
     next()?.wake();
 }
 
 /**
- * Pause for at most one lease, because the task may run for hours. Each earlier suspect that still
- * runs halves that time, so many long ones together take less than two leases.
+ * Pause for at most one lease, because the task may run for hours. Return false if an earlier suspect
+ * still runs. The task must not start then, because either one could crash the other again.
  */
 export function runAlone(claim: Claim, leaseMs: number) {
-    alone = { claim, timer: setTimeout(resume, leaseMs / 2 ** suspects.size).unref() };
-    suspects.add(claim);
+    if (suspect) return false;
+    suspect = claim;
+    alone = setTimeout(resume, leaseMs).unref();
+    return true;
 }
 
 export function noteSettled(claim: Claim) {
-    if (suspects.delete(claim) && alone?.claim === claim) resume();
+    if (suspect !== claim) return;
+    suspect = undefined;
+    resume();
 }

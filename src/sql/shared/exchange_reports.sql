@@ -97,14 +97,16 @@ DECLARE
 	id pg_catalog.text := report ->> 'id';
 	lease pg_catalog.text := report ->> 'lease';
 	outcome ruststream.outcome;
+	delay interval;
 	extended pg_catalog.text;
 BEGIN
 	IF operation IN ('extend', 'unstarted') THEN
+		delay := coalesce(report ->> 'delay', '0');
 		path := set_config('search_path', path, true);
 		IF operation OPERATOR(pg_catalog.=) 'extend' THEN
 			extended := ruststream.extend(subscription, id, lease);
 		ELSE
-			PERFORM ruststream.release(subscription, id, lease);
+			PERFORM ruststream.release(subscription, id, lease, delay);
 		END IF;
 		-- At the commit, a violation would undo the whole round.  So check the constraints now, as settle does, and
 		-- defer them again for the triggers of the later reports and the claim.

@@ -208,7 +208,8 @@ sub test_isolation
 
 	new_queue(2);
 	@task = claim(1);
-	$db->do('CREATE TABLE parent (id int UNIQUE); CREATE TABLE child (id int REFERENCES parent (id) INITIALLY DEFERRED)');
+	$db->do(
+		'CREATE TABLE parent (id int UNIQUE); CREATE TABLE child (id int REFERENCES parent (id) INITIALLY DEFERRED)');
 	on_update('true', 'INSERT INTO child VALUES (new.id); INSERT INTO parent VALUES (new.id)');
 	$round = round([ report($task[0], 'extend') ], 1);
 	is(statuses($round) . ' ' . claimed($round), 'extended 2#1', "$edition: a trigger may rely on a deferred key");
@@ -387,6 +388,15 @@ sub test_crashes
 	send_reports(report($round->{tasks}[0], 'failed'));
 	is(claimed(round([], 2)), '2#1 needs_slot', "$edition: a claim stops before a task that must run alone");
 	is(claimed(round([], 2)), '1#3 alone', "$edition: an ordinary failure does not hide a crash either");
+
+	new_queue(2, 'max_attempts => 2');
+	claim(1);
+	crash();
+	is( claimed(round([ report(claim(1), 'unstarted', delay => '1 h') ], 2)),
+		'2#1 needs_slot',
+		"$edition: a hand-back with a delay lets other tasks pass");
+	$db->do(q{UPDATE jobs SET locked_until = now() WHERE id = 1});
+	is(claimed(round([], 2)), '1#2 alone needs_slot', "$edition: the task then has the same attempt, and runs alone");
 
 	new_queue(0, 'max_attempts => 2', 'partition_key => true');
 	my $publish = q{SELECT ruststream.publish('jobs', '1', partition_key => 'k'::text, priority => ?)};

@@ -277,11 +277,20 @@ sub test_cases
 		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '1',
 		'an idle worker waits on one connection');
 
-	my $suspect = $sql->(q{INSERT INTO cases (payload, locked_until) VALUES ('"hang"', now()) RETURNING id});
+	my $crashed = sub {
+		return $sql->(qq{INSERT INTO cases (payload, attempt, locked_until) VALUES ('"$_[0]"', 2, now()) RETURNING id});
+	};
+	$sql->(q{SELECT ruststream.alter_subscription('cases', max_attempts => 2)});
+	my $suspect = $crashed->('hang');
 	$prints->(qr/started $suspect\b/, 'a last attempt hangs after a crash');
 	$id = $publish->('neighbour');
 	$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', 'the worker claims again after one lease');
+	$id = $crashed->('neighbour');
+	$becomes->(
+		"SELECT headers ? 'ruststream-released' AND outcome IS NULL FROM cases WHERE id = $id",
+		't', 'but it postpones a second task that has followed a crash');
 	$sql->("SELECT ruststream.cancel('cases', $suspect)");
+	$becomes->("SELECT outcome FROM cases WHERE id = $id", 'completed', 'that task runs after the first one');
 
 	# On a busy machine, a short lease could expire before its extension.
 	$sql->(q{SELECT ruststream.alter_subscription('cases', lease => '5 s', max_attempts => 100)});
