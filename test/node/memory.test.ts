@@ -47,7 +47,7 @@ test("the memory stays flat", async (t) => {
         kept.push(heapUsed + external);
         t.diagnostic(`${total} tasks: heap ${(heapUsed / MB).toFixed(2)} MB, RSS ${(rss / MB).toFixed(0)} MB`);
     }
-    // With 10 rounds, 10 bytes per task exceed the limit.  A minimum ignores the connections that come and go.
-    const growth = Math.min(...kept.slice(-2)) - Math.min(...kept.slice(WARM_UP - 1, WARM_UP + 1));
+    // Compare minimums, because connections come and go, and because Node frees 4 MB of its own in some early round.
+    const growth = Math.min(...kept.slice(-2)) - Math.min(...kept.slice(WARM_UP - 1));
     assert.ok(growth < MB, `the worker has kept ${growth} more bytes`);
 });
