@@ -52,6 +52,19 @@ testEditions("apply", async (t, pool, edition) => {
         ]);
     });
 
+    await t.test("settings that a definition cannot have stay as an operator has set them", async () => {
+        await apply(pool, [define("tuned", { partitioned: true })]);
+        await pool.query(`SELECT ruststream.alter_subscription('tuned', max_wait => '1 h', poll_interval => '5 s',
+            backoff => 'linear', max_retry_delay => '1 min', fair => true, workers_per_key => 3,
+            rate_limit_per_key => 5, rate_period => '1 min')`);
+        const tuned = await settingsOf("tuned");
+        await apply(pool, [define("tuned", { partitioned: true })]);
+        assert.deepEqual(await settingsOf("tuned"), tuned);
+
+        await apply(pool, [define("tuned", { partitioned: true, rateLimit: 7 })]);
+        assert.deepEqual(await settingsOf("tuned"), { ...tuned, rate_limit: 7, rate_period: "00:00:01" });
+    });
+
     await t.test("a repeated call does not wait for the application's transactions", async () => {
         const jobs = [define("busy", { cron: "0 3 * * *", partitioned: true })];
         await apply(pool, jobs);

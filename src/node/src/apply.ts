@@ -15,6 +15,17 @@ const SCHEMA_STATE = `
     SELECT (SELECT quote_ident(pg_get_userbyid(nspowner)) FROM pg_namespace WHERE nspname = '${SCHEMA}') AS owner,
         quote_ident(current_user) AS role, has_database_privilege(current_database(), 'CREATE') AS "mayCreate"`;
 
+// subscribe resets each setting that it does not get, so repeat those that only an operator can set.  For a new job,
+// they are NULL, which means the default.  alter_subscription would keep them too, but would not start a restored copy.
+const SUBSCRIBE = `
+    SELECT ruststream.subscribe($1, job.queue, NULL, max_attempts => $3, retry_delay => $4, lease => $5,
+        rate_limit => job.rate_limit, rate_period => CASE WHEN job.rate_limit IS NULL THEN s.rate_period END,
+        max_wait => s.max_wait, poll_interval => s.poll_interval, backoff => s.backoff,
+        max_retry_delay => s.max_retry_delay, fair => s.fair, coalescing => s.coalescing,
+        workers_per_key => s.workers_per_key, rate_limit_per_key => s.rate_limit_per_key)
+    FROM (SELECT $2::text::regclass AS queue, nullif($6::float8, 'Infinity')::integer AS rate_limit) AS job
+    LEFT JOIN ruststream.subscriptions AS s ON s.name = $1 AND s.queue = job.queue`;
+
 // create_queue never shortens a retention.  NULL for cascade keeps the owner's choice.
 const SHORTEN_RETENTION = `
     SELECT ruststream.attach_queue(queue, id_column => 'id', priority_column => 'priority',
@@ -49,11 +60,8 @@ async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
             partition_key => $2, retention => $3)`,
         [job.table, job.partitioned, retention],
     );
-    await client.query(
-        `SELECT ruststream.subscribe($1, $2::text::regclass, NULL,
-            max_attempts => $3, retry_delay => $4, lease => $5, rate_limit => nullif($6::float8, 'Infinity')::integer)`,
-        [job.name, job.table, job.maxAttempts, interval(job.retryDelay), interval(job.lease), job.rateLimit],
-    );
+    const settings = [job.maxAttempts, interval(job.retryDelay), interval(job.lease), job.rateLimit];
+    await client.query(SUBSCRIBE, [job.name, job.table, ...settings]);
     await client.query(SHORTEN_RETENTION, [job.name, retention]);
 }
 
