@@ -7,6 +7,6 @@ use lib "$FindBin::RealBin/../lib";
 use NodeTest;
 use Test::More;
 
-run_node_tests(qw(job enqueue));
+run_node_tests(qw(job enqueue worker-quick));
 
 done_testing();
