@@ -168,6 +168,9 @@ test("apply runs the plain edition's script again only if an object is missing",
     await pool.query("DROP VIEW ruststream.schedule_runs");
     await apply(pool, []);
     assert.deepEqual(await column(pool, "TABLE ruststream.schedule_runs"), []);
+    await pool.query("DROP FUNCTION ruststream.exchange");
+    await apply(pool, []);
+    assert.deepEqual(await column(pool, "SELECT to_regproc('ruststream.exchange') IS NOT NULL"), [true]);
 });
 
 test(

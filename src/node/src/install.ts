@@ -3,9 +3,11 @@ import { readFile } from "node:fs/promises";
 import type { ClientBase } from "pg";
 import { checkVersion, installed, isNewer, VERSION } from "./version.ts";
 
-// Return a row if the plain edition has all tables and views that src/sql/plain/install/obsolete.sql has listed.
+// Return a row if the plain edition has all tables and views that src/sql/plain/install/obsolete.sql has listed,
+// and the worker's function.  The version alone does not prove that, because early builds of 0.4 lack it.
 const IS_WHOLE = `
     SELECT FROM pg_proc AS p WHERE p.pronamespace = to_regnamespace('ruststream_internal') AND p.proname = 'relations'
+        AND to_regproc('ruststream.exchange') IS NOT NULL
         AND NOT EXISTS (SELECT jsonb_object_keys(split_part(p.prosrc, chr(39), 2)::jsonb)
             EXCEPT SELECT n.nspname || '.' || c.relname FROM pg_class AS c
             JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE n.nspname ^@ 'ruststream')`;
