@@ -8,7 +8,8 @@ import { join } from "node:path";
 import { after, test } from "node:test";
 import { promisify } from "node:util";
 import pinned from "./libraries/package.json" with { type: "json" };
-import { column, testEditions, until } from "./harness.ts";
+import { apply, defineJob } from "../../src/node/src/index.ts";
+import { asSuperuser, column, newPool, testEditions, until } from "./harness.ts";
 
 const top = join(import.meta.dirname, "../..");
 const home = await mkdtemp(join(tmpdir(), "guide"));
@@ -18,7 +19,7 @@ after(() => rm(home, { recursive: true }));
 const pages = await Promise.all(["docs/node/node.md", "src/node/README.md"].map((page) => readFile(join(top, page))));
 const blocks = (language) =>
     [...pages.join("").matchAll(/^```(\w*)\n(.*?)^```$/gms)].filter((b) => b[1] === language).map((b) => b[2]);
-const [install, firstTask, typeCheck, unitTests, monitor, remove, ...untested] = blocks("sh");
+const [install, firstTask, typeCheck, unitTests, grant, monitor, remove, ...untested] = blocks("sh");
 
 // Without NODE_TEST_CONTEXT, the guide's "node --test" does not take itself for a part of this run.
 const env = {
@@ -68,7 +69,7 @@ test("the archive installs into an empty project, with its types", async () => {
     await shell(typeCheck);
 });
 
-testEditions("the guide", async (t, pool) => {
+testEditions("the guide", async (t, pool, edition) => {
     env.DATABASE_URL = `postgresql://app@/${pool.options.database}`;
 
     await t.test("the first task writes its invoice", async (t) => {
@@ -84,6 +85,21 @@ testEditions("the guide", async (t, pool) => {
     await t.test("the package's README works", (t) =>
         runWorker(t, "node hello.ts", (output) => output.includes("Hello, Ada")),
     );
+
+    await t.test("the grants let another role enqueue, also for a later job", async (t) => {
+        const { database } = pool.options;
+        await asSuperuser(database, "DO $$ BEGIN CREATE ROLE web LOGIN; EXCEPTION WHEN duplicate_object THEN END $$");
+        await shell(grant);
+        if (edition === "plain") {
+            const page = await readFile(join(top, "docs/editions/plain-sql.md"), "utf8");
+            const grants = page.match(/^GRANT [^;]*ruststream_internal[^;]*TO publisher;/gm);
+            await pool.query(grants.join("").replaceAll("publisher", "web"));
+        }
+        const [earlier, later] = ["invoice", "later"].map((name) => defineJob({ name, run() {} }));
+        await apply(pool, [later]);
+        const web = newPool(t, database, { user: "web" });
+        for (const job of [earlier, later]) assert.ok(await job.enqueue(web, {}, { uniqueKey: "web", delay: 1e7 }));
+    });
 
     await t.test("the commands for production work", async () => {
         await pool.query("UPDATE ruststream_jobs.invoice SET outcome = 'dead' WHERE id = 1");
