@@ -23,6 +23,11 @@ testEditions("enqueue", async (t, pool) => {
 
     await t.test("no payloads add no task", async () => assert.deepEqual(await job.enqueueMany(pool, []), []));
 
+    await t.test("enqueueMany refuses one uniqueKey for all tasks", async () => {
+        await assert.rejects(job.enqueueMany(pool, [1, 2], { uniqueKey: "all" }), /only the first .* Pass a function/);
+        assert.deepEqual(await column(pool, `SELECT id FROM ${job.table} WHERE unique_key = 'all'`), []);
+    });
+
     await t.test("a payload that the server refuses adds none of the list", async () => {
         const options = (payload) => ({ uniqueKey: "k".repeat(payload) });
         await assert.rejects(job.enqueueMany(pool, [1234, 3000], options), { code: "54000" });

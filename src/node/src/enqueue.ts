@@ -70,6 +70,12 @@ export async function publish<Payload>(
 ): Promise<(string | null)[]> {
     const subject = `job "${job.name}"`;
     if (!Array.isArray(payloads)) throw new TypeError(`${subject}: enqueueMany needs an array of payloads`);
+    if (typeof options === "object" && options?.uniqueKey !== undefined) {
+        throw new TypeError(
+            `${subject}: with one uniqueKey, enqueueMany would add only the first task. ` +
+                "Pass a function that returns the options of each task.",
+        );
+    }
 
     const tasks = Array.from(payloads, (payload: Payload, index) => {
         const own = typeof options === "function" ? options(payload, index) : options;

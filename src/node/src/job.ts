@@ -67,7 +67,7 @@ export interface Job<Payload = unknown> extends Readonly<JobSettings> {
     enqueueMany(
         db: Database,
         payloads: readonly Payload[],
-        options?: EnqueueOptions | ((payload: Payload, index: number) => EnqueueOptions),
+        options?: Omit<EnqueueOptions, "uniqueKey"> | ((payload: Payload, index: number) => EnqueueOptions),
     ): Promise<(string | null)[]>;
 }
 
@@ -120,7 +120,7 @@ export function defineJob<Payload = void>(definition: JobDefinition<Payload>): J
         cron,
         table: `${SCHEMA}."${name}"`,
         scheduleName: `${name} cron`,
-        enqueue: async (db, payload, options) => (await publish(job, db, [payload], options))[0] ?? null,
+        enqueue: async (db, payload, options = {}) => (await publish(job, db, [payload], () => options))[0] ?? null,
         enqueueMany: (db, payloads, options) => publish(job, db, payloads, options),
     } satisfies Job<Payload>);
     return job;
