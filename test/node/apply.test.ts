@@ -134,6 +134,11 @@ testEditions("apply", async (t, pool, edition) => {
         for (const job of jobs) assert.equal(await job.enqueue(pool), "1");
     });
 
+    await t.test("the name of another job's index or sequence gets an error with the remedy", async () => {
+        for (const name of ["a_pkey", "a_id_seq"])
+            await assert.rejects(apply(pool, [define(name)]), /index or a sequence .* Give the job another name/);
+    });
+
     await t.test("a job takes over no other subscription, and another role no job", async () => {
         await pool.query("SELECT ruststream.subscribe('theirs', ruststream.create_queue('theirs', 'lease'), NULL)");
         await assert.rejects(apply(pool, [define("theirs")]), /subscription "theirs" already exists/);

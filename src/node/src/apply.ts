@@ -15,6 +15,12 @@ const SCHEMA_STATE = `
     SELECT (SELECT quote_ident(pg_get_userbyid(nspowner)) FROM pg_namespace WHERE nspname = '${SCHEMA}') AS owner,
         quote_ident(current_user) AS role, has_database_privilege(current_database(), 'CREATE') AS "mayCreate"`;
 
+// A table cannot have the name of another job's index or sequence, such as invoice_pkey.
+const TABLE_STATE = `
+    SELECT relkind IN ('i', 'I', 'S') AS "isTaken",
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'partition_key') AS partitioned
+    FROM pg_class AS c WHERE c.oid = to_regclass($1)`;
+
 // subscribe resets each setting that it does not get, so repeat those that only an operator can set.  For a new job,
 // they are NULL, which means the default.  alter_subscription would keep them too, but would not start a restored copy.
 const SUBSCRIBE = `
@@ -47,11 +53,9 @@ async function applySchema(client: pg.ClientBase): Promise<void> {
 }
 
 async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
-    const { rows } = await client.query(
-        `SELECT bool_or(attname = 'partition_key') AS partitioned FROM pg_attribute WHERE attrelid = to_regclass($1)`,
-        [job.table],
-    );
-    if (rows[0].partitioned === !job.partitioned)
+    const [existing] = (await client.query(TABLE_STATE, [job.table])).rows;
+    if (existing?.isTaken) throw new Error("an index or a sequence has this name already. Give the job another name.");
+    if (existing?.partitioned === !job.partitioned)
         throw new Error("partitioned cannot change. Give the job a new name.");
 
     const retention = interval(job.retention);
