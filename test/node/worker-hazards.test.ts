@@ -62,6 +62,43 @@ test("the worker's hazards", async (t) => {
         assert.deepEqual(await effects(), []);
     });
 
+    /** Run a task for each list of texts, which continues after errors. Return the outcomes. */
+    async function sendAll(lists) {
+        const handler = async ({ payload, transaction }) => {
+            const tx = await transaction();
+            // Some libraries build queries whose text is a getter of their class.
+            await Promise.allSettled(payload.map((text) => tx.query(Object.create({ text }))));
+        };
+        const job = await newJob(pool, { maxAttempts: 1 }, handler, lists);
+        await run([job]);
+        return outcomes(pool, job);
+    }
+    const insert = (n) => `INSERT INTO effect VALUES (${n})`;
+
+    await t.test("no write commits after a handler has ended its transaction", async () => {
+        const lists = [
+            [`ROLLBACK; ${insert(0)}`],
+            [`SELECT; /* hidden */ abort; ${insert(1)}`],
+            [`-- hidden\n ROLLBACK WORK; ${insert(2)}`],
+            [`COMMIT; ${insert(3)}`],
+            ["SELECT 1 / 0", `COMMIT; ${insert(4)}`],
+            ["SELECT 1 / 0", `END; ${insert(5)}`],
+            ["ROLLBACK AND CHAIN", insert(6), "COMMIT"],
+            ["SELECT 1 / 0", "COMMIT AND CHAIN", insert(7), "COMMIT"],
+        ];
+        assert.deepEqual([await sendAll(lists), await effects()], [lists.map(() => "dead 1"), []]);
+    });
+
+    await t.test("a text can have several statements, and roll back to a savepoint", async () => {
+        const lists = [
+            [`DO $$ BEGIN ${insert(0)}; END $$; SELECT 'rollback'`],
+            [`SAVEPOINT s; ${insert(-1)}; ROLLBACK TO s; ${insert(1)}`],
+            ["SAVEPOINT s; SELECT 1 / 0", `ROLLBACK TRANSACTION TO s; ${insert(2)}`],
+            ["SAVEPOINT s; SELECT 1 / 0", "/* a comment */ ROLLBACK TO s", insert(3)],
+        ];
+        assert.deepEqual([await sendAll(lists), await effects()], [lists.map(() => "completed 1"), numbers(4)]);
+    });
+
     await t.test("defer copies its bytes", async () => {
         const handler = ({ defer }) => {
             const bytes = Uint8Array.of(7);

@@ -3,7 +3,7 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Claim } from "./claim.ts";
 import type { Connections } from "./connections.ts";
 import type { Statement } from "./pipeline.ts";
-import { CHECK_CONSTRAINTS, Session } from "./session.ts";
+import { CHECK_CONSTRAINTS, CHECK_GUARD, Session } from "./session.ts";
 
 type Entry = { claim: Claim; writes: Statement[]; resolve(isCommitted: boolean): void };
 
@@ -12,8 +12,6 @@ type Entry = { claim: Claim; writes: Statement[]; resolve(isCommitted: boolean):
 const LIMIT_TIME = `pg_catalog.set_config('statement_timeout', '1 s', true),
   pg_catalog.set_config('lock_timeout', '100 ms', true)`;
 const DEFER_CONSTRAINTS = { text: "SET CONSTRAINTS ALL DEFERRED" };
-// This fails if a write has ended the transaction. The later writes would otherwise commit without acks.
-const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
 
 export class SharedCommits {
     readonly #job: string;
@@ -63,7 +61,7 @@ export class SharedCommits {
             const groups = entries.map(({ writes }) => [
                 DEFER_CONSTRAINTS,
                 ...writes,
-                CHECK_GUARD,
+                CHECK_GUARD, // After a rollback, the later writes would commit without acks.
                 CHECK_CONSTRAINTS,
                 reset,
             ]);

@@ -15,7 +15,13 @@ const CHECK_CLIENT = "SET LOCAL client_connection_check_interval = '1 s'";
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const GUARD = `DECLARE ruststream_guard CURSOR WITH HOLD
   FOR SELECT pg_catalog.current_setting('a handler must not commit')`;
+// The guard cannot stop a rollback. These patterns do not parse SQL, so the first one also matches inside a literal.
+const TO_SAVEPOINT = /\s+((work|transaction)\s+)?to\b/.source;
+const MAY_ROLL_BACK = new RegExp(`(^|[;/\\r\\n])[ \\t\\f\\v]*(abort|rollback)\\b(?!${TO_SAVEPOINT})`, "i");
+const RECOVERS = new RegExp(`^\\s*rollback${TO_SAVEPOINT}`, "i");
 
+/** This fails if a statement has ended the transaction, even if another one has begun. */
+export const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
 /** Deferred triggers must run before a reset, so that they see the settings of their task. */
 export const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
 
@@ -84,7 +90,7 @@ export class Session {
         const result = this.#last.then(async () => {
             try {
                 this.#checkOpen();
-                const answer = await client.query(query, values);
+                const answer = await this.#send(typeof query === "string" ? { text: query } : query, values);
                 if ([answer].flat().some((each) => each.command === "DEALLOCATE")) this.connection.prepared?.clear();
                 return answer;
             } catch (error) {
@@ -98,6 +104,22 @@ export class Session {
         });
         this.#last = result.catch(ignore);
         return result;
+    }
+
+    /** Send a handler's text, so that no write of it can follow the end of the transaction. */
+    async #send(query: QueryConfig, values?: unknown[]) {
+        const { client } = this.connection;
+        const { text } = query;
+        // After an error, COMMIT rolls back too.
+        const mayEnd = MAY_ROLL_BACK.test(text) || (client.getTransactionStatus() === "E" && !RECOVERS.test(text));
+        if (!mayEnd) return client.query(query, values);
+        // The extended protocol refuses a text with several statements. A spread omits the getters of a class.
+        const single = { ...query, text, values: values ?? query.values, queryMode: "extended" } as QueryConfig;
+        const answer = await client.query(single);
+        // AND CHAIN begins a transaction that has no guard, so abort that one.
+        if (answer.command === "ROLLBACK" && client.getTransactionStatus() === "T")
+            await client.query(CHECK_GUARD.text);
+        return answer;
     }
 
     #checkOpen() {
