@@ -99,6 +99,18 @@ test("the worker's hazards", async (t) => {
         assert.deepEqual([await sendAll(lists), await effects()], [lists.map(() => "completed 1"), numbers(4)]);
     });
 
+    await t.test("COPY FROM STDIN fails its task without waiting for the timeout", async () => {
+        const handler = async ({ payload, defer, transaction }) => {
+            if (payload === 1) await transaction();
+            defer(WRITE, [payload]);
+            if (payload < 2) defer("COPY effect FROM STDIN");
+        };
+        const { failures } = await run([await newJob(pool, { maxAttempts: 1, timeout: 20_000 }, handler, numbers(3))]);
+        assert.equal(failures.length, 2);
+        for (const { error } of failures) assert.match(error.message, /COPY from stdin/i);
+        assert.deepEqual(await effects(), [2]);
+    });
+
     await t.test("defer copies its bytes", async () => {
         const handler = ({ defer }) => {
             const bytes = Uint8Array.of(7);

@@ -49,6 +49,9 @@ async function prepare(connection: Connection) {
     const begin = ["BEGIN", isShared && SAVE, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
     const facts = { begin, saved: isShared ? undefined : ((await connection.query(SAVE)).rows[0] as Saved) };
     known.set(connection, facts);
+    // In the extended protocol, node-postgres refuses this request without a Sync, so the server would wait for ever.
+    const wire = connection.client.connection;
+    wire.on("copyInResponse", () => wire.stream.destroy(new Error("a task cannot use COPY FROM STDIN: use INSERT")));
     if (!isShared) connection.prepared = new Map();
     return facts;
 }
