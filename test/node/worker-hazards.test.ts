@@ -7,7 +7,7 @@ import { Connections } from "../../src/node/src/connections.ts";
 import { apply, defineJob, runDueTasks } from "../../src/node/src/index.ts";
 import { Log } from "../../src/node/src/log.ts";
 import { Session } from "../../src/node/src/session.ts";
-import { column, editions, newDatabase, newPool, until } from "./harness.ts";
+import { asSuperuser, column, editions, newDatabase, newPool, until } from "./harness.ts";
 import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
 const WRITE = "INSERT INTO effect VALUES ($1)";
@@ -109,6 +109,18 @@ test("the worker's hazards", async (t) => {
         assert.equal(failures.length, 2);
         for (const { error } of failures) assert.match(error.message, /COPY from stdin/i);
         assert.deepEqual(await effects(), [2]);
+    });
+
+    await t.test("all connections share one entry of pg_stat_statements for a utility statement", async (t) => {
+        await asSuperuser(database, `ALTER DATABASE ${database} SET compute_query_id = on`);
+        const connections = new Connections(pool, 2, new Log(newLogger()));
+        t.after(() => connections.close());
+        const both = [await connections.borrow(0), await connections.borrow(1)];
+        await both[0].query("RESET work_mem");
+        await both[1].send([{ text: "RESET work_mem" }]);
+        const ids = await column(pool, "SELECT query_id FROM pg_stat_activity WHERE query LIKE '%RESET work_mem'");
+        assert.ok(ids[0]);
+        assert.deepEqual(ids, [ids[0], ids[0]]);
     });
 
     await t.test("defer copies its bytes", async () => {

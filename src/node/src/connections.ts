@@ -25,8 +25,11 @@ export class Connection {
     readonly client: pg.PoolClient;
     /** The texts and values that the application's hooks have sent. They may name custom settings. */
     readonly setup: string[] = [];
-    /** Starts each of our statements, so that a probe finds it even behind a pooler. */
-    readonly marker = `/* ruststream ${randomUUID()} */ `;
+    /**
+     * Starts each of our statements, so that a probe finds it even behind a pooler. Without the semicolon,
+     * pg_stat_statements would add entries for each connection, because it identifies a utility statement by its text.
+     */
+    readonly marker = `/* ruststream ${randomUUID()} */; `;
     /** The names of our prepared statements, by their text. Undefined if a pooler may change the session. */
     prepared: Map<string, string> | undefined;
     /** Set while the connection is borrowed. */
