@@ -111,6 +111,15 @@ test("the worker's hazards", async (t) => {
         assert.deepEqual(await effects(), [2]);
     });
 
+    await t.test("a deferred DEALLOCATE does not fail the next task", async () => {
+        const handler = async ({ payload, defer, transaction }) => {
+            await transaction();
+            if (payload === 1) defer("DEALLOCATE ALL");
+        };
+        const job = await newJob(pool, { concurrency: 1, maxAttempts: 1 }, handler, numbers(3));
+        assert.deepEqual(await run([job]), { completed: 3, failures: [] });
+    });
+
     await t.test("all connections share one entry of pg_stat_statements for a utility statement", async (t) => {
         await asSuperuser(database, `ALTER DATABASE ${database} SET compute_query_id = on`);
         const connections = new Connections(pool, 2, new Log(newLogger()));

@@ -49,8 +49,10 @@ async function prepare(connection: Connection) {
     const begin = ["BEGIN", isShared && SAVE, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
     const facts = { begin, saved: isShared ? undefined : ((await connection.query(SAVE)).rows[0] as Saved) };
     known.set(connection, facts);
-    // In the extended protocol, node-postgres refuses this request without a Sync, so the server would wait for ever.
     const wire = connection.client.connection;
+    // A handler's statement, also a deferred one, can remove our prepared statements.
+    wire.on("commandComplete", ({ text }) => text.startsWith("DEALLOCATE") && connection.prepared?.clear());
+    // In the extended protocol, node-postgres refuses this request without a Sync, so the server would wait for ever.
     wire.on("copyInResponse", () => wire.stream.destroy(new Error("a task cannot use COPY FROM STDIN: use INSERT")));
     if (!isShared) connection.prepared = new Map();
     return facts;
@@ -93,9 +95,7 @@ export class Session {
         const result = this.#last.then(async () => {
             try {
                 this.#checkOpen();
-                const answer = await this.#send(typeof query === "string" ? { text: query } : query, values);
-                if ([answer].flat().some((each) => each.command === "DEALLOCATE")) this.connection.prepared?.clear();
-                return answer;
+                return await this.#send(typeof query === "string" ? { text: query } : query, values);
             } catch (error) {
                 // node-postgres reports an error before it has read the new status of the transaction.
                 if (this.#isOpen && sqlstate(error)) await client.query("").catch(ignore);
