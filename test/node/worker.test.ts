@@ -294,6 +294,32 @@ testEditions("the worker", async (t, pool) => {
         assert.deepEqual([...seen, ...(await column(own, STATE))], Array(4).fill("appabf0"));
     });
 
+    await t.test("each task's prepared statements, cursors and channels are removed", async () => {
+        const LEFT = `SELECT name FROM pg_prepared_statements WHERE from_sql
+            UNION ALL SELECT name FROM pg_cursors WHERE name = 'own' UNION ALL SELECT pg_listening_channels()`;
+        const seen = [];
+        const handler = async (task) => {
+            const tx = await task.transaction();
+            seen.push(...(await column(tx, LEFT)));
+            await tx.query("PREPARE own AS SELECT; DECLARE own CURSOR WITH HOLD FOR SELECT; LISTEN own");
+        };
+        const job = await newJob(pool, { concurrency: 1, maxAttempts: 1 }, handler, numbers(3));
+        assert.deepEqual([await run([job]), seen], [{ completed: 3, failures: [] }, []]);
+    });
+
+    await t.test("a reset keeps a stronger synchronous_commit until the commit, but no weaker one", async () => {
+        const levels = [];
+        for (const level of ["remote_apply", "off"]) {
+            const results = await pool.query(`SET synchronous_commit = local;
+                SELECT ruststream_internal.restore_settings(saved) FROM ruststream_internal.save_settings() AS saved,
+                    set_config('synchronous_commit', CASE WHEN saved IS NOT NULL THEN '${level}' END, true);
+                SHOW synchronous_commit; RESET ALL`);
+            levels.push(results[2].rows[0].synchronous_commit);
+        }
+        assert.equal(levels[0], "remote_apply");
+        assert.notEqual(levels[1], "off");
+    });
+
     await t.test("deferred writes share commits, but no settings", async () => {
         const job = await newJob(
             pool,

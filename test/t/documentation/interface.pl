@@ -172,8 +172,8 @@ my %is_owners =
 
 find(
 	sub {
-		$File::Find::prune = /^(?:build|sql$)/;
-		return unless -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql';
+		$File::Find::prune = /^(?:build|node_modules|sql$)/;
+		return unless -f && /\.(?:[ch]|sql|py|ts)$/ && $_ ne 'ruststream.sql';
 		my $text = slurp_file($_) =~ s{/\*.*?\*/}{}gsr;
 
 		push @called, grep { !$is_owners{$_} } $text =~ /\bruststream_internal\.(\w+)\(/g;
