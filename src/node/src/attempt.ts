@@ -91,10 +91,7 @@ export async function attempt(
         payload,
         headers,
         idempotencyKey,
-        // Node creates the signal on first use, which is expensive.
-        get signal() {
-            return controller.signal;
-        },
+        signal: controller.signal, // A getter would keep the attempt in memory until a full garbage collection.
         async transaction() {
             checkRunning();
             return (begun ??= track(begin()));
