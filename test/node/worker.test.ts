@@ -10,7 +10,7 @@ import { countTrips, newJob, newLogger, numbers, outcomes, start } from "./worke
 const WRITE = "INSERT INTO effect (n) VALUES ($1)";
 const aborted = (task) => once(task.signal, "abort").then(() => task.signal.reason);
 
-testEditions("the worker", async (t, pool) => {
+testEditions("the worker", async (t, pool, edition) => {
     await apply(pool, []);
     await pool.query(`CREATE TABLE effect (n int UNIQUE DEFERRABLE INITIALLY DEFERRED, xid text DEFAULT pg_current_xact_id(),
         tenant text DEFAULT current_setting('app.tenant', true), path text DEFAULT current_setting('search_path'))`);
@@ -292,6 +292,20 @@ testEditions("the worker", async (t, pool) => {
         );
         assert.equal((await run([job], { pool: own })).completed, 2);
         assert.deepEqual([...seen, ...(await column(own, STATE))], Array(4).fill("appabf0"));
+    });
+
+    // The plain edition refuses a superuser's session if another role owns it.
+    await t.test("a task does not pass on its session authorization", { skip: edition === "plain" }, async (t) => {
+        const own = newPool(t, database, { user: process.env.PGUSER, onConnect: (c) => c.query("SET ROLE app") });
+        const seen = [];
+        const handler = async (task) => {
+            const tx = await task.transaction();
+            seen.push(...(await column(tx, "SELECT concat(session_user, ' ', current_user)")));
+            await tx.query("SET SESSION AUTHORIZATION pg_monitor");
+        };
+        const job = await newJob(pool, { concurrency: 1, maxAttempts: 1 }, handler, numbers(2));
+        assert.deepEqual(await run([job], { pool: own }), { completed: 2, failures: [] });
+        assert.deepEqual(seen, Array(2).fill(`${process.env.PGUSER} app`));
     });
 
     await t.test("each task's prepared statements, cursors and channels are removed", async () => {

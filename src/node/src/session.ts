@@ -7,9 +7,13 @@ import { describe, ignore } from "./log.ts";
 import type { Statement } from "./pipeline.ts";
 
 const DESCRIBE = `SELECT pg_catalog.pg_backend_pid() AS pid, pg_catalog.version() AS server,
+  EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname OPERATOR(pg_catalog.=) 'ruststream')
+    AND pg_catalog.has_schema_privilege('public', 'ruststream_internal', 'USAGE')
+    AND pg_catalog.has_function_privilege('public', 'ruststream_internal.reset_session(pg_catalog.text[])', 'EXECUTE')
+    AS "anyRoleMayReset",
   ruststream_internal.find_settings($1)`;
-const SAVE = `SELECT pg_catalog.quote_ident(CURRENT_USER) AS role,
-  pg_catalog.quote_literal(ruststream_internal.save_settings()) AS settings`;
+const SAVE_SETTINGS = "SELECT pg_catalog.quote_literal(ruststream_internal.save_settings()) AS settings";
+const SAVE_WITH_ROLE = `${SAVE_SETTINGS}, pg_catalog.quote_ident(CURRENT_USER) AS role`;
 // This setting stops a running statement when the worker disconnects.
 const CHECK_CLIENT = "SET LOCAL client_connection_check_interval = '1 s'";
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
@@ -25,7 +29,7 @@ export const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
 /** Deferred triggers must run before a reset, so that they see the settings of their task. */
 export const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
 
-type Saved = { role: string; settings: string };
+type Saved = { role?: string; settings: string };
 /** Behind a pooler, each transaction may get another session, so `saved` is read each time. */
 const known = new WeakMap<Connection, { begin: string; saved: Saved | undefined }>();
 
@@ -42,12 +46,13 @@ function ackAll(job: string, claims: Claim[]): Statement {
 }
 
 async function prepare(connection: Connection) {
-    const { pid, server } = (await connection.query(DESCRIBE, [connection.setup])).rows[0];
+    const { pid, server, anyRoleMayReset } = (await connection.query(DESCRIBE, [connection.setup])).rows[0];
     // A pooler invents the process id that the driver knows.
     const isShared = !("processID" in connection.client) || connection.client.processID !== Number(pid);
     const isWindows = /windows|mingw|msvc|Visual C/i.test(server); // It refuses CHECK_CLIENT.
-    const begin = ["BEGIN", isShared && SAVE, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
-    const facts = { begin, saved: isShared ? undefined : ((await connection.query(SAVE)).rows[0] as Saved) };
+    const save = anyRoleMayReset ? SAVE_SETTINGS : SAVE_WITH_ROLE;
+    const begin = ["BEGIN", isShared && save, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
+    const facts = { begin, saved: isShared ? undefined : ((await connection.query(save)).rows[0] as Saved) };
     known.set(connection, facts);
     const wire = connection.client.connection;
     // A handler's statement, also a deferred one, can remove our prepared statements.
@@ -131,14 +136,11 @@ export class Session {
             throw new Error("a handler must not commit or roll back its transaction: use a savepoint");
     }
 
-    /** The task's role may lack the privilege for reset_session. */
+    /** reset_session restores the role too, but the task's role may lack the privilege to call it. */
     get #reset() {
         const { role, settings } = this.saved;
-        return [
-            "SET SESSION AUTHORIZATION DEFAULT",
-            `SET ROLE ${role}`,
-            `SELECT ruststream_internal.reset_session(${settings})`,
-        ];
+        const reset = `SELECT ruststream_internal.reset_session(${settings})`;
+        return role ? ["SET SESSION AUTHORIZATION DEFAULT", `SET ROLE ${role}`, reset] : [reset];
     }
 
     /**
