@@ -298,6 +298,15 @@ testEditions("the worker's life", async (t, pool, edition) => {
         assert.deepEqual(seen, ["0", "1", "1", "1", "0", "1"]);
     });
 
+    await t.test("a DEALLOCATE in a function does not fail the next task", async (t) => {
+        const handler = async ({ payload, transaction }) => (await transaction()).query(payload);
+        const statements = ["DO $$ BEGIN DEALLOCATE ALL; END $$", ""];
+        const job = await newJob(pool, { concurrency: 1, maxAttempts: 1 }, handler, statements);
+        await start(t, pool, [job]);
+        await until(async () => (await outcomes(pool, job)).every((each) => !each.startsWith("waiting")));
+        assert.deepEqual(await outcomes(pool, job), Array(2).fill("completed 1"));
+    });
+
     await t.test("behind PgBouncer, tasks commit once, and leave no settings", async (t) => {
         const host = await newDirectory(t);
         await writeFile(

@@ -30,11 +30,11 @@ export const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
 export const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
 
 type Saved = { role?: string; settings: string };
-/** Behind a pooler, each transaction may get another session, so `saved` is read each time. */
-const known = new WeakMap<Connection, { begin: string; saved: Saved | undefined }>();
+/** For each connection, a function that begins a transaction. */
+const beginners = new WeakMap<Connection, () => Promise<Saved>>();
 
-/** Return true if another connection may succeed: this one is lost, or leads to an old primary. */
-const needsReconnect = (error: unknown) => /^(08|57P|25006)/.test(sqlstate(error) ?? "08");
+/** Return true if this connection is lost, leads to an old primary, or has lost our prepared statements. */
+const needsReconnect = (error: unknown) => /^(08|57P|25006|26000)/.test(sqlstate(error) ?? "08");
 
 /** Return a statement that acks all tasks, or raises an error. For one task, settle is much cheaper. */
 function ackAll(job: string, claims: Claim[]): Statement {
@@ -45,22 +45,25 @@ function ackAll(job: string, claims: Claim[]): Statement {
         : { text: "SELECT ruststream.exchange($1, $2, atomic => true)", values: [job, JSON.stringify(acks)] };
 }
 
-async function prepare(connection: Connection) {
+async function prepare(connection: Connection): Promise<() => Promise<Saved>> {
     const { pid, server, anyRoleMayReset } = (await connection.query(DESCRIBE, [connection.setup])).rows[0];
     // A pooler invents the process id that the driver knows.
     const isShared = !("processID" in connection.client) || connection.client.processID !== Number(pid);
     const isWindows = /windows|mingw|msvc|Visual C/i.test(server); // It refuses CHECK_CLIENT.
     const save = anyRoleMayReset ? SAVE_SETTINGS : SAVE_WITH_ROLE;
-    const begin = ["BEGIN", isShared && save, !isWindows && CHECK_CLIENT, GUARD].filter(Boolean).join("; ");
-    const facts = { begin, saved: isShared ? undefined : ((await connection.query(save)).rows[0] as Saved) };
-    known.set(connection, facts);
+    const texts = ["BEGIN", isShared && save, !isWindows && CHECK_CLIENT, GUARD].filter((text) => text !== false);
     const wire = connection.client.connection;
     // A handler's statement, also a deferred one, can remove our prepared statements.
     wire.on("commandComplete", ({ text }) => text.startsWith("DEALLOCATE") && connection.prepared?.clear());
     // In the extended protocol, node-postgres refuses this request without a Sync, so the server would wait for ever.
     wire.on("copyInResponse", () => wire.stream.destroy(new Error("a task cannot use COPY FROM STDIN: use INSERT")));
-    if (!isShared) connection.prepared = new Map();
-    return facts;
+    // Behind a pooler, each transaction may get another session, so read its settings each time.
+    if (isShared)
+        return async () => ((await connection.query(texts.join("; "))) as unknown as QueryResult[])[1]?.rows[0];
+    const saved: Saved = (await connection.query(save)).rows[0];
+    const statements = texts.map((text) => ({ text }));
+    connection.prepared = new Map();
+    return () => connection.send(statements, ignore, true).then(() => saved);
 }
 
 export class Session {
@@ -81,9 +84,9 @@ export class Session {
             let connection;
             try {
                 connection = await connections.borrow(borrower);
-                const { begin, saved } = known.get(connection) ?? (await prepare(connection));
-                const results = (await connection.query(begin)) as unknown as QueryResult[];
-                return new Session(connection, saved ?? results[1]?.rows[0]);
+                const begin = beginners.get(connection) ?? (await prepare(connection));
+                beginners.set(connection, begin);
+                return new Session(connection, await begin());
             } catch (error) {
                 connection?.destroy();
                 if (connections.isClosed || (connection && !needsReconnect(error))) throw error;
