@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
+import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { apply, defineJob, runDueTasks, startWorker } from "../../src/node/src/index.ts";
 import { asSuperuser, column, newPool, pg, testEditions, until } from "./harness.ts";
@@ -175,7 +176,8 @@ testEditions("the worker's life", async (t, pool, edition) => {
         );
         child.kill("SIGTERM");
         await printed("stopping");
-        await until(() => !child.kill("SIGINT"));
+        await sleep(1100); // An earlier signal counts as a launcher's copy of the first one.
+        child.kill("SIGINT");
         assert.deepEqual([await status, await outcomes(pool, job)], [0, ["waiting 0"]]);
     });
 
