@@ -3,10 +3,13 @@
  * serve.h
  *	  The commands that observe a database: serve and why.
  *
- *	serve.c				the web server and its access control
+ *	serve.c				the web server
+ *	guard.c				its access control
+ *	assets.c			the files of the page
  *	source.c			the interface to a database of any engine
  *	answer.c			helpers that read a source's answers
  *	tasks.c				lists of tasks, and the search
+ *	actions.c			actions on tasks that are named by their ids
  *	errors.c			groups of errors that differ only in ids
  *	history.c			each subscription's deliveries, lag and load in the last hour
  *	metrics.c			the metrics in OpenMetrics format
@@ -28,6 +31,9 @@
 /* The time limit of ASK_TASKS.  Other questions wait meanwhile. */
 #define LIST_SECONDS 2
 
+/* The number of tasks that a list compares, and that an action can name. */
+#define MAX_IDS 10000
+
 #define CANCEL_REASON "cancelled on the web page"
 
 /* Requests to a database, with their arguments: ASK_ reads, DO_ writes. */
@@ -44,17 +50,21 @@ typedef enum question
 	DO_RESUME,        /* name */
 	DO_RUN,           /* name: run a schedule now */
 	DO_REFRESH,       /* name: handle all keys again; only PostgreSQL */
-	DO_VERIFY,  /* name: compare a derived table with its view.  It only reads, but for long */
-	DO_CANCEL,  /* name, id: cancel a task; the answer has "cancelled" */
-	DO_RETRY,   /* name, id: make a delayed task due now */
-	DO_REDRIVE, /* name, id or NULL: make dead tasks due; the answer has "moved" */
+	DO_VERIFY, /* name: compare a derived table with its view.  It only reads, but for long */
+	/* The answers to the following have the number of "changed" tasks or runs. */
+	DO_INTERRUPT,   /* name, id: interrupt the run of a schedule or of on_change */
+	DO_CANCEL,      /* name, ids (JSON, see actions.c): cancel tasks */
+	DO_RETRY,       /* name, ids: make delayed tasks due now */
+	DO_REDRIVE,     /* name, ids: make dead tasks due */
+	DO_REDRIVE_ALL, /* name: make all dead tasks due that certainly are the subscription's own */
 	QUESTION_COUNT
 } question;
 
 /*
  * A connection to a database of any engine.  ask returns a new reference to a JSON object.  After
  * a failure, that object has the members "error" (a string) and "hint" (a string or null).  If
- * its member "not_found" or "not_installed" is true, that selects the exit code of why.
+ * its member "not_found" or "not_installed" is true, that selects the exit code of why.  A failed
+ * action has changed nothing, unless "in_doubt" says that its commit got no answer.
  */
 typedef struct source
 {
@@ -84,8 +94,11 @@ extern json_t *source_error(const char *message, const char *hint);
 
 /* Return the tasks for the text of a choice, which is untrusted, or an error answer. */
 extern json_t *source_tasks(source *from, const char *name, const char *text);
-/* Return true if several tasks are known to have this id, which partitions make possible. */
-extern bool source_has_twins(source *from, const char *name, const char *id);
+
+/* Return true for an action that names its tasks. */
+extern bool takes_ids(question asked);
+/* Do such an action on the tasks that an untrusted text names.  Return its answer. */
+extern json_t *source_act(source *on, question asked, const char *name, const char *text);
 
 /* Return a new array of the tasks whose "reason" differs from the message only in ids. */
 extern json_t *tasks_with_error(const json_t *tasks, const char *message);
@@ -102,6 +115,18 @@ extern void history_add(history *all, json_t *overview, time_t now);
 
 /* Return an overview with each subscription's health and history, or an error answer. */
 extern json_t *source_overview(source *from, history *all);
+
+/* A file of the page. */
+typedef struct asset
+{
+	const char *path;
+	const char *type;
+	const char *content;
+	size_t size;
+} asset;
+
+/* Return the file with this path, or NULL. */
+extern const asset *find_asset(const char *path);
 
 /* Return an overview in OpenMetrics format.  The caller frees the text. */
 extern char *metrics_text(const json_t *overview);

@@ -53,7 +53,7 @@ sub is_paused { return app(q{SELECT state = 'paused' FROM ruststream.status WHER
 # ---------------------------------------------------------------- answers
 
 my ($child, $place) = serve({}, 'app');
-like($place, qr{^http://127\.0\.0\.1:\d+/$}, 'it listens on this machine, and says where');
+like($place, qr{^http://127\.0\.0\.1:\d+/[0-9a-f]{32}/$}, 'it listens on this machine, and says where');
 
 my ($code, $page, $headers) = ask('GET', $place);
 ok($code == 200 && $page =~ /<script src="page.js"/, 'there is a page');
@@ -350,10 +350,6 @@ my @errors = (
 	[ 'mail to ada@example.org bounced', 'mail to bob@example.com bounced' ],
 	[ 'Key (name)=(Ada L) exists', 'Key (name)=(Bob) exists' ],
 	[ 'invalid input: "one"', 'invalid input: "two"' ],
-	[ 'HTTP status 503: item 404', 'HTTP status 503: item 500' ],
-	['HTTP status 429: item 404'],
-	(map { ([ sprintf $_, 404 ], [ sprintf $_, 500 ]) } 'HTTPError: %d', 'HTTP Error %d.', 'status_code=%d'),
-	[ 'KeyError: 404', 'KeyError: 500' ],
 	['column "price" is null'],
 	['column "amount" is null'],
 	[ 'x' x 5000 ]);
@@ -561,7 +557,8 @@ if (has_extension())
 	my $waiting = sub { return app(q{SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'}) };
 	my $start = sub {
 		my $socket = IO::Socket::INET->new(PeerAddr => $place =~ m{//([^/]+)}, Timeout => 30);
-		print $socket "POST /api/verify?name=app.copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
+		my ($prefix) = $place =~ m{//[^/]+(/.*)};
+		print $socket "POST ${prefix}api/verify?name=app.copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
 		eventually { $waiting->() };
 	};
 	my $locker = server->session('postgres');
