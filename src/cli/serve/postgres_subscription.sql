@@ -44,7 +44,7 @@ SELECT jsonb_build_object(
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')
 		FROM ruststream.running_delivery AS d
 		WHERE d.subscription = s.name),
-	-- errors.c groups the failures.  Merging the obvious ones here saves sending their tracebacks.
+	-- errors.c groups the failures.  Merging equal messages here saves sending their tracebacks.
 	'failures', (
 		SELECT coalesce(
 			jsonb_agg(to_jsonb(g.newest) || jsonb_build_object('count', g.count) ORDER BY (g.newest).at DESC), '[]')
@@ -52,8 +52,6 @@ SELECT jsonb_build_object(
 			SELECT count(*), (array_agg(f ORDER BY f.at DESC))[1] AS newest
 			FROM ruststream.failure AS f
 			WHERE f.subscription = s.name
-			-- Three digits may be an HTTP status.
-			GROUP BY f.sqlstate,
-				regexp_replace(f.message, '(?<![0-9])([0-9]{1,2}|[0-9]{4,})(?![0-9])', '0', 'g')) AS g))
+			GROUP BY f.sqlstate, f.message) AS g))
 FROM ruststream.subscriptions AS s
 WHERE s.name = $1
