@@ -88,21 +88,29 @@ testEditions("the worker's life", async (t, pool, edition) => {
 
     await t.test("a schema of another version is refused, also after the start", async (t) => {
         t.mock.timers.enable({ apis: ["setInterval"] });
-        const job = await newJob(pool, {}, () => {});
+        // While the only slot is busy, no claim that began before the update can take the second task.
+        const [started, mayFinish] = [Promise.withResolvers(), Promise.withResolvers()];
+        const run = () => (started.resolve(), mayFinish.promise);
+        const job = await newJob(pool, { concurrency: 1, maxAttempts: 2 }, run, [0]);
+        t.after(() => mayFinish.resolve());
         const { logger } = await start(t, pool, [job]);
+        await started.promise;
         const [{ prosrc }] = await asSuperuser(
             database,
             "SELECT prosrc FROM pg_proc WHERE oid = 'ruststream.version'::regproc",
         );
         const setSource = (source) =>
             asSuperuser(database, "UPDATE pg_proc SET prosrc = $1 WHERE oid = 'ruststream.version'::regproc", [source]);
+        t.after(() => setSource(prosrc));
         await setSource("SELECT '99.0'");
         await assert.rejects(startWorker({ pool, jobs: [job] }), /update the package pg-ruststream to 99.0/i);
         t.mock.timers.tick(10_000);
         await until(() => logger.has("claiming no tasks"));
         await job.enqueue(pool);
-        await pool.query("SELECT pg_sleep(0.3)");
-        assert.deepEqual(await outcomes(pool, job), ["waiting 0"]);
+        // The round of the first task's ack would also claim the second.
+        mayFinish.resolve();
+        await until(async () => (await outcomes(pool, job))[0] === "completed 1");
+        assert.deepEqual(await outcomes(pool, job), ["completed 1", "waiting 0"]);
         await setSource(prosrc);
         t.mock.timers.tick(10_000);
         await until(() => isFinished(job));

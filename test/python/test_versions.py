@@ -34,6 +34,15 @@ def set_version(db):
         change(versions.packaged())
 
 
+def await_running_claims(db):
+    """Wait for the claims that have the old version, as a real update does."""
+    [now] = db.column("SELECT clock_timestamp()::text")
+    db.until(
+        f"count(*) = 0 FROM pg_stat_activity WHERE xact_start < '{now}'"
+        " AND datname = current_database() AND query ~ 'ruststream.claim'"
+    )
+
+
 @pytest.fixture
 def insert(db, url):
     """Provide an applied task that inserts its argument into the table done."""
@@ -113,12 +122,7 @@ def test_a_running_worker_stops_after_an_update(
             db.until(db.done)
             set_version(NEWER)
             if noticed_by == "claim":
-                # A real update waits for the running claims, which have the old version.
-                [now] = db.column("SELECT clock_timestamp()::text")
-                db.until(
-                    f"count(*) = 0 FROM pg_stat_activity WHERE xact_start < '{now}'"
-                    " AND datname = current_database() AND query ~ 'ruststream.claim'"
-                )
+                await_running_claims(db)
                 insert.enqueue(db.connection, 2)
             with pytest.raises(VersionMismatch, match=UPDATE_PACKAGE):
                 running.result(PATIENCE)
@@ -138,6 +142,7 @@ def test_an_embedded_worker_waits_for_the_update(db, url, insert, set_version, c
             set_version(versions.packaged())
             await asyncio.to_thread(db.until, db.done)
             set_version(NEWER)
+            await asyncio.to_thread(await_running_claims, db)
             insert.enqueue(db.connection, 2)
             await asyncio.to_thread(db.until, lambda: "has stopped" in caplog.text)
 
