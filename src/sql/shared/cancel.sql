@@ -177,6 +177,7 @@ END $$;
  * Return the statement of cancel_waiting, which depends on no search path.  $1 is the key as text, and $2 the current
  * time.  The statement skips the rows that other sessions have locked, so it waits for no handler.
  *
+ *	ids				NULL, or for cancel_many the only tasks to end.  These may also have ended as dead
  *	key_type		the base type of the key's column, which is always built in
  *	claimed_ids		the rows that this transaction has claimed with a row lock.  SKIP LOCKED does not skip these
  *	lease_expiry	an expression for row "q", if its column alone does not tell when its lease expires
@@ -184,7 +185,7 @@ END $$;
  *	guard			a further condition for each row
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.cancel_waiting_statement(
-	relation regclass, has_key boolean, group_name text, reason text, every_key boolean,
+	relation regclass, has_key boolean, group_name text, reason text, every_key boolean, ids text[],
 	key_type regtype, claimed_ids text[], lease_expiry text, key_is_free text, guard text)
 RETURNS text
 LANGUAGE plpgsql STABLE
@@ -202,6 +203,7 @@ BEGIN
 
 	-- A condition is NULL if the queue lacks its column, or the call its argument.
 	is_chosen := concat_ws(' AND ', coalesce(guard, 'true'),
+		CASE WHEN ids IS NOT NULL THEN format('q.%I OPERATOR(pg_catalog.=) ANY (%L)', queue.id_column, ids) END,
 		'q.' || quote_ident(queue.group_column) || ruststream_internal.group_test(relation, group_name),
 		(SELECT format('q.%I OPERATOR(pg_catalog.=) $1::pg_catalog.%I', queue.partition_key_column, t.typname)
 			FROM pg_type AS t WHERE has_key AND t.oid = key_type));
@@ -216,6 +218,10 @@ BEGIN
 		CASE WHEN own_ids <> '{}'
 			THEN format('pg_catalog.concat(q.%I) OPERATOR(pg_catalog.<>) ALL (%L::pg_catalog.text[])',
 				queue.id_column, own_ids) END);
+	IF ids IS NOT NULL AND queue.outcome_column IS NOT NULL THEN
+		is_waiting := format($w$(%s OR q.%I IS NOT NULL AND q.%I OPERATOR(pg_catalog.=) 'dead'::pg_catalog.text)$w$,
+			is_waiting, queue.processed_at_column, queue.outcome_column);
+	END IF;
 
 	/*
 	 * A ctid would miss a row that has changed since our snapshot.  But in a partitioned table, an id can repeat, even

@@ -20,9 +20,12 @@ BEGIN
 		FROM ruststream_internal.subscription AS s WHERE s.queue = ($1).relation LIMIT 1);
 END $$;
 
--- Implement redrive and retry_now.  The statements run with the caller's search path, which triggers may expect.
+/*
+ * Implement redrive, retry_now and redrive_many.  The statements run with the caller's search path, which triggers may
+ * expect.  "ids" is NULL for all tasks.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.redrive(
-	path text, relation regclass, id text, group_name text, is_retry boolean)
+	path text, relation regclass, ids text[], group_name text, is_retry boolean, needs_origins boolean)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -36,7 +39,7 @@ DECLARE
 	callers_value pg_catalog.text := coalesce(current_setting('ruststream_session.reopen', true), '');
 BEGIN
 	PERFORM ruststream_internal.require('queue', relation::text);
-	IF id IS NULL THEN
+	IF array_position(ids, NULL) IS NOT NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'id must not be null', HINT = 'Omit id to choose all tasks.';
 	END IF;
 	queue := ruststream_internal.queue_found(relation);
@@ -46,9 +49,12 @@ BEGIN
 	statements := ruststream_internal.redrive_statements(relation, group_name,
 		ruststream_internal.column_type(relation, queue.headers_column) = 'jsonb'::regtype,
 		concat(ruststream_internal.is_named(relation),
-			CASE WHEN id <> '*' THEN format(' AND q.%I OPERATOR(pg_catalog.=) %L::%s',
-				queue.id_column, id, ruststream_internal.type_name(queue, queue.id_column)) END),
-		ruststream_internal.key_is_free(queue), id <> '*', is_retry);
+			CASE WHEN ids IS NOT NULL THEN format(' AND q.%I OPERATOR(pg_catalog.=) ANY (%L::%s[])',
+				queue.id_column, ids, ruststream_internal.type_name(queue, queue.id_column)) END),
+		ruststream_internal.key_is_free(queue), ids IS NOT NULL, is_retry);
+	IF NOT needs_origins THEN
+		statements[1] := NULL;
+	END IF;
 	PERFORM set_config('ruststream_session.reopen', 'on', true); -- see shared/reopening.sql
 	PERFORM set_config('search_path', path, true);
 	FOR i IN 1 .. 3 LOOP
@@ -71,8 +77,9 @@ CREATE OR REPLACE FUNCTION ruststream.redrive(
 RETURNS bigint
 LANGUAGE sql
 AS $$
-SELECT ruststream_internal.redrive(pg_catalog.current_setting('search_path'), queue, id::pg_catalog.text, group_name,
-	is_retry => false);
+SELECT ruststream_internal.redrive(pg_catalog.current_setting('search_path'), queue,
+	CASE WHEN id::pg_catalog.text OPERATOR(pg_catalog.=) '*' THEN NULL ELSE ARRAY[id::pg_catalog.text] END,
+	group_name, is_retry => false, needs_origins => true);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.retry_now(
@@ -82,8 +89,19 @@ CREATE OR REPLACE FUNCTION ruststream.retry_now(
 RETURNS bigint
 LANGUAGE sql
 AS $$
-SELECT ruststream_internal.redrive(pg_catalog.current_setting('search_path'), queue, id::pg_catalog.text, group_name,
-	is_retry => true);
+SELECT ruststream_internal.redrive(pg_catalog.current_setting('search_path'), queue,
+	CASE WHEN id::pg_catalog.text OPERATOR(pg_catalog.=) '*' THEN NULL ELSE ARRAY[id::pg_catalog.text] END,
+	group_name, is_retry => true, needs_origins => true);
+$$;
+
+-- For the console: see extension/redrive.sql.
+CREATE OR REPLACE FUNCTION ruststream_internal.redrive_many(
+	queue regclass, ids text[], group_name text, is_retry boolean)
+RETURNS bigint
+LANGUAGE sql
+AS $$
+SELECT ruststream_internal.redrive(pg_catalog.current_setting('search_path'), queue, ids, group_name, is_retry,
+	needs_origins => false);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.dead_letters(
