@@ -15,11 +15,12 @@
  */
 #include "cli/serve/serve.h"
 
+#include "cli/serve/pattern.h"
 #include "cli/serve/postgres_access.sql.h"
+#include "cli/serve/postgres_choose.sql.h"
 #include "cli/serve/postgres_dead_letters.sql.h"
 #include "cli/serve/postgres_overview.sql.h"
-#include "cli/serve/postgres_redrive.sql.h"
-#include "cli/serve/postgres_retry.sql.h"
+#include "cli/serve/postgres_rows.sql.h"
 #include "cli/serve/postgres_subscription.sql.h"
 #include "cli/serve/postgres_tasks.sql.h"
 #include "cli/serve/postgres_verify.sql.h"
@@ -49,6 +50,7 @@ typedef struct postgres
 	const request *asked;
 	PGconn *connection;
 	bool is_unavailable; /* the last query needed a missing library, or one that refuses to work */
+	bool is_no_id;       /* a type refused a text of the last query */
 	int timeout;         /* connect_timeout, in seconds; 0: none */
 	bool is_silent;      /* the server did not answer in time */
 	int seconds;         /* the statement_timeout of the current question */
@@ -57,15 +59,12 @@ typedef struct postgres
 } postgres;
 
 /*
- * Each returns a single value, which is JSON.  $1 is a subscription or view, $2 a task's id or a
- * choice of tasks, and $3 the OID of the queue that query_with_access has checked.  The member
- * "list" of the value is another query, which returns the tasks.
+ * Each returns a single value, which is JSON.  $1 is a subscription or view, $2 a task's id, and $3
+ * the OID of the queue that query_with_access has checked.
  */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
 	[ASK_SUBSCRIPTION] = rs_postgres_subscription_sql,
-	[ASK_DEAD_LETTERS] = rs_postgres_dead_letters_sql,
-	[ASK_TASKS] = rs_postgres_tasks_sql,
 	[ASK_FAILURES] =
 		"SELECT jsonb_build_object('failures', ARRAY("
 		"SELECT to_jsonb(f) || jsonb_build_object('duration', extract(epoch FROM f.duration))"
@@ -78,16 +77,31 @@ static const char *const statements[QUESTION_COUNT] = {
 	[DO_RUN] = "SELECT '{}'::jsonb FROM ruststream.run_now($1)",
 	[DO_REFRESH] = "SELECT '{}'::jsonb FROM ruststream.refresh($1)",
 	[DO_VERIFY] = rs_postgres_verify_sql,
-	[DO_CANCEL] = "SELECT pg_catalog.jsonb_build_object('cancelled',"
-				  " ruststream.cancel($3::pg_catalog.oid, $2, '" CANCEL_REASON "'))",
-	[DO_RETRY] = rs_postgres_retry_sql,
-	[DO_REDRIVE] = rs_postgres_redrive_sql,
+	/* The runs of derive and on_change have no queue. */
+	[DO_INTERRUPT] =
+		"SELECT jsonb_build_object('changed', count(*) FILTER (WHERE CASE WHEN $3 IS NULL"
+		" THEN pg_cancel_backend(d.pid)"
+		" ELSE ruststream.cancel($3::oid, d.id, '" CANCEL_REASON "') END))"
+		" FROM ruststream.running_delivery AS d, ruststream.subscriptions AS s"
+		" WHERE d.subscription = $1 AND d.id = $2 AND s.name = $1 AND s.kind <> 'queue'",
 };
 
-/* The statement of DO_CANCEL for derive and on_change, which have runs instead of tasks. */
-static const char interrupt_run_sql[] =
-	"SELECT jsonb_build_object('cancelled', bool_or(pg_cancel_backend(d.pid)) IS TRUE)"
-	" FROM ruststream.running_delivery AS d WHERE d.subscription = $1 AND d.id = $2";
+/*
+ * These change tasks, and return their number as "changed".  $1 is a group, $2 an array of ids, and
+ * $3 the queue.  They run with the role's search_path, so all names are qualified.
+ */
+#define CHANGED "SELECT pg_catalog.jsonb_build_object('changed', "
+#define QUEUE "$3::pg_catalog.oid"
+#define IDS "$2::pg_catalog.text[]"
+static const char redrive_sql[] =
+	CHANGED "ruststream_internal.redrive_many(" QUEUE ", " IDS ", $1, is_retry => false))";
+static const char retry_sql[] =
+	CHANGED "ruststream_internal.redrive_many(" QUEUE ", " IDS ", $1, is_retry => true))";
+static const char cancel_many_sql[] =
+	CHANGED "ruststream_internal.cancel_many(" QUEUE ", " IDS ", '" CANCEL_REASON "'))";
+static const char cancel_each_sql[] =
+	CHANGED "pg_catalog.count(*) FILTER (WHERE ruststream.cancel(" QUEUE ", id, '" CANCEL_REASON
+			"'))) FROM pg_catalog.unnest(" IDS ") AS id";
 
 /*
  * Return the result of the statement that was sent, which may take the given seconds.  If the
@@ -199,6 +213,12 @@ keep_notice(void *arg, const PGresult *notice)
 						  json_string(PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY)));
 }
 
+static bool
+is_write(question asked)
+{
+	return asked >= DO_PAUSE && asked != DO_VERIFY;
+}
+
 /*
  * Begin a transaction.  Only actions may write.  Use a new connection if the old one is lost, or if
  * an action cannot write in it.
@@ -206,7 +226,7 @@ keep_notice(void *arg, const PGresult *notice)
 static bool
 begin(postgres *me, question asked)
 {
-	bool writes = asked >= DO_PAUSE && asked != DO_VERIFY;
+	bool writes = is_write(asked);
 	char sql[192];
 
 	(void) snprintf(sql, sizeof(sql),
@@ -241,15 +261,46 @@ query(postgres *me, const char *sql, const char *const values[])
 		result = await_result(me, me->seconds);
 	state = PQresultErrorField(result, PG_DIAG_SQLSTATE);
 	me->is_unavailable = is_equal(state, "55000") || is_equal(state, "58P01");
+	me->is_no_id = is_equal(state, "22P02") || is_equal(state, "22003");
 	answer = answer_of(me, result, values[0]);
 	PQclear(result);
 	return answer;
 }
 
-/* Run a query of postgres_tasks.sql.  Single-row mode keeps the rows that precede a timeout. */
+/* Do the same for a query that reads the result of postgres_rows.sql. */
 static json_t *
-list_tasks(postgres *me, const char *sql, const json_t *choice)
+query_described(postgres *me, const char *sql, const char *const values[])
 {
+	json_t *whole = json_sprintf("WITH described AS MATERIALIZED (%s) SELECT * FROM (%s) AS answer",
+								 rs_postgres_rows_sql, sql);
+	json_t *answer = query(me, json_string_value(whole), values);
+
+	json_decref(whole);
+	return answer;
+}
+
+/* Return true if the query "has_more" of postgres_tasks.sql says so, or cannot finish. */
+static bool
+has_more(postgres *me, const char *sql)
+{
+	const char *const none[3] = {NULL};
+	json_t *answer;
+	bool result;
+
+	if (sql == NULL)
+		return false;
+	answer = query(me, sql, none);
+	result = !json_is_false(answer);
+	json_decref(answer);
+	return result;
+}
+
+/* Run the queries of postgres_tasks.sql.  Single-row mode keeps the rows that precede a timeout. */
+static json_t *
+run_list(postgres *me, const json_t *queries)
+{
+	const json_t *choice = json_object_get(queries, "choice");
+	size_t limit = (size_t) json_integer_value(json_object_get(choice, "limit"));
 	char settings[192];
 	PGresult *result;
 	const char *state;
@@ -266,7 +317,7 @@ list_tasks(postgres *me, const char *sql, const json_t *choice)
 	if (text_of(choice, "text") != NULL)
 		strcat(settings, "; SET LOCAL enable_sort = off");
 	if (!run(me, settings, 0) ||
-		!PQsendQueryParams(me->connection, sql, 0, NULL, NULL, NULL, NULL, 0))
+		!PQsendQueryParams(me->connection, text_of(queries, "list"), 0, NULL, NULL, NULL, NULL, 0))
 		return error_of(me, NULL);
 	(void) PQsetSingleRowMode(me->connection);
 	me->rows = json_array();
@@ -280,17 +331,129 @@ list_tasks(postgres *me, const char *sql, const json_t *choice)
 		answer = json_pack("{s:O, s:b}", "tasks", me->rows, "timed_out", is_late);
 	else
 		answer = error_of(me, result);
+	/* A full page does not claim to be the last one, so it needs no second query. */
+	if (has_succeeded(result) && json_array_size(me->rows) < limit)
+		json_object_set_new(answer, "capped",
+							json_boolean(has_more(me, text_of(queries, "has_more"))));
 	json_decref(me->rows);
 	me->rows = NULL;
 	PQclear(result);
 	return answer;
 }
 
-/* Return to the role's search_path, because a table's triggers may need it. */
-static bool
-use_roles_path(postgres *me)
+/* Answer ASK_TASKS.  A choice with a text gets its "pattern". */
+static json_t *
+list_tasks(postgres *me, const char *const values[])
 {
-	return run(me, "SET LOCAL search_path TO DEFAULT", 0);
+	const char *encoding = PQparameterStatus(me->connection, "server_encoding");
+	json_t *choice = json_loads(values[1], 0, NULL);
+	char *text = NULL;
+	json_t *queries;
+	json_t *answer;
+
+	if (text_of(choice, "text") != NULL)
+	{
+		text = search_pattern(text_of(choice, "text"),
+							  is_equal(encoding, "UTF8") || is_equal(encoding, "SQL_ASCII"));
+		json_object_set_new(choice, "pattern", json_string(text));
+		free(text);
+	}
+	text = json_dumps(choice, JSON_COMPACT);
+	json_decref(choice);
+	queries = query_described(me, rs_postgres_tasks_sql,
+							  (const char *const[]){values[0], text, values[2]});
+	free(text);
+	if (text_of(queries, "list") == NULL)
+		return queries;
+	answer = run_list(me, queries);
+	json_decref(queries);
+	return answer;
+}
+
+/* Run a statement that changes tasks.  A table's triggers may need the role's search_path. */
+static json_t *
+change(postgres *me, const char *sql, const char *const values[])
+{
+	if (!run(me, "SET LOCAL search_path TO DEFAULT", 0))
+		return error_of(me, NULL);
+	return query(me, sql, values);
+}
+
+/* Run such a statement for the tasks that the query of postgres_choose.sql finds. */
+static json_t *
+change_chosen(postgres *me, const char *sql, const json_t *plan, const char *queue)
+{
+	const char *values[] = {text_of(plan, "group"), NULL, queue};
+	json_t *chosen;
+	json_t *answer;
+
+	if (!run(me, "SET LOCAL search_path = pg_catalog, pg_temp", 0))
+		return error_of(me, NULL);
+	chosen = query(me, text_of(plan, "query"), values);
+	if ((values[1] = text_of(chosen, "ids")) == NULL)
+		return chosen;
+	answer = change(me, sql, values);
+	json_decref(chosen);
+	return answer;
+}
+
+/*
+ * One statement cancels the tasks that do not run, except on Citus.  The remaining ones need a call
+ * each, which interrupts their handler.
+ */
+static json_t *
+cancel(postgres *me, const json_t *plan, const char *queue)
+{
+	json_int_t count = 0;
+	json_t *answer;
+	json_t *changed;
+
+	if (!json_is_true(json_object_get(plan, "is_distributed")))
+	{
+		answer = change_chosen(me, cancel_many_sql, plan, queue);
+		if (text_of(answer, "error") != NULL)
+			return answer;
+		count = json_integer_value(json_object_get(answer, "changed"));
+		json_decref(answer);
+	}
+	answer = change_chosen(me, cancel_each_sql, plan, queue);
+	if ((changed = json_object_get(answer, "changed")) != NULL)
+		json_integer_set(changed, json_integer_value(changed) + count);
+	return answer;
+}
+
+/* Do an action on tasks. */
+static json_t *
+act(postgres *me, question asked, const char *const values[])
+{
+	json_t *plan = query_described(me, rs_postgres_choose_sql, values);
+	json_t *answer;
+
+	if (text_of(plan, "query") == NULL)
+		return plan;
+	if (asked == DO_REDRIVE_ALL)
+		answer =
+			change(me, redrive_sql, (const char *const[]){text_of(plan, "group"), NULL, values[2]});
+	else if (asked == DO_CANCEL)
+		answer = cancel(me, plan, values[2]);
+	else
+		answer = change_chosen(me, asked == DO_RETRY ? retry_sql : redrive_sql, plan, values[2]);
+	json_decref(plan);
+	return answer;
+}
+
+/* Answer ASK_WHY.  No task can have an id that the column's type refuses. */
+static json_t *
+why(postgres *me, const char *const values[])
+{
+	json_t *answer = query(me, statements[ASK_WHY], values);
+
+	if (!me->is_no_id || values[1] == NULL)
+		return answer;
+	json_decref(answer);
+	return json_pack("{s:o, s:s, s:n}", "explanation",
+					 json_sprintf("There is no task %s. That is not a valid id or key.", values[1]),
+					 "cause", "gone", "remedy");
 }
 
 /*
@@ -353,11 +516,12 @@ query_with_access(postgres *me, question asked, const char *const values[])
 		return access;
 	if (asked == DO_VERIFY)
 		answer = verify(me, checked);
-	else if (asked == DO_CANCEL && text_of(access, "queue") == NULL)
-		answer = query(me, interrupt_run_sql, checked);
-	else if ((asked == DO_CANCEL || asked == DO_RETRY || asked == DO_REDRIVE) &&
-			 !use_roles_path(me))
-		answer = error_of(me, NULL);
+	else if (asked == ASK_TASKS)
+		answer = list_tasks(me, checked);
+	else if (asked == ASK_DEAD_LETTERS)
+		answer = query_described(me, rs_postgres_dead_letters_sql, checked);
+	else if (takes_ids(asked) || asked == DO_REDRIVE_ALL)
+		answer = act(me, asked, checked);
 	else
 		answer = query(me, statements[asked], checked);
 	json_decref(access);
@@ -407,6 +571,8 @@ query_if_installed(postgres *me, question asked, const char *const values[])
 		return overview_with_derive(me, values);
 	if (asked == ASK_TASKS || asked == ASK_DEAD_LETTERS || asked >= DO_PAUSE)
 		return query_with_access(me, asked, values);
+	if (asked == ASK_WHY)
+		return why(me, values);
 	assert(statements[asked] != NULL);
 	return query(me, statements[asked], values);
 }
@@ -420,17 +586,15 @@ ask_in_transaction(postgres *me, question asked, const char *const values[])
 	if (!begin(me, asked))
 		return error_of(me, NULL);
 	answer = query_if_installed(me, asked, values);
-	if (text_of(answer, "list") != NULL)
-	{
-		json_t *first = answer;
-
-		answer = list_tasks(me, text_of(first, "list"), json_object_get(first, "choice"));
-		json_decref(first);
-	}
-	if (!run(me, "COMMIT", STATEMENT_SECONDS))
+	if (text_of(answer, "error") != NULL)
+		(void) run(me, "ROLLBACK", STATEMENT_SECONDS);
+	else if (!run(me, "COMMIT", STATEMENT_SECONDS))
 	{
 		json_decref(answer);
 		answer = error_of(me, NULL);
+		/* If the session has survived, the server has refused the commit. */
+		if (is_write(asked) && PQstatus(me->connection) != CONNECTION_OK)
+			json_object_set_new(answer, "in_doubt", json_true());
 	}
 	return answer;
 }

@@ -1,27 +1,22 @@
 /*
  * Return the query that lists tasks of subscription $1, for "ruststream serve".  tasks.c describes the choice $2.  That
- * query returns one row per task, so that the time limit does not lose the tasks that it has found.
+ * query returns one row per task, so that the time limit does not lose the tasks that it has found.  A second query,
+ * "has_more", returns true if the first one has not looked at all rows that could match.
  */
 WITH part AS MATERIALIZED (
 	-- The expressions for a row "q".  Those without coalesce are NULL if the table lacks their column.
-	SELECT s.name, s.queue, s.kind, s.dead_letter, coalesce(s.group_name, s.name) AS group_name,
-		$2::jsonb AS choice,
+	SELECT s.*, $2::jsonb AS choice,
 		c.locked_until_column IS NULL AND c.lock_key IS NULL AS uses_row_locks,
-		(SELECT CASE r.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || s.queue
-			FROM pg_class AS r WHERE r.oid = s.queue) AS relation,
+		c.locked_until_column IS NOT NULL AS uses_leases,
 		ARRAY(SELECT d.id FROM ruststream.running_delivery AS d WHERE d.subscription = s.name AND d.id IS NOT NULL)
 			AS running_ids,
-		'q.' || quote_ident(c.id_column) AS id,
-		'q.' || quote_ident(c.group_column) AS grp,
 		'q.' || quote_ident(c.priority_column) AS priority,
 		'q.' || quote_ident(c.retry_after_column) AS due,
-		'q.' || quote_ident(c.processed_at_column) AS ended,
-		coalesce('q.' || quote_ident(c.outcome_column), 'NULL::text') AS outcome,
 		coalesce('q.' || quote_ident(c.attempt_column), 'NULL') AS attempt,
 		coalesce('q.' || quote_ident(c.published_at_column), 'NULL') AS published,
 		coalesce('(q.' || quote_ident(c.locked_until_column) || ' > now()'
 			|| concat(' AND ruststream_internal.release_reason('
-				|| CASE WHEN t.has_jsonb_headers THEN 'ruststream_internal.headers_text(' ELSE 'concat(' END
+				|| CASE WHEN s.has_jsonb_headers THEN 'ruststream_internal.headers_text(' ELSE 'concat(' END
 				|| 'q.' || quote_ident(c.headers_column) || '), q.'
 				|| quote_ident(c.locked_until_column) || ') IS NULL')
 			|| ') IS TRUE', 'false') AS is_leased,
@@ -37,21 +32,11 @@ WITH part AS MATERIALIZED (
 					LIMIT least(%2$s / 4, 1000)), ', ') || ')'
 			FROM (SELECT b, b -> 'kwargs' FROM to_jsonb(q.payload) AS b OFFSET 0) AS p (body, kwargs))$$,
 			k.function, n.length) ELSE 'NULL' END AS call,
-		CASE WHEN k.is_python THEN k.function ELSE 'NULL' END AS function,
-		-- Our headers are strings.  The type json must be parsed for each of them, so skip huge values.
-		CASE
-			WHEN c.headers_column IS NULL THEN 'nullif(NULL, %L)'
-			WHEN t.has_jsonb_headers
-				THEN '(jsonb_path_query_first(q.' || replace(quote_ident(c.headers_column), '%', '%%')
-					|| $$, '$."%s" ? (@.type() == "string")') #>> '{}')$$
-			ELSE format('CASE WHEN octet_length(q.%1$s::text) < 1000000
-				THEN ruststream_internal.header(q.%1$s::json, %%L) END',
-				replace(quote_ident(c.headers_column), '%', '%%'))
-		END AS header
-	FROM ruststream.subscriptions AS s,
-		jsonb_to_record(s.queue_settings) AS c (id_column text, group_column text, priority_column text,
-			retry_after_column text, attempt_column text, processed_at_column text, locked_until_column text,
-			outcome_column text, headers_column text, payload_column text, published_at_column text, lock_key text),
+		CASE WHEN k.is_python THEN k.function ELSE 'NULL' END AS function
+	FROM described AS s,
+		jsonb_to_record(s.queue_settings) AS c (priority_column text, retry_after_column text, attempt_column text,
+			locked_until_column text, headers_column text, payload_column text, published_at_column text,
+			lock_key text),
 		LATERAL (SELECT ($2::jsonb ->> 'length')::integer) AS n (length),
 		-- The name of a function must look as in stat_function.
 		LATERAL (
@@ -61,8 +46,7 @@ WITH part AS MATERIALIZED (
 		-- "payload" is the start of the payload's text, and "searched" all of it.  A row without a payload column
 		-- appears as JSON.  No expression may simply print a jsonb, because a small one can have a text of gigabytes.
 		LATERAL (
-			SELECT bool_or(a.attname = c.headers_column AND a.type = 'jsonb') AS has_jsonb_headers,
-				coalesce(min(e.start) FILTER (WHERE a.attname = c.payload_column),
+			SELECT coalesce(min(e.start) FILTER (WHERE a.attname = c.payload_column),
 					'''{'' || ' || string_agg(format('%L || coalesce(%s, ''null'')', a.label, e.member_start),
 						' || '','' || ' ORDER BY a.attnum) || ' || ''}''') AS payload,
 				coalesce(min(e.whole) FILTER (WHERE a.attname = c.payload_column),
@@ -99,17 +83,14 @@ WITH part AS MATERIALIZED (
 							ELSE 'left(to_json(%s)::text, %s)' END, a.value, n.length) AS member_start,
 						format(CASE
 							WHEN a.type IN ('jsonb', 'array') THEN 'ruststream_internal.payload_text(to_jsonb(%s))'
-							WHEN a.type IN ('bytea', 'text') THEN 'to_json(substr(%s, 1, 10000000))::text'
-							ELSE 'to_json(%s)::text' END, a.value) AS member) AS e) AS t
-	WHERE s.name = $1 AND s.queue IS NOT DISTINCT FROM $3::oid),
+							WHEN a.type = 'text' THEN 'to_json(substr(%s, 1, 10000000))::text'
+							-- JSON shows bytes as hexadecimal digits, but they may be a text.
+							WHEN a.type = 'bytea' THEN '(to_json(substr(%1$s, 1, 10000000))::text
+								|| encode(substr(%1$s, 1, 10000000), ''escape''))'
+							ELSE 'to_json(%s)::text' END, a.value) AS member) AS e) AS t),
 condition AS (
 	SELECT p.*,
-		coalesce(p.ended || ' IS NULL', 'true') AS is_open,
 		coalesce('(' || p.due || ' > now()) IS TRUE', 'false') AS is_delayed,
-		coalesce(p.grp || ' = ' || quote_literal(p.dead_letter), 'false') AS in_dead_group,
-		coalesce(p.grp || CASE p.group_name
-			WHEN '*' THEN coalesce(' <> ' || quote_literal(p.dead_letter), ' IS NOT NULL')
-			ELSE ' = ' || quote_literal(p.group_name) END, 'true') AS in_group,
 		format('(%s = ANY (%L) OR %s)', p.id, p.running_ids, p.is_leased) AS is_running,
 		concat_ws(', ', p.priority, p.due, p.id) AS claim_order
 	FROM part AS p),
@@ -127,9 +108,11 @@ clause AS (
 						(SELECT * FROM %1$s AS q WHERE %2$s <> ALL (%3$L) AND %s AND %s ORDER BY %s LIMIT 10000))',
 					c.relation, c.id, c.running_ids, c.in_group, c.is_open, c.claim_order)
 			WHEN w.state = 'dead'
+				-- Sorting first saves reading the origin of each dead letter.
 				THEN format($$((SELECT * FROM %s AS q WHERE %s AND NOT %s AND %s = 'dead' ORDER BY %s DESC LIMIT %s)
-						UNION ALL (SELECT * FROM %1$s AS q WHERE %7$s AND %3$s ORDER BY %8$s DESC LIMIT 100000))$$,
-					c.relation, c.in_group, c.is_open, c.outcome, c.id, n.needed, c.in_dead_group,
+						UNION ALL (SELECT * FROM (SELECT * FROM %1$s AS q WHERE %7$s AND %3$s
+							ORDER BY %8$s DESC LIMIT 100000) AS q ORDER BY %5$s DESC OFFSET 0))$$,
+					c.relation, c.in_group, c.is_open, c.outcome, c.id, n.needed + 1, c.in_dead_group,
 					concat_ws(' DESC, ', c.priority, c.due, c.id))
 			WHEN w.state IS NOT NULL
 				THEN format($$(SELECT * FROM %s AS q WHERE NOT %s AND (%s IS NULL OR %3$s <> 'dead')
@@ -137,6 +120,19 @@ clause AS (
 					c.relation, c.is_open, c.outcome, coalesce(c.ended, c.id))
 			ELSE format('(SELECT * FROM %s AS q ORDER BY %s DESC LIMIT 100000)', c.relation, c.id)
 		END AS candidates,
+		-- The rows that those limits cut off.
+		CASE
+			WHEN w.state IN ('ready', 'waiting') OR w.id IS NOT NULL THEN NULL
+			WHEN w.state = 'running' THEN CASE WHEN c.uses_leases
+				THEN format('%s AS q WHERE %s AND %s ORDER BY %s OFFSET 10000',
+					c.relation, c.in_group, c.is_open, c.claim_order) END
+			WHEN w.state = 'dead'
+				THEN format('%s AS q WHERE %s AND %s OFFSET 100000', c.relation, c.in_dead_group, c.is_open)
+			WHEN w.state IS NOT NULL
+				THEN format($$%s AS q WHERE NOT %s AND (%s IS NULL OR %3$s <> 'dead') ORDER BY %s DESC OFFSET 100000$$,
+					c.relation, c.is_open, c.outcome, coalesce(c.ended, c.id))
+			ELSE format('%s AS q ORDER BY %s DESC OFFSET 100000', c.relation, c.id)
+		END AS cut_off,
 		CASE
 			WHEN w.state = 'ready'
 				THEN format('%s AND %s AND %s AND NOT %s',
@@ -145,13 +141,12 @@ clause AS (
 				THEN format('%s AND %s AND %s > now() AND NOT %s',
 					c.in_group, c.is_open, coalesce(c.due, 'NULL'), c.is_running)
 			WHEN w.state = 'running' THEN format('%s AND %s AND %s', c.in_group, c.is_open, c.is_running)
-			WHEN w.state = 'dead' THEN 'true'
+			WHEN w.state = 'dead' THEN c.is_own
 			WHEN w.state IS NOT NULL
-				THEN format($$(%s OR %s) AND coalesce(%s::text, 'completed') = %L$$,
-					c.in_group, c.in_dead_group, c.outcome, w.state)
-			WHEN w.id IS NOT NULL THEN format('(%s OR %s) AND %s = %L', c.in_group, c.in_dead_group, c.id, w.id)
-			ELSE format('(%s OR %s) AND strpos(lower(%s COLLATE "default"), lower(%L)) > 0',
-				c.in_group, c.in_dead_group, c.searched, w.text)
+				THEN format($$%s AND coalesce(%s::text, 'completed') = %L$$, c.is_own, c.outcome, w.state)
+			WHEN w.id IS NOT NULL THEN format('%s AND %s = %L', c.is_own, c.id, w.id)
+			ELSE format('CASE WHEN (%s OR %s) AND %s COLLATE "default" ~* %L THEN %s END',
+				c.in_group, c.in_dead_group, c.searched, w.pattern, c.is_own)
 		END AS is_chosen,
 		CASE
 			WHEN w.state IN ('ready', 'waiting', 'running') THEN c.claim_order
@@ -161,17 +156,22 @@ clause AS (
 		n.needed,
 		coalesce(c.function || ' = ' || quote_literal(w.function), 'true') AS has_function
 	FROM condition AS c,
-		jsonb_to_record(c.choice) AS w (state text, id text, text text, function text, skip bigint, "limit" bigint),
+		jsonb_to_record(c.choice) AS w (state text, id text, pattern text, function text, skip bigint, "limit" bigint),
 		-- The number of rows to read from the list.  No index finds a function, so its filter gets a fixed number.
 		LATERAL (SELECT CASE WHEN w.function IS NULL THEN w.skip + w.limit ELSE 10000 END) AS n (needed))
 SELECT CASE
 	WHEN q.kind <> 'queue' THEN jsonb_build_object('refused', true, 'error', 'this subscription has no queue')
-	WHEN ruststream_internal.citus_kind(q.queue) IS NOT NULL
+	WHEN q.is_distributed
 		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed',
 			'hint', 'Read its rows in SQL.')
+	ELSE jsonb_build_object('choice', q.choice - 'pattern',
+	'has_more', 'SELECT to_json(' || nullif(concat_ws(' OR ', 'EXISTS (SELECT FROM ' || q.cut_off || ')',
+		CASE WHEN q.choice ->> 'function' IS NOT NULL
+			THEN format('EXISTS (SELECT FROM %s AS q WHERE %s OFFSET %s)', q.candidates, q.is_chosen, q.needed) END),
+		'') || ')',
 	-- The column "attempt" has the number of the next attempt, unless a delivery with a row lock has ended the task.
 	-- The move to a dead-letter group resets the column, so then only the last failure can tell.
-	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
+	'list', format($$
 		SELECT ruststream_internal.readable_json((to_jsonb(t) - 'is_open' || jsonb_build_object(
 			'attempts', CASE WHEN t.state = 'dead' AND t.is_open
 				THEN ((SELECT jsonb_object_agg(f.id, f.attempt ORDER BY f.at) FROM ruststream.failure AS f
@@ -188,7 +188,8 @@ SELECT CASE
 			SELECT %s::text AS id, %s AS state, %s::numeric AS attempts, left(%s, %L) AS payload,
 				left(%s, %L) AS call, left(%s, 20000) AS detail,
 				left(%s, 1000) AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,
-				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended, %s IS NULL AS is_open
+				coalesce(to_jsonb(%s::timestamptz) ->> 0, left(%s, 40)) AS ended, %s IS NULL AS is_open,
+				%s AS is_shared
 			FROM (
 				SELECT * FROM (SELECT * FROM %s AS q WHERE %s ORDER BY %s LIMIT %s) AS q
 				WHERE %s OFFSET %L LIMIT %L) AS q) AS t$$,
@@ -198,6 +199,7 @@ SELECT CASE
 		format(q.header, 'ruststream-reason'), format(q.header, 'ruststream-origin-group'),
 		q.published, coalesce(q.due, 'NULL'),
 		coalesce(q.ended, 'NULL'), format(q.header, 'ruststream-dead-lettered-at'), coalesce(q.ended, 'NULL'),
-		q.candidates, q.is_chosen, q.ordering, q.needed, q.has_function, q.choice ->> 'skip', q.choice ->> 'limit'))
+		q.is_shared, q.candidates, q.is_chosen, q.ordering, q.needed, q.has_function,
+		q.choice ->> 'skip', q.choice ->> 'limit'))
 	END
 FROM clause AS q

@@ -14,6 +14,7 @@
  *	history.c			each subscription's deliveries, lag and load in the last hour
  *	metrics.c			the metrics in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
+ *	pattern.c			its regular expression for a search
  *	sqlite_mysql/		answers from SQLite, MySQL and MariaDB.  Begin with its source.c
  *	why.c				ruststream why
  *	page.*				the page, which is built into the program

@@ -5,10 +5,10 @@ use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
 use ClientTest qw(run start finish eventually program);
 use Fcntl qw(F_SETFL F_SETOWN F_SETSIG O_ASYNC);
+use HttpRequest;
 use IO::Select;
 use IO::Socket::INET;
 use JSON::PP;
-use MIME::Base64;
 use POSIX qw(SIGINT SIGTERM);
 use ServeTest;
 use Test::More;
@@ -30,24 +30,7 @@ app(q{CALL ruststream.drain('jobs')},
 	q{SELECT ruststream.publish('jobs', '{}', delay => '1 h')},
 	q{SELECT ruststream.publish('jobs', '{}')});
 
-# Send a request.  Return the status, body and headers of the response.
-sub ask
-{
-	my ($method, $place, %headers) = @_;
-	my ($login, $host, $path) = $place =~ m{^http://(?:(.*)\@)?([^/]+)(/.*)} or die;
-	my $socket = IO::Socket::INET->new(PeerAddr => $host, Timeout => 30) or die "$host: $!\n";
-	$headers{Host} //= $host;
-	$headers{Authorization} = 'Basic ' . encode_base64($login, '') if defined $login;
-	print $socket "$method $path HTTP/1.1\r\nConnection: close\r\n",
-	  (map { "$_: $headers{$_}\r\n" } sort keys %headers), "\r\n";
-	my ($head, $content) = split /\r\n\r\n/, do { local $/; readline($socket) }, 2;
-	my ($status) = $head =~ m{^HTTP/1\.1 (\d+)};
-	my %answered = map { /^([^:]+): (.*)/ ? (lc $1, $2) : () } split /\r\n/, $head;
-	return ($status, $answered{'content-type'} =~ /json/ ? decode_json($content) : $content, \%answered);
-}
-
 sub status { return (ask(@_))[0]; }
-sub choice { return encode_json({@_}) =~ s/(\W)/sprintf '%%%02X', ord $1/ger; }
 sub is_paused { return app(q{SELECT state = 'paused' FROM ruststream.status WHERE subscription = 'jobs'}); }
 
 # ---------------------------------------------------------------- answers
@@ -306,9 +289,9 @@ sub ids
 
 sub act
 {
-	my ($action, $id) = @_;
-	my $answer = (ask('POST', "${place}api/$action?name=$listed" . (defined $id ? "&id=$id" : ''), %page))[1];
-	return $answer->{error} // $answer->{moved} // 0 + $answer->{cancelled};
+	my ($action, @ids) = @_;
+	my $answer = act_on($place, $action, $listed, @ids ? (ids => [ map { "$_" } @ids ]) : ());
+	return $answer->{error} // $answer->{changed};
 }
 is_deeply(
 	[ map { ids(state => $_) } qw(ready waiting running dead cancelled) ],
@@ -372,22 +355,22 @@ app('CREATE TABLE audit (id bigint)',
 is(act('cancel', 1), 1, "cancel dismisses a dead task, with a trigger that needs the role's search_path");
 is(act('cancel', 1), 0, '.. once');
 is(ids(state => 'cancelled'), 1, '.. which is then listed as cancelled');
-is(act('redrive'), 23, 'redriving all tasks skips those of another group');
+is(act('redrive_all'), (map { @$_ } @errors) - 1, 'redriving all tasks skips those of another group');
 
 # Task 2 takes longer to read than the time limit allows.
-app(q{CREATE POLICY slow ON shared USING (id <> 2 OR current_query() !~ 'strpos' OR pg_sleep(600) IS NULL)},
+app(q{CREATE POLICY slow ON shared USING (id <> 2 OR current_query() !~ '~[*]' OR pg_sleep(600) IS NULL)},
 	'ALTER TABLE shared ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
 my $partial = (ask('GET', "${place}api/tasks?name=first&choice=" . choice(text => 'order')))[1];
 ok($partial->{timed_out}, 'a search says that it has reached its time limit');
 is_deeply([ map { $_->{id} } @{ $partial->{tasks} } ], [ 4, 3 ], '.. and keeps the tasks that it has found');
 app(q{SELECT ruststream.unsubscribe('first')}, 'DROP TABLE shared');
 
-# Each list would have to pass over 150,000 rows.  A session reports the rows that it has read when it ends.
+# Each list would have to pass over 250,000 rows.  A session reports the rows that it has read when it ends.
 if (ClientTest::long_run())
 {
 	app(q{SELECT ruststream.subscribe('large', ruststream.create_queue('large', 'lease'), NULL)},
-		q{INSERT INTO large (payload, processed_at) SELECT '{}', CASE WHEN n <= 150000 THEN now() END
-		FROM generate_series(1, 300000) AS n},
+		q{INSERT INTO large (payload, processed_at) SELECT '{}', CASE WHEN n <= 250000 THEN now() END
+		FROM generate_series(1, 500000) AS n},
 		'ANALYZE large');
 	my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = 'large'};
 	stop($child);
@@ -399,7 +382,7 @@ if (ClientTest::long_run())
 			[], "@$choice is empty");
 		stop($child);
 		ClientTest::eventually { !app(q{SELECT count(*) FROM pg_stat_activity WHERE application_name = 'lister'}) };
-		cmp_ok(app($read) - $before, '<', 150000, '.. and reads only a part of the queue');
+		cmp_ok(app($read) - $before, '<', 250000, '.. and reads only a part of the queue');
 	}
 	app('DROP TABLE large');
 	($child, $place) = serve({}, 'app', '--allow-actions');
@@ -412,11 +395,10 @@ app('CREATE TABLE parted (id serial, tenant int, kind text NOT NULL, PRIMARY KEY
 	q{SELECT ruststream.attach_queue('parted', 'id', group_column => 'kind', delete_finished => true)},
 	q{SELECT ruststream.subscribe('first', 'parted', NULL, dead_letter => 'gone')},
 	q{INSERT INTO parted VALUES (1, 1, 'gone'), (1, 2, 'gone'), (2, 1, 'gone')});
-like(act($_, 1), qr/several tasks have this id/, "$_ refuses an id that another partition has too")
-  for qw(redrive cancel);
+is(act($_, 1), 0, "$_ skips an id that another partition has too") for qw(redrive cancel);
 is(act('redrive', 2), 1, '.. but not a unique one');
 app(q{SELECT ruststream.subscribe('neighbor', 'parted', NULL, dead_letter => 'gone')});
-like(act('redrive'), qr/no known origin/, 'redriving all tasks adopts none from a shared dead-letter group');
+is(act('redrive_all'), 0, 'redriving all tasks adopts none from a shared dead-letter group');
 app('DROP TABLE parted');
 
 # This operator fits the id better than the built-in one.  Any role that may create in the search_path could add it.
@@ -425,11 +407,10 @@ app('CREATE TABLE coded (id varchar PRIMARY KEY, due timestamptz NOT NULL DEFAUL
 	q{SELECT ruststream.subscribe('coded', 'coded', NULL); INSERT INTO coded VALUES ('a', '3000-01-01')},
 	'CREATE FUNCTION never(varchar, varchar) RETURNS boolean RETURN false',
 	'CREATE OPERATOR = (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = never)');
-is((ask('POST', "${place}api/retry?name=coded&id=a", %page))[1]{count},
-	1, 'a retry uses no operator of the search_path');
+$listed = 'coded';
+is(act('retry', 'a'), 1, 'a retry uses no operator of the search_path');
 app(q{UPDATE coded SET due = '3000-01-01'; ALTER TABLE coded ADD CHECK (due >= statement_timestamp())});
-is((ask('POST', "${place}api/retry?name=coded&id=a", %page))[1]{count},
-	1, '.. and writes no time in the past, which the floor of the plain edition could hide');
+is(act('retry', 'a'), 1, '.. and writes no time in the past, which the floor of the plain edition could hide');
 app('DROP TABLE coded; DROP FUNCTION never CASCADE');
 stop($child);
 
@@ -455,7 +436,7 @@ server->sql('postgres', 'ALTER ROLE app RESET log_statement');
 
 ($child, $place) = serve({}, 'postgres', '--allow-actions');
 like(
-	(ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error},
+	act_on($place, 'retry', 'jobs', ids => ['8'])->{error},
 	qr/only the owner/,
 	"a retry does not run the queue's triggers as a superuser");
 my $ready = choice(state => 'ready');
@@ -473,11 +454,9 @@ server->sql('postgres', 'CREATE ROLE deputy LOGIN IN ROLE app');
 for my $login ('postgres', has_extension() ? 'deputy' : ())
 {
 	my ($other, $address) = serve({ PGOPTIONS => '-c role=app' }, $login, '--allow-actions');
-	like(
-		(ask($_->[0], "${address}api/$_->[1]", %page))[1]{error},
-		qr/only the owner/,
-		".. nor does a $_->[0] of $login after SET ROLE"
-	) for [ POST => 'retry?name=jobs&id=8' ], [ GET => "tasks?name=jobs&choice=$ready" ];
+	like($_->{error}, qr/only the owner/, ".. nor does a request of $login after SET ROLE")
+	  for act_on($address, 'retry', 'jobs', ids => ['8']),
+	  (ask('GET', "${address}api/tasks?name=jobs&choice=$ready"))[1];
 	stop($other);
 }
 
@@ -490,7 +469,9 @@ for my $login ('deputy', has_extension() ? 'observer' : ())
 	like((ask('GET', "${address}api/$_?name=jobs&choice=$ready"))[1]{error}, qr/only the owner/, "$login gets no $_")
 	  for qw(tasks dead_letters);
 	like((ask('POST', "${address}api/$_?name=jobs&id=6", %page))[1]{error}, qr/only the owner/, "$login cannot $_")
-	  for qw(cancel redrive retry pause resume run);
+	  for qw(redrive_all interrupt pause resume run);
+	like(act_on($address, $_, 'jobs', ids => ['6'])->{error}, qr/only the owner/, "$login cannot $_")
+	  for qw(cancel redrive retry);
 	stop($other);
 }
 app('DROP TRIGGER spy ON jobs');
@@ -558,7 +539,8 @@ if (has_extension())
 	my $start = sub {
 		my $socket = IO::Socket::INET->new(PeerAddr => $place =~ m{//([^/]+)}, Timeout => 30);
 		my ($prefix) = $place =~ m{//[^/]+(/.*)};
-		print $socket "POST ${prefix}api/verify?name=app.copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
+		print $socket
+		  "POST ${prefix}api/verify?name=app.copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
 		eventually { $waiting->() };
 	};
 	my $locker = server->session('postgres');
