@@ -9,14 +9,14 @@
 
 #include "cli/serve/page.css.h"
 #include "cli/serve/page.html.h"
-#include "cli/serve/page.js.h"
 #include "cli/serve/page.svg.h"
 
 static const asset assets[] = {
 	{"/", "text/html; charset=utf-8", rs_page_html, sizeof(rs_page_html) - 1},
 	{"/page.css", "text/css; charset=utf-8", rs_page_css, sizeof(rs_page_css) - 1},
-	{"/page.js", "text/javascript; charset=utf-8", rs_page_js, sizeof(rs_page_js) - 1},
 	{"/page.svg", "image/svg+xml", rs_page_svg, sizeof(rs_page_svg) - 1},
+/* The Makefile writes an entry for each module in the directory "page". */
+#include "cli/serve/page_modules.h"
 };
 
 const asset *

@@ -242,6 +242,17 @@ tasks_with_error(const json_t *tasks, const char *message)
 	return result;
 }
 
+/* Return a hash of a key.  The page recognizes a group by it when the newest message changes. */
+static uint32_t
+hash_key(const char *key)
+{
+	uint64_t hash = 0;
+
+	for (; *key != '\0'; key++)
+		hash = (hash * 257 + (unsigned char) *key) % 4294967291U;
+	return (uint32_t) hash;
+}
+
 json_t *
 group_failures(const json_t *failures)
 {
@@ -264,6 +275,7 @@ group_failures(const json_t *failures)
 		else
 		{
 			json_object_set_nocheck(counts, key, count);
+			json_object_set_new(failure, "group", json_integer(hash_key(key)));
 			json_array_append(groups, failure);
 		}
 	}

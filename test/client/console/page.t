@@ -125,18 +125,22 @@ $browser->resize(1200, 900);
 
 # ------------------------------------------------------------------ actions
 
+# Return the selector of an action's button.  The target is a task's id, or "selected", "listed" or "all".
 sub button
 {
-	my ($action, $id) = @_;
-	return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])');
+	my ($action, $target) = @_;
+	return "button[data-action=$action]" . (defined $target ? ":is([data-id='$target'], [data-scope='$target'])" : '');
 }
 
-sub cancel
+# Press a button that asks for a confirmation, and answer with 'true' or 'false'.
+sub answer
 {
-	my ($confirms, $id) = @_;
+	my ($confirms, $selector) = @_;
 	$browser->value("void (window.confirm = () => $confirms)");
-	return $browser->click(button('cancel', $id));
+	return $browser->click($selector);
 }
+
+sub cancel { my ($confirms, $target) = @_; return answer($confirms, button('cancel', $target)); }
 
 # Wait until a subscription's handler sleeps, and press Interrupt on its page.
 sub interrupt
@@ -144,11 +148,11 @@ sub interrupt
 	my ($name) = @_;
 	eventually { app(q{SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'}) > 0 };
 	$browser->go("$place#$name");
-	return $browser->click("[data-key=$name] [data-key=Running] [data-action=cancel]");
+	return answer('true', "[data-key=$name] [data-key=Running] [data-action=interrupt]");
 }
 
 sub open_tasks { return app(q{SELECT count(*) FROM mails WHERE processed_at IS NULL AND payload ? 'wrong'}); }
-sub refresh { $browser->value('void (window.confirm = () => true)'); return $browser->click(button('refresh')); }
+sub refresh { return answer('true', button('refresh')); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
 tab('waiting');
@@ -190,14 +194,14 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('resume') ]}")}), '.
 tab('dead');
 lists('3 2 1', 'the dead letters are listed again');
 $browser->click('[aria-label="Select task 2"]');
-$browser->click(button('redrive'));
+$browser->click(button('redrive', 'selected'));
 lists('3 1', 'redrive a selected dead task');
 $browser->click('.task a');
 $browser->click(button('redrive', 3));
 shows('header .state', qr/ready/, 'redrive a task on its page');
 $browser->click('.back');
 lists(1, '.. which leaves the list');
-$browser->click(button('redrive'));
+answer('true', button('redrive', 'all'));
 becomes(\&open_tasks, 3, 'redrive the others');
 
 # The dead tasks 201 to 230 have one error, and 301 to 303 another.
@@ -208,20 +212,20 @@ app(q{DELETE FROM mails},
 tab('dead');
 lists(join(' ', 303, 302, 301, reverse 214 .. 230), 'dead tasks come in pages');
 $browser->click('[aria-label="Select task 302"]');
-cancel('false');
+cancel('false', 'selected');
 $browser->click("[aria-label='Select task $_']") for 302, 303;
-cancel('true');
+cancel('true', 'selected');
 lists(join(' ', 302, 301, reverse 213 .. 230), 'cancel a selected dead task, but only after a confirmation');
 $browser->click('.task:last-child button');
 shows('main', qr/Redrive these 30/, 'choose all dead tasks with one error');
-$browser->click(button('redrive'));
+answer('true', button('redrive', 'listed'));
 becomes(\&open_tasks, 30, '.. and redrive them');
 lists('', '.. which empties the list');
 tab('dead');
 lists('302 301', '.. but leaves other errors');
 $browser->click('.task button');
 shows('main', qr/Cancel these 2/, 'choose the other error');
-cancel('true');
+cancel('true', 'listed');
 lists('', '.. and cancel its tasks');
 tab('cancelled');
 lists('301 302 303', '.. which are then listed as cancelled');
@@ -453,8 +457,12 @@ if (has_extension())
 	unlike($browser->value(q{document.querySelector('[data-key=views]').outerHTML}),
 		$queue_words, '.. and has no word of queues for views');
 	is( $browser->value(
-			q{(overview.views.forEach(view => view.busy = {'app.second': 0.5, 'app.first': 0.1}[view.subscription] ?? 0), show(),
-		[...document.querySelectorAll('.view .name b')].map(one => one.innerText).join())}),
+			q{Promise.all([import('./page/state.js'), import('./page/show.js')]).then(([{state}, {show}]) => {
+				const busy = {'app.second': 0.5, 'app.first': 0.1};
+				state.overview.views.forEach(view => view.busy = busy[view.subscription] ?? 0);
+				show();
+				return [...document.querySelectorAll('.view .name b')].map(one => one.innerText).join();
+			})}),
 		'app.second,app.first,app.recent',
 		'.. and sorts them by load');
 	$browser->click('.candidate');
@@ -532,7 +540,8 @@ else
 
 $browser->go("$place#mails");
 $browser->value(
-	q{void (ask = (real => (question, ...rest) => question === 'subscription' ? Promise.reject(new Error('it broke')) : real(question, ...rest))(ask))}
+	q{void (fetch = (real => (url, ...rest) =>
+		url.pathname.endsWith('/subscription') ? Response.json({error: 'it broke'}) : real(url, ...rest))(fetch))}
 );
 shows(
 	'main',

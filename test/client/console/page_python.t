@@ -145,7 +145,7 @@ shows('.tasks', qr/shop\.mail.*shop\.charge/s, 'the filter can be removed');
 $browser->type('input[name=function]', "shop.mail\n");
 shows('[data-key=actions]', qr/Redrive these 1\b/, 'the actions follow a function that was entered');
 $browser->value('void (window.confirm = () => true)');
-$browser->click('[data-action=cancel]');
+$browser->click('[data-action=cancel][data-scope=listed]');
 becomes(sub { app(q{SELECT id FROM ruststream_tasks.task WHERE outcome = 'cancelled'}) },
 	3, '.. and spare the tasks of other functions');
 $browser->click('.states [data-choice*=completed]');

@@ -39,12 +39,12 @@ my ($child, $place) = serve({}, 'app');
 like($place, qr{^http://127\.0\.0\.1:\d+/[0-9a-f]{32}/$}, 'it listens on this machine, and says where');
 
 my ($code, $page, $headers) = ask('GET', $place);
-ok($code == 200 && $page =~ /<script src="page.js"/, 'there is a page');
+ok($code == 200 && $page =~ /<script src="page\/main.js"/, 'there is a page');
 like(
 	$headers->{'content-security-policy'},
 	qr/^default-src 'none'; script-src 'self'; .*frame-ancestors 'none'$/,
 	'.. whose policy forbids foreign scripts and frames');
-is(status('GET', $place . $_), 200, ".. with $_") for qw(page.js page.css page.svg);
+is(status('GET', $place . $_), 200, ".. with $_") for qw(page/main.js page.css page.svg);
 is(status('GET', "${place}page.c"), 404, 'other paths are not found');
 
 my (undef, $overview) = ask('GET', "${place}api/overview");

@@ -98,7 +98,7 @@ sub check
 	press('[data-action=pause]');
 	shows('paused', "$engine: pause");
 	press('[data-action=resume]');
-	shows('no_workers', "$engine: resume");
+	shows('no workers', "$engine: resume");
 	press('.task a[href="#mailer/1"]');
 	shows('attempt 1 failed', "$engine: a task has a page with its story");
 	press('[data-action=redrive][data-id="1"]');
