@@ -60,6 +60,20 @@ rs_failure_of(const rs_row *row)
 	return failure;
 }
 
+/* Return an error of the row for the log, with the failed statement if its handler is SQL. */
+rs_error_line
+rs_format_failure(const rs_row *row, const rs_error *error)
+{
+	rs_error_line line = rs_format_error(error);
+	size_t length = strlen(line.text);
+
+	/* A program's detail is its output, which the log has already. */
+	if (row->worker->sql != NULL && row->answer.detail != NULL)
+		(void) snprintf(&line.text[length], sizeof(line.text) - length, " (in %s)",
+						row->answer.detail);
+	return line;
+}
+
 /* Log the failure of a row's attempt. */
 void
 rs_report_failure(const rs_row *row)
@@ -70,7 +84,8 @@ rs_report_failure(const rs_row *row)
 	if (rs_may_log(worker->log_limit, &worker->handle->notices))
 		rs_notice(&worker->handle->notices,
 				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s", worker->name,
-				  row->delivery.id, (long long) row->attempt, rs_format_error(&failure).text);
+				  row->delivery.id, (long long) row->attempt,
+				  rs_format_failure(row, &failure).text);
 }
 
 /* Add a row to ruststream_failure.  worker_id is NULL if the attempt's worker is unknown. */

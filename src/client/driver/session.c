@@ -219,6 +219,40 @@ rs_find_argument(rs_session *session, const char *name, size_t length, rs_argume
 					 "the handler has an unknown parameter \"%.*s\"", (int) length, name);
 }
 
+/* The description is one line without comments, so that it fits into the log. */
+void
+rs_note_failed_statement(rs_session *session, int number, const char *text)
+{
+	static const char dots[] = "...";
+	char *line = session->failed_statement;
+	size_t room = sizeof(session->failed_statement) - sizeof(dots);
+	size_t length = (size_t) snprintf(line, room, "statement %d of the handler:", number);
+	const char *previous_end = NULL;
+	rs_token token;
+
+	do
+		token = rs_scan(session->driver->dialect, &text);
+	while (*token.start == ';');
+	while (token.kind != RS_TOKEN_END && *token.start != ';' && length <= room)
+	{
+		if (token.start != previous_end)
+			line[length++] = ' ';
+		for (const char *at = token.start; at < text && length <= room; at++)
+			line[length++] = (unsigned char) *at < ' ' ? ' ' : *at;
+		previous_end = text;
+		token = rs_scan(session->driver->dialect, &text);
+	}
+	line[length] = '\0';
+	if (length > room)
+	{
+		length = room;
+		while (((unsigned char) line[length] & 0xC0) == 0x80)
+			length--;
+		memcpy(&line[length], dots, sizeof(dots));
+	}
+	rs_make_utf8(line);
+}
+
 bool
 rs_has_handler_transaction(const rs_plan *plan)
 {

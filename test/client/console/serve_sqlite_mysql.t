@@ -60,6 +60,10 @@ sub check
 	my $one = $ask->('subscription?name=mailer');
 	is_deeply([ @{ $one->{settings} }{qw(queue max_attempts retry_delay)} ], [ 'task', 1, 1 ], "$engine: settings");
 	is($one->{failures}[0]{count}, 2, "$engine: failures are grouped");
+	is_deeply(
+		[ @{ $one->{failures}[0] }{qw(context detail)} ],
+		[ 'statement 1 of the handler: INSERT INTO note VALUES (:payload)', undef ],
+		"$engine: .. and name their statement");
 	my $list =
 	  sub { return $ask->('tasks?' . $http->www_form_urlencode({ name => 'mailer', choice => encode_json({@_}) })) };
 	my $ids = sub {

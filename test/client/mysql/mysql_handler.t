@@ -497,4 +497,36 @@ for (@engines)
 		'the mode immediate allows no checkpoint');
 }
 
+# ------------------------------------------------------ the failed statement
+
+my $REFUSED = q{INSERT INTO other (id) VALUES (IF(:payload = 'private', 1, :id + 100))};
+for my $case (
+	[ 'the only statement', $REFUSED, 1 ],
+	[ 'a middle statement', "; DO ';\\';';; # a; b\n $REFUSED; DO 3", 2 ],
+	[ 'the last statement', "$EFFECT; DO 2; $REFUSED;", 3 ])
+{
+	my ($name, $handler, $number) = @$case;
+	my $detail = "statement $number of the handler: $REFUSED";
+
+	for my $form (sort keys %FORM)
+	{
+		new_queue($form, qw(--group group_name));
+		sql('ALTER TABLE jobs ADD headers JSON');
+		must(
+			'attach',
+			$url,
+			qw(jobs --id id --payload payload --attempt attempt --delete-finished --group group_name --headers headers),
+			@{ $FORM{$form} });
+		subscribe($handler, qw(--dead-letter dead --max-attempts 1));
+		# The tasks before the last one let the worker begin to pipeline.
+		sql(q{INSERT INTO jobs (payload) SELECT IF(seq = 9, 'private', 'x') FROM seq_1_to_9});
+		like((work())[2], qr/Duplicate entry.* \(in \Q$detail\E\)$/m, "$form: the log names $name");
+		is(sql('SELECT detail FROM ruststream_failure'), $detail, '.. and so does the failure');
+		like(
+			sql('SELECT headers FROM jobs'),
+			qr/"ruststream-detail": ?"statement $number of the handler"/,
+			'.. but the dead task has only its number');
+	}
+}
+
 done_testing();

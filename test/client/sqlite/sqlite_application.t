@@ -430,4 +430,58 @@ scenario 'an idle worker' => sub {
 	ok(close $lines, 'and delivers nothing');
 };
 
+subtest 'a failure names its statement' => sub {
+	my $json = q{SELECT :payload ->> 'to'};
+	my $endless = 'WITH RECURSIVE r (n) AS (SELECT 1 UNION ALL SELECT n FROM r) SELECT count(*) FROM r';
+	my $trigger = q{CREATE TRIGGER refuse BEFORE INSERT ON keyed BEGIN SELECT RAISE(%s, 'refused'); END};
+	my $refused = 'INSERT INTO keyed DEFAULT VALUES';
+	my $details = 'SELECT DISTINCT detail FROM ruststream_failure';
+
+	# Each case has a name, a handler, its error, and the number and the text of the failed statement.
+	for my $case (
+		[ 'an execution', "$EFFECT; $json; SELECT 3", 'malformed JSON', 2, $json ],
+		[ 'a preparation', "$EFFECT; SELECT 2; DELETE FROM gone; SELECT 4", 'no such table', 3, 'DELETE FROM gone' ],
+		[ 'the only statement', $json, 'malformed JSON', 1, $json ],
+		[ 'comments', "; SELECT ';';; -- a; b\n SELECT /* c */\n\t:payload ->> 'to';", 'malformed JSON', 2, $json ],
+		[ 'a line break', "SELECT 'a\nb', json(:payload)", 'malformed JSON', 1, q{SELECT 'a b', json(:payload)} ],
+		[ 'a long text', "$json, 'x" . 'é' x 200 . "'", 'malformed JSON', 1, "$json, 'x" . 'é' x 98 . '...' ],
+		map({ [ "RAISE($_)", "$EFFECT; $refused", 'refused', 2, $refused, raise => $_ ] } qw(ABORT FAIL ROLLBACK)),
+		[ 'a timeout', "SELECT 1; $endless", 'its timeout', 2, $endless, with => [qw(--timeout 1s)] ],
+		[ 'no transaction', "$EFFECT; $json", 'malformed JSON', 2, $json, with => [qw(--transactional off)] ],
+		[
+			'a batch', "SELECT 1; $refused", 'refused', 2, $refused,
+			raise => 'ABORT',
+			with => [qw(--transactional off --batch-size 2)]
+		])
+	{
+		my ($name, $handler, $error, $number, $text, %options) = @$case;
+		my $detail = "statement $number of the handler: $text";
+
+		new_queue();
+		sql(sprintf $trigger, $options{raise}) if $options{raise};
+		subscribe('--handler', $handler, @{ $options{with} // [] });
+		sql(q{INSERT INTO jobs (payload) VALUES ('private'), ('private')});
+		like((run('work', url(), '--drain'))[2], qr/failed.*$error.* \(in \Q$detail\E\)$/m, "$name: in the log");
+		is(sql($details), $detail, '.. in ruststream_failure');
+		is( sql(q{SELECT DISTINCT headers ->> 'ruststream-detail' FROM jobs}),
+			"statement $number of the handler",
+			'.. and the dead task has only its number');
+	}
+
+	local $ENV{RUSTSTREAM_SHARES_LONGER} = 1;
+	new_queue();
+	subscribe('--handler', "$EFFECT; $json; SELECT ruststream_dead_letter() WHERE :id = 61");
+	sql(q{INSERT INTO jobs (payload) SELECT iif(value = 60, 'private', '{}') FROM generate_series(1, 100)});
+	run('work', url(), '--drain');
+	is( sql(q{SELECT group_concat(id || ' ' || quote(substr(detail, 1, 11))) FROM ruststream_failure}),
+		q{60 'statement 2',61 NULL},
+		'with shared commits, only the task whose statement has failed names one');
+
+	new_database();
+	must('subscribe', url(), qw(timer --schedule), '1 second', '--handler', "SELECT 1; SELECT json('x')");
+	start_worker();
+	ok(wait_for($details, q{statement 2 of the handler: SELECT json('x')}), 'a schedule names it too');
+	stop_worker();
+};
+
 done_testing();

@@ -245,8 +245,12 @@ sqlite_mysql_workers(sqlite_mysql *me, const char *queue)
 		queue, since.text);
 }
 
+/* The detail of an SQL handler's failure is its call stack (rs_note_failed_statement). */
+#define IS_STATEMENT "detail LIKE 'statement % of the handler: %'"
 #define FAILURES                                                                                   \
-	"SELECT 1, at, id, attempt, `sqlstate`, message, detail, hint, worker, duration_ms / 1e3"      \
+	"SELECT 1, at, id, attempt, `sqlstate`, message, hint, worker, duration_ms / 1e3,"             \
+	" CASE WHEN " IS_STATEMENT " THEN NULL ELSE detail END,"                                       \
+	" CASE WHEN " IS_STATEMENT " THEN detail END"                                                  \
 	" FROM ruststream_failure"
 
 json_t *
@@ -257,7 +261,8 @@ sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id)
 	if (id != NULL)
 		text = FAILURES " WHERE subscription = ? AND id = ? ORDER BY number DESC LIMIT 50";
 	return sqlite_mysql_query(
-		me, "count,at,id,attempt,sqlstate,message,detail,hint,worker,duration", text, name, id);
+		me, "count,at,id,attempt,sqlstate,message,hint,worker,duration,detail,context", text, name,
+		id);
 }
 
 /* The column has the number of the next attempt, unless a delivery with a row lock has ended the
