@@ -170,6 +170,19 @@ sub check_tasks
 	is_cured('mail', $id, qr/^paused: /);
 	like(join(' ', run('why', $url, 'none', 1)), qr/^3 .*"none"/, "$engine: a table that is not a queue");
 
+	for my $case ([ 'sql_dead', '--max-attempts 1', 'dead' ], [ 'sql_retry', '--on-error retry_after', 'not_due' ])
+	{
+		my ($name, $options, $cause) = @$case;
+		my $failing = 'DELETE FROM gone';
+
+		make($name, $leased, $options);
+		command('subscribe', $name, $name, qw(--retry-delay 1h --handler), "SELECT 1; $failing", split ' ', $options);
+		add($name);
+		run('work', $url, $name, '--drain');
+		remedy($name, $id, qr/^$cause: .* \(in statement 2 of the handler: $failing\)/);
+		command('unsubscribe', $name);
+	}
+
 	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead --on-error retry_after');
 	is_cured(
 		$_,

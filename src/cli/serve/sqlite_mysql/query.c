@@ -252,6 +252,7 @@ sqlite_mysql_workers(sqlite_mysql *me, const char *queue)
 	" CASE WHEN " IS_STATEMENT " THEN NULL ELSE detail END,"                                       \
 	" CASE WHEN " IS_STATEMENT " THEN detail END"                                                  \
 	" FROM ruststream_failure"
+#define FAILURE_KEYS "count,at,id,attempt,sqlstate,message,hint,worker,duration,detail,context"
 
 json_t *
 sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id)
@@ -260,9 +261,17 @@ sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id)
 
 	if (id != NULL)
 		text = FAILURES " WHERE subscription = ? AND id = ? ORDER BY number DESC LIMIT 50";
-	return sqlite_mysql_query(
-		me, "count,at,id,attempt,sqlstate,message,hint,worker,duration,detail,context", text, name,
-		id);
+	return sqlite_mysql_query(me, FAILURE_KEYS, text, name, id);
+}
+
+json_t *
+sqlite_mysql_last_failure(sqlite_mysql *me, const char *queue, const char *id)
+{
+	static const char text[] =
+		FAILURES " WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
+				 " AND id = ? ORDER BY number DESC LIMIT 1";
+
+	return sqlite_mysql_query(me, FAILURE_KEYS, text, queue, id);
 }
 
 /* The column has the number of the next attempt, unless a delivery with a row lock has ended the

@@ -70,6 +70,8 @@ extern json_t *sqlite_mysql_workers(sqlite_mysql *me, const char *queue);
 /* Return the failures of a subscription, newest first.  With an id, return only those of that task.
  */
 extern json_t *sqlite_mysql_failures(sqlite_mysql *me, const char *name, const char *id);
+/* Return the newest failure of a task in any subscription of its queue, as a list. */
+extern json_t *sqlite_mysql_last_failure(sqlite_mysql *me, const char *queue, const char *id);
 
 /*
  * Replace the "headers" of a task with its "reason" and "origin", and add the number of its

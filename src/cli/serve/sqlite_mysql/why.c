@@ -203,17 +203,21 @@ is_gone(inquiry *why)
 		why, PRINT("There is no task %s. %s, or it was never committed.", why->id, deletion), NULL);
 }
 
+/* Return a failure's message, with the failed statement of an SQL handler. */
+static const char *
+error_of(inquiry *why, const json_t *failure)
+{
+	if (text_of(failure, "context") == NULL)
+		return text_of(failure, "message");
+	return PRINT("%s (in %s)", text_of(failure, "message"), text_of(failure, "context"));
+}
+
 /* Answer with the story of an ended task: its time, attempts, reason and last error. */
 static bool
 answer_ended(inquiry *why, const char *state, const char *verb, const char *advice,
 			 const char *remedy)
 {
-	static const char newest[] =
-		"SELECT at, message, attempt FROM ruststream_failure"
-		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
-		" AND id = ? ORDER BY number DESC LIMIT 1";
-	const json_t *failure =
-		first_row(sqlite_mysql_query(why->me, "at,message,attempt", newest, why->queue, why->id));
+	const json_t *failure = first_row(sqlite_mysql_last_failure(why->me, why->queue, why->id));
 	json_t *task = json_copy(why->task); /* the next subscription needs the original */
 	const char *attempts = "";
 	const char *reason = "";
@@ -229,8 +233,8 @@ answer_ended(inquiry *why, const char *state, const char *verb, const char *advi
 		!is_equal(text_of(task, "reason"), text_of(failure, "message")))
 		reason = PRINT(" Reason: %s.", text_of(task, "reason"));
 	if (failure != NULL)
-		error = PRINT(" Last error, at %s: %s.", time_of(why, failure, "at"),
-					  text_of(failure, "message"));
+		error =
+			PRINT(" Last error, at %s: %s.", time_of(why, failure, "at"), error_of(why, failure));
 	(void) answer(why,
 				  PRINT("Task %s %s%s%s.%s%s%s", why->id, verb,
 						if_known(why, " at ", time_of(why, task, "ended")), attempts, reason, error,
@@ -639,7 +643,7 @@ last_failure(inquiry *why)
 
 	if (row == NULL)
 		return NULL;
-	return PRINT(" It failed at %s: %s", time_of(why, row, "at"), text_of(row, "message"));
+	return PRINT(" It failed at %s: %s", time_of(why, row, "at"), error_of(why, row));
 }
 
 static bool
