@@ -309,7 +309,7 @@ $browser->click('nav a');
 $browser->type('input[name=text]', "needle\n");
 shows(
 	'[data-key^=Find]',
-	qr/default\s+\Q$call\E.*running\s+mails.*discarded.*dead/s,
+	qr/default\s+\Q$call\E.*running\s+events\s+Only a part.*mails.*discarded.*dead/s,
 	'the overview searches all queues');
 shows('[data-key="found mails"] .task', qr/\A(?!.*attempt).*discarded/s, 'a replaced task has had no attempt');
 $browser->click('[data-key="found mails"] .task:last-child a');
