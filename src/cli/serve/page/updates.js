@@ -106,8 +106,7 @@ async function refresh() {
 	lateTimer = null;
 	state.isLate = false;
 	if (overview.error) {
-		state.trouble = overview.unanswered ?
-			'Cannot reach "ruststream serve", so this page may be out of date. Trying again …' : overview.error;
+		state.trouble = `This page cannot be updated, and keeps trying. Cause: ${overview.error}`;
 		return show();
 	}
 	Object.assign(state, {overview, detail, trouble: null});
