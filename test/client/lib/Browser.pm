@@ -98,7 +98,7 @@ sub click
 	my $quoted = JSON::PP->new->allow_nonref->encode($selector);
 	return $self->wait_for(<<"SCRIPT") || die "cannot click $selector\n";
 (element => {
-	if (!element || element.ariaDisabled === 'true')
+	if (!element || element.disabled || element.ariaDisabled === 'true')
 		return false;
 	element.scrollIntoView({block: 'nearest'});
 	const box = element.getClientRects()[0];
