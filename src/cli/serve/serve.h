@@ -17,7 +17,7 @@
  *	pattern.c			its regular expression for a search
  *	sqlite_mysql/		answers from SQLite, MySQL and MariaDB.  Begin with its source.c
  *	why.c				ruststream why
- *	page.*				the page, which is built into the program
+ *	page.*, page/		the page and its modules, which are built into the program
  *
  *-------------------------------------------------------------------------
  */
