@@ -44,6 +44,7 @@
  *	[unique_per_group:text], [unique_per_key:text]
  *						text, if the table has the flag of this name
  *	[fifo:text]			text, if the table is fifo
+ *	[mysql:text]		text, if the dialect is MySQL's
  *
  * Conditional texts can be nested.
  *

@@ -18,17 +18,18 @@
 #include <jansson.h>
 #include <poll.h>
 
-/* The columns of the locked row. */
+/* The columns of a locked row. */
 enum
 {
 	TASK_ID,
-	TASK_IS_LEASED
+	TASK_IS_LEASED,
+	TASK_GROUP /* NULL if the queue has no groups */
 };
 
-/* Selects the workers that have listed a task, by its id and its queue. */
+/* Selects the workers that have listed one of the tasks :ids of the queue :key. */
 #define RUNS_TASK                                                                                  \
-	" WHERE task = ? AND subscription IN"                                                          \
-	" (SELECT name FROM ruststream_subscription WHERE queue = ? AND batch_size IS NULL)"
+	" WHERE task IN (:ids) AND subscription IN"                                                    \
+	" (SELECT name FROM ruststream_subscription WHERE queue = :key AND batch_size IS NULL)"
 
 typedef struct cancelling
 {
@@ -36,31 +37,34 @@ typedef struct cancelling
 	rs_value id;
 	const char *id_text; /* as workers write it */
 	char reason[1024];
-	bool is_cancelled;
+	int64_t cancelled;
 } cancelling;
 
 /*
- * Interrupt a handler whose row cannot show the request.  Workers list their tasks after a second.
+ * Interrupt handlers whose rows cannot show the request.  Workers list their tasks after a second.
  * Spare batches, because their other rows would lose an attempt.
  *
  * Afterwards, session->found is the number of such handlers.  The UPDATE cannot tell, because MySQL
  * does not count a worker that was already asked.
  */
-static bool
-interrupt_listed(rs_session *session, const cancelling *work)
+bool
+rs_interrupt_tasks(rs_binding *with, rs_ids ids)
 {
-	rs_value task = rs_text(work->id_text);
-	rs_value queue = rs_text(work->plan.table.name);
+	rs_arena *arena = &with->plan->arena;
+	rs_ids texts = {rs_alloc(arena, sizeof(rs_value) * (size_t) ids.count), ids.count};
 
-	return rs_query(session, NULL, "UPDATE ruststream_worker SET state = 'cancelling'" RUNS_TASK,
-					RS_VALUES(task, queue)) &&
-		   rs_query(session, NULL, "SELECT 1 FROM ruststream_worker" RUNS_TASK,
-					RS_VALUES(task, queue));
+	for (int i = 0; texts.id != NULL && i < ids.count; i++)
+		texts.id[i] = rs_text(rs_text_of_id(arena, &ids.id[i]));
+	with->value[RS_PARAM_KEY] = rs_text(with->plan->table.name);
+	return rs_check_memory(with->session, arena) &&
+		   rs_run_template(with, "UPDATE ruststream_worker SET state = 'cancelling'" RUNS_TASK,
+						   texts, NULL) &&
+		   rs_run_template(with, "SELECT 1 FROM ruststream_worker" RUNS_TASK, texts, NULL);
 }
 
-/* End the locked row.  A null removes the header with which a dead task has ended. */
+/* End the locked rows.  A null removes the header with which a dead task has ended. */
 static bool
-write_end(rs_binding *with, char *reason)
+write_end(rs_binding *with, rs_ids ids, char *reason)
 {
 	do
 	{
@@ -70,7 +74,7 @@ write_end(rs_binding *with, char *reason)
 
 		if (!rs_bind_headers(with, &with->plan->arena, headers))
 			return false;
-		if (rs_run_one(with, RS_OP_CANCEL, 1, NULL))
+		if (rs_run_in_parts(with, RS_OP_CANCEL, 1, ids, NULL))
 			return true;
 	} while (rs_simplify_reason(with->session, reason));
 	return false;
@@ -81,12 +85,15 @@ write_end(rs_binding *with, char *reason)
  * leased row locked until the next second, or its delivery could settle a new task with its id.
  */
 static bool
-wait_for_new_tokens(rs_session *session, const rs_value *task)
+wait_for_new_tokens(rs_session *session, const rs_rows *tasks)
 {
+	bool is_leased = false;
 	int64_t now;
 	int64_t end;
 
-	if (session->driver->dialect != RS_DIALECT_MYSQL || task[TASK_IS_LEASED].integer == 0)
+	for (int i = 0; i < tasks->count; i++)
+		is_leased |= tasks->row[i][TASK_IS_LEASED].integer != 0;
+	if (session->driver->dialect != RS_DIALECT_MYSQL || !is_leased)
 		return true;
 	if (!session->driver->now(session, &now))
 		return false;
@@ -94,25 +101,6 @@ wait_for_new_tokens(rs_session *session, const rs_value *task)
 	/* A signal can end a sleep early. */
 	while ((now = rs_monotonic()) <= end)
 		(void) poll(NULL, 0, (int) ((end - now) / RS_MILLISECOND) + 1);
-	return true;
-}
-
-/* Read the group of the locked row.  It is NULL if the queue has no groups. */
-static bool
-read_group(rs_session *session, cancelling *work, rs_value *group)
-{
-	rs_rows found = {.arena = &work->plan.arena};
-	const char *query;
-
-	*group = RS_VALUE_NULL;
-	if (work->plan.queue.group_column == NULL)
-		return true;
-	query = rs_render(session->driver->dialect, &work->plan,
-					  "SELECT {group} FROM {table} WHERE {id} = ?");
-	if (!rs_check_memory(session, found.arena) || !rs_query(session, &found, query, &work->id, 1))
-		return false;
-	if (found.count > 0)
-		*group = rs_text(found.row[0][0].text);
 	return true;
 }
 
@@ -154,37 +142,64 @@ clear_scores(rs_session *session, rs_plan *plan, rs_value group)
 	return true;
 }
 
-/* Lock the row and end it, in the open transaction. */
+/* Call clear_scores once for each group of the cancelled tasks. */
+static bool
+clear_scores_of_groups(rs_session *session, rs_plan *plan, const rs_rows *tasks)
+{
+	for (int i = 0; i < tasks->count; i++)
+	{
+		const rs_value *group = &tasks->row[i][TASK_GROUP];
+		int first = 0;
+
+		while (first < i && !rs_value_equal(&tasks->row[first][TASK_GROUP], group))
+			first++;
+		if (first == i && !clear_scores(session, plan, rs_text(group->text)))
+			return false;
+	}
+	return true;
+}
+
+/*
+ * Lock those of the rows that are tasks, and end them, in the open transaction.  The caller has
+ * called rs_check_cancel.  The reason becomes simpler if the headers cannot store it.
+ */
+bool
+rs_cancel_tasks(rs_binding *with, rs_ids ids, char *reason, int64_t *cancelled)
+{
+	rs_session *session = with->session;
+	rs_plan *plan = with->plan;
+	rs_rows tasks = {.arena = &plan->arena};
+	rs_rows kept = {.arena = &plan->arena};
+
+	if (!rs_run_in_parts(with, RS_OP_CANCEL, 0, ids, &tasks))
+		return false;
+	*cancelled = tasks.count;
+	if (tasks.count == 0)
+		return true;
+	ids = rs_ids_of(&tasks);
+	if (!rs_check_memory(session, &plan->arena) || !wait_for_new_tokens(session, &tasks) ||
+		!write_end(with, ids, reason) || !rs_run_in_parts(with, RS_OP_CANCEL, 0, ids, &kept))
+		return false;
+	if (kept.count > 0)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "55000",
+						"Change the trigger of the queue that keeps the row.",
+						"the cancellation of row %s was undone",
+						rs_text_of_id(&plan->arena, &kept.row[0][TASK_ID]));
+	if (!clear_scores_of_groups(session, plan, &tasks))
+		return false;
+	/* With row locks, no handler runs any more. */
+	if (rs_table_keeps_ended(&plan->table) || plan->form == RS_FORM_ROW_LOCK)
+		return true;
+	return rs_interrupt_tasks(with, ids);
+}
+
 static bool
 end_task(rs_session *session, void *arg)
 {
 	cancelling *work = arg;
 	rs_binding with = rs_binding_of(session, &work->plan);
-	rs_rows task = {.arena = &work->plan.arena};
-	rs_value group;
 
-	with.value[RS_PARAM_ID] = work->id;
-	if (!rs_run_one(&with, RS_OP_CANCEL, 0, &task))
-		return false;
-	work->is_cancelled = task.count > 0;
-	if (!work->is_cancelled)
-		return true;
-	if (!wait_for_new_tokens(session, task.row[0]))
-		return false;
-	if (!read_group(session, work, &group) || !write_end(&with, work->reason))
-		return false;
-	if (!rs_run_one(&with, RS_OP_CANCEL, 0, NULL))
-		return false;
-	if (session->found > 0)
-		return rs_raise(session, RUSTSTREAM_DATABASE, "55000",
-						"Change the trigger of the queue that keeps the row.",
-						"the cancellation of row %s was undone", work->id_text);
-	if (!clear_scores(session, &work->plan, group))
-		return false;
-	/* With row locks, no handler runs any more. */
-	if (rs_table_keeps_ended(&work->plan.table) || work->plan.form == RS_FORM_ROW_LOCK)
-		return true;
-	return interrupt_listed(session, work);
+	return rs_cancel_tasks(&with, (rs_ids){&work->id, 1}, work->reason, &work->cancelled);
 }
 
 /* Call end_task, and meanwhile ask a worker that has locked the row to release it. */
@@ -216,14 +231,26 @@ announce_and_end(rs_session *session, cancelling *work)
 }
 
 /* Return the reason why the rows of a queue cannot be cancelled, or NULL. */
-static const char *
-why_only_interrupt(const rs_plan *plan)
+const char *
+rs_why_only_interrupt(const rs_plan *plan)
 {
 	if (strcmp(plan->table.name, rs_schedule_queue.table) == 0)
 		return "the schedule remains";
 	if (rs_table_keeps_ended(&plan->table) && plan->queue.outcome_column == NULL)
 		return "the task remains, because the queue was attached without --outcome";
 	return NULL;
+}
+
+/* Refuse a bound queue in which a cancelled delivery could not tell its task from a new one. */
+bool
+rs_check_cancel(rs_session *session, const rs_plan *plan)
+{
+	if (plan->form != RS_FORM_ADVISORY_LOCK || plan->queue.attempt_column != NULL ||
+		rs_why_only_interrupt(plan) != NULL)
+		return true;
+	return rs_refuse(session, "Add an integer column, and attach the queue with --attempt.",
+					 "cannot cancel in queue \"%s\", which has a lock key but no attempt column",
+					 plan->table.name);
 }
 
 static bool
@@ -237,13 +264,7 @@ cancel(ruststream *handle, cancelling *work, const char *table, const char *id)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "cancel needs a table and an id");
 	if (!rs_load_queue(session, plan, table) || !rs_bind_queue(session, plan))
 		return false;
-	/* The cancelled delivery could not tell its task from a new one with the same id. */
-	if (plan->form == RS_FORM_ADVISORY_LOCK && plan->queue.attempt_column == NULL &&
-		why_only_interrupt(plan) == NULL)
-		return rs_refuse(
-			session, "Add an integer column, and attach the queue with --attempt.",
-			"cannot cancel in queue \"%s\", which has a lock key but no attempt column", table);
-	if (!rs_bind_task(&with, id))
+	if (!rs_check_cancel(session, plan) || !rs_bind_task(&with, id))
 		return false;
 	work->id = with.value[RS_PARAM_ID];
 	if (work->id.kind == RS_NULL)
@@ -256,13 +277,13 @@ cancel(ruststream *handle, cancelling *work, const char *table, const char *id)
 		strcmp(session->own_task->id, work->id_text) == 0)
 		return rs_refuse(session, "Return RUSTSTREAM_DISCARD instead.",
 						 "a transactional handler cannot cancel its own task");
-	if (why_only_interrupt(plan) == NULL)
+	if (rs_why_only_interrupt(plan) == NULL)
 		return announce_and_end(session, work);
-	if (!interrupt_listed(session, work))
+	if (!rs_interrupt_tasks(&with, (rs_ids){&work->id, 1}))
 		return false;
 	rs_notice(&handle->notices, "%s; %s",
 			  session->found > 0 ? "the handler is interrupted" : "no handler can be interrupted",
-			  why_only_interrupt(plan));
+			  rs_why_only_interrupt(plan));
 	return true;
 }
 
@@ -278,6 +299,6 @@ ruststream_cancel(ruststream *handle, const char *table, const char *id, const c
 	rs_make_utf8(work.reason);
 	done = rs_enter(handle, RS_NEEDS_TABLES) && cancel(handle, &work, table, id);
 	if (cancelled != NULL)
-		*cancelled = done && work.is_cancelled;
+		*cancelled = done && work.cancelled > 0;
 	return rs_leave(handle, &work.plan.arena, done);
 }

@@ -25,9 +25,10 @@ bind_due_time(rs_binding *with)
 
 typedef struct redriving
 {
-	rs_plan plan;
-	const char *id;    /* NULL: all dead tasks */
-	const char *group; /* NULL: of all groups */
+	rs_plan *plan;
+	const rs_ids *ids;  /* NULL: all dead tasks */
+	bool skips_unclear; /* skip the rows whose origin is unknown, instead of refusing */
+	const char *group;  /* NULL: of all groups */
 	int64_t moved;
 } redriving;
 
@@ -50,13 +51,14 @@ static const char routes_query[] =
 	" dead_letter IN (SELECT origin FROM reader)"
 	" FROM route ORDER BY origin IN (SELECT dead_letter FROM route), origin";
 
-/* Run an operation's statement for all tasks or for one, if the queue has it.  Count the rows. */
+/* Run an operation's statement for all tasks or for some, if the queue has it.  Count the rows. */
 static bool
 move(redriving *work, rs_binding *with, rs_operation operation)
 {
 	if (rs_count_statements(with, operation) == 0)
 		return true;
-	if (!rs_run_one(with, operation, work->id != NULL ? 1 : 0, NULL))
+	if (work->ids != NULL ? !rs_run_in_parts(with, operation, 1, *work->ids, NULL)
+						  : !rs_run_one(with, operation, 0, NULL))
 		return false;
 	work->moved += with->session->found;
 	return true;
@@ -72,13 +74,15 @@ move(redriving *work, rs_binding *with, rs_operation operation)
 static bool
 move_along(redriving *work, rs_binding *with, const rs_value *route)
 {
-	bool has_headers = work->plan.queue.headers_column != NULL;
-	bool may_be_published = route[ROUTE_IS_READ].integer != 0 && work->id == NULL;
+	bool has_headers = work->plan->queue.headers_column != NULL;
+	bool may_be_published = route[ROUTE_IS_READ].integer != 0 && work->ids == NULL;
 	int64_t moved_before = work->moved;
 	bool is_ambiguous =
-		route[ROUTE_IS_SHARED].integer != 0 && (work->group == NULL || work->id == NULL);
+		route[ROUTE_IS_SHARED].integer != 0 && (work->group == NULL || work->ids == NULL);
 
 	if (work->group != NULL && strcmp(work->group, route[ROUTE_GROUP].text) != 0)
+		return true;
+	if ((is_ambiguous || may_be_published) && !has_headers && work->skips_unclear)
 		return true;
 	if (is_ambiguous && !has_headers)
 		return rs_refuse(
@@ -106,7 +110,7 @@ static bool
 move_back(rs_session *session, void *arg)
 {
 	redriving *work = arg;
-	rs_plan *plan = &work->plan;
+	rs_plan *plan = work->plan;
 	rs_binding with = rs_binding_of(session, plan);
 	rs_rows routes = {.arena = &plan->arena};
 
@@ -116,13 +120,8 @@ move_back(rs_session *session, void *arg)
 	if (routes.count == 0 && plan->queue.outcome_column == NULL)
 		return rs_refuse(session, "Attach it with --outcome, or subscribe with --dead-letter.",
 						 "queue \"%s\" does not keep dead tasks", plan->table.name);
-	if (work->id != NULL)
-	{
-		if (!rs_bind_task(&with, work->id))
-			return false;
-		if (with.value[RS_PARAM_ID].kind == RS_NULL)
-			return true;
-	}
+	if (work->ids != NULL && work->ids->count == 0)
+		return true;
 	if (!bind_due_time(&with))
 		return false;
 	for (int i = 0; i < routes.count; i++)
@@ -134,21 +133,44 @@ move_back(rs_session *session, void *arg)
 	return move(work, &with, RS_OP_REOPEN);
 }
 
-static bool
-move_back_unguarded(rs_session *session, void *arg)
+bool
+rs_redrive_own(rs_session *session, rs_plan *plan, const rs_ids *ids, int64_t *moved)
 {
-	return rs_run_unguarded(session, &((redriving *) arg)->plan, move_back, arg);
+	redriving work = {.plan = plan, .ids = ids, .skips_unclear = true};
+
+	if (plan->queue.group_column != NULL)
+		work.group = plan->group;
+	if (!rs_run_unguarded(session, plan, move_back, &work))
+		return false;
+	*moved = work.moved;
+	return true;
 }
 
 static bool
-redrive(rs_session *session, redriving *work, const char *table)
+move_back_unguarded(rs_session *session, void *arg)
 {
+	return rs_run_unguarded(session, ((redriving *) arg)->plan, move_back, arg);
+}
+
+static bool
+redrive(rs_session *session, redriving *work, const char *table, const char *id, rs_ids *named)
+{
+	rs_binding with = rs_binding_of(session, work->plan);
+
 	if (table == NULL)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "redrive needs a table");
-	if (!rs_load_queue(session, &work->plan, table) || !rs_bind_queue(session, &work->plan))
+	if (!rs_load_queue(session, work->plan, table) || !rs_bind_queue(session, work->plan))
 		return false;
-	if (work->group != NULL && work->plan.queue.group_column == NULL)
+	if (work->group != NULL && work->plan->queue.group_column == NULL)
 		return rs_refuse(session, "Omit the group.", "queue \"%s\" has no groups", table);
+	if (id != NULL)
+	{
+		if (!rs_bind_task(&with, id))
+			return false;
+		named->id[0] = with.value[RS_PARAM_ID];
+		named->count = named->id[0].kind != RS_NULL ? 1 : 0;
+		work->ids = named;
+	}
 	return rs_transact(session, RS_TRIES, move_back_unguarded, work);
 }
 
@@ -156,10 +178,13 @@ ruststream_code
 ruststream_redrive(ruststream *handle, const char *table, const char *id, const char *group_name,
 				   int64_t *moved)
 {
-	redriving work = {.id = id, .group = group_name};
-	bool done = rs_enter(handle, RS_NEEDS_ALL) && redrive(handle->session, &work, table);
+	rs_plan plan = {0};
+	rs_ids named = {.id = &(rs_value){0}};
+	redriving work = {.plan = &plan, .group = group_name};
+	bool done =
+		rs_enter(handle, RS_NEEDS_ALL) && redrive(handle->session, &work, table, id, &named);
 
 	if (done && moved != NULL)
 		*moved = work.moved;
-	return rs_leave(handle, &work.plan.arena, done);
+	return rs_leave(handle, &plan.arena, done);
 }

@@ -10,8 +10,8 @@
 #include <jansson.h>
 
 /* Read an id of bytes as rs_text_of_id writes it.  Return NULL for any other text. */
-static rs_value
-bytes_of_id(rs_arena *arena, const char *id)
+rs_value
+rs_bytes_of_id(rs_arena *arena, const char *id)
 {
 	size_t length = strlen(id);
 	char *bytes;
@@ -32,7 +32,7 @@ bool
 rs_bind_task(rs_binding *with, const char *id)
 {
 	rs_rows found = {.arena = &with->plan->arena};
-	const rs_value spellings[] = {rs_text(id), bytes_of_id(found.arena, id)};
+	const rs_value spellings[] = {rs_text(id), rs_bytes_of_id(found.arena, id)};
 
 	for (int i = 0; i < RS_COUNT_OF(spellings) && found.count == 0; i++)
 	{
@@ -48,6 +48,17 @@ rs_bind_task(rs_binding *with, const char *id)
 			with->value[RS_PARAM_ID] = found.row[i][0];
 	}
 	return rs_check_memory(with->session, found.arena);
+}
+
+/* Return the first column of some rows.  The caller checks their arena for failure. */
+rs_ids
+rs_ids_of(const rs_rows *rows)
+{
+	rs_ids ids = {.id = rs_alloc(rows->arena, sizeof(rs_value) * (size_t) (rows->count + 1))};
+
+	for (; ids.id != NULL && ids.count < rows->count; ids.count++)
+		ids.id[ids.count] = rows->row[ids.count][0];
+	return ids;
 }
 
 /* Bind :origin to the headers that an end adds, and free them.  NULL means a lack of memory. */

@@ -397,9 +397,12 @@ rs_transact(rs_session *session, int tries, bool (*apply)(rs_session *session, v
 {
 	do
 	{
-		if (session->driver->begin(session, RS_FOR_US, NULL) && apply(session, arg) &&
-			session->driver->commit(session))
+		bool is_applied = session->driver->begin(session, RS_FOR_US, NULL) && apply(session, arg);
+
+		session->is_in_doubt = false;
+		if (is_applied && session->driver->commit(session))
 			return true;
+		session->is_in_doubt = is_applied && session->error->kind == RS_LOST;
 		(void) rs_roll_back(session);
 	} while (--tries > 0 && session->error->kind == RS_TRANSIENT);
 	return false;
