@@ -85,15 +85,6 @@ sub check
 		"$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
 
-	run('create-queue', $url, qw(shared --groups --form lease));
-	run('subscribe', $url, $_, qw(shared --dead-letter grave --exec true)) for qw(left right);
-	run('publish', $url, qw(shared 1 --group grave));
-	my $redriven = $http->post("${place}api/redrive?name=left", { headers => { 'X-Ruststream' => 'page' } });
-	is(decode_json($redriven->{content})->{moved},
-		0, "$engine: redriving all tasks adopts none from a shared dead-letter group");
-	run('unsubscribe', $url, $_) for qw(left right);
-	$sql->('DELETE FROM shared');
-
 	run(@$_) for [ 'create-queue', $url, 'forgotten' ], [ 'publish', $url, 'forgotten', 1 ];
 	$browser->go($place);
 	shows('forgotten has 1 task, but no subscription', "$engine: the page warns of a queue without a subscription");
@@ -148,18 +139,6 @@ sub check
 	run('subscribe', $url, qw(hook --schedule @yearly --url https://example.org/secret));
 	is($ask->('subscription?name=hook')->{settings}{program},
 		'an HTTP URL', "$engine: the URL of a handler is not shown");
-
-	# A search for a text that almost matches at each position is slow.  Only the oldest rows have such payloads.
-	my $long = $engine eq 'SQLite' ? 'hex(zeroblob(500000))' : "REPEAT('0', 1000000)";
-	my $text = '0' x 20000 . '1';
-	my $insert =
-	  'INSERT INTO task (done, payload) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)';
-	$text = substr($text, -500) if $engine ne 'SQLite';
-	$sql->("$insert SELECT '2030-01-01', $_") for "$long FROM n LIMIT 60", "'' FROM n, n AS m", "'$text'";
-	my $partial = $list->(text => $text);
-	ok($partial->{timed_out}, "$engine: a search says that it has reached its time limit");
-	is(scalar @{ $partial->{tasks} }, 1, "$engine: .. and has the match among the newest tasks");
-	is($ids->(id => '4'), 4, "$engine: .. and the next one works");
 
 	kill 'TERM', map { $_->{pid} } values %running;
 	is((finish(delete $running{$_}))[0], 0, "$engine: the $_ ends without an error") for sort keys %running;

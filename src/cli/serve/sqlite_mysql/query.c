@@ -45,8 +45,8 @@ value_json(const rs_value *value)
  * Return a row as an object.  The names of its columns are separated by commas.  "raw_id" and
  * "headers" keep their bytes for a further query or the parser, so they must not reach an answer.
  */
-static json_t *
-row_json(const char *names, const rs_value *columns)
+json_t *
+sqlite_mysql_row(const char *names, const rs_value *columns)
 {
 	json_t *row = json_object();
 
@@ -139,7 +139,7 @@ execute(sqlite_mysql *me, const char *names, rs_sql sql, const rs_value *values,
 		return sqlite_mysql_fail(me);
 	result = json_array();
 	for (int i = 0; i < rows.count; i++)
-		json_array_append_new(result, row_json(names, rows.row[i]));
+		json_array_append_new(result, sqlite_mysql_row(names, rows.row[i]));
 	return keep(me, result);
 }
 

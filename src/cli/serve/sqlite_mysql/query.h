@@ -20,6 +20,8 @@
 #define OUTCOME "COALESCE(" COLUMN("outcome") ", 'completed')" /* of an ended row */
 #define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {due},] {id}"
 
+#define ONLY_POSTGRES "only PostgreSQL supports this request"
+
 typedef struct sqlite_mysql
 {
 	source base;
@@ -50,6 +52,9 @@ extern json_t *sqlite_mysql_query(sqlite_mysql *me, const char *names, const cha
 /* Do the same for a template (core/template.h) with :id, :now, :group and :dead_group. */
 extern json_t *sqlite_mysql_find(sqlite_mysql *me, const rs_plan *plan, const char *names,
 								 const char *template, const char *id);
+
+/* Return a row as an object, as sqlite_mysql_query does. */
+extern json_t *sqlite_mysql_row(const char *names, const rs_value *columns);
 
 /* Return the text of a template. */
 extern const char *sqlite_mysql_render(sqlite_mysql *me, const rs_plan *plan, const char *template);

@@ -6,8 +6,16 @@
  * This file calls the client library if it has a suitable function.  Otherwise it uses queries
  * that all three engines understand.
  *
+ *	query.c		queries that return JSON
+ *	rows.c		which rows are a subscription's tasks, and their ids
+ *	tasks.c		lists of tasks
+ *	search.c	the search for a text
+ *	actions.c	everything that writes
+ *	why.c		why a task waits, with the help of locks.c
+ *
  *-------------------------------------------------------------------------
  */
+#include "cli/serve/sqlite_mysql/actions.h"
 #include "cli/serve/sqlite_mysql/query.h"
 #include "cli/serve/sqlite_mysql/tasks.h"
 #include "cli/serve/sqlite_mysql/why.h"
@@ -178,93 +186,6 @@ answer_subscription(sqlite_mysql *me, const char *name)
 					 "has_outcome", plan != NULL && plan->table.column[RS_ROLE_OUTCOME] != NULL);
 }
 
-/* -------------------------------------------------------------------- actions */
-
-static json_t *
-result_of(sqlite_mysql *me, ruststream_code code)
-{
-	if (code != RUSTSTREAM_OK)
-		return sqlite_mysql_fail(me);
-	return json_object();
-}
-
-/* Return an error if the last statement has found no row. */
-static json_t *
-require_row(const sqlite_mysql *me, const char *message)
-{
-	if (me->db->session->found == 0)
-		return source_error(message, NULL);
-	return json_object();
-}
-
-static json_t *
-cancel(sqlite_mysql *me, const rs_plan *plan, const char *id)
-{
-	bool is_cancelled;
-
-	if (plan == NULL || ruststream_cancel(me->db, plan->subscription.queue, id, CANCEL_REASON,
-										  &is_cancelled) != RUSTSTREAM_OK)
-		return sqlite_mysql_fail(me);
-	return json_pack("{s:b}", "cancelled", is_cancelled);
-}
-
-/*
- * Run a schedule now.  Its next time is computed from run_at, so move run_at back to now.
- * Otherwise this run would replace the next regular run.  If a regular run waits for a retry, only
- * bring that retry forward.
- */
-static json_t *
-run_now(sqlite_mysql *me, const rs_plan *plan)
-{
-	static const char template[] =
-		"UPDATE ruststream_schedule"
-		" SET planned_by = CASE WHEN run_at > :now THEN '" RS_EXTRA_RUN "' ELSE planned_by END,"
-		" due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"
-		" WHERE id = :id AND due > :now"
-		" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)";
-
-	if (plan == NULL)
-		return sqlite_mysql_fail(me);
-	if (plan->subscription.schedule == NULL)
-		return source_error("this subscription has no schedule", NULL);
-	me->now -= me->now % RS_SECOND;
-	(void) sqlite_mysql_find(me, plan, "", template, plan->subscription.name);
-	return require_row(me, "the schedule is paused, or its run is already due");
-}
-
-static json_t *
-redrive(sqlite_mysql *me, const rs_plan *plan, const char *id)
-{
-	const char *group = NULL;
-	int64_t moved;
-
-	if (plan == NULL)
-		return sqlite_mysql_fail(me);
-	if (plan->table.column[RS_ROLE_GROUP] != NULL)
-		group = plan->group;
-	if (ruststream_redrive(me->db, plan->subscription.queue, id, group, &moved) != RUSTSTREAM_OK)
-		return sqlite_mysql_fail(me);
-	return json_pack("{s:I}", "moved", (json_int_t) moved);
-}
-
-static json_t *
-retry(sqlite_mysql *me, const char *name, const char *id)
-{
-	const rs_plan *plan = sqlite_mysql_subscription(me, name);
-
-	if (plan == NULL)
-		return sqlite_mysql_fail(me);
-	if (plan->subscription.schedule != NULL)
-		return run_now(me, plan);
-	me->now = rs_round_due_down(plan, me->now);
-	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
-		(void) sqlite_mysql_find(me, plan, "",
-								 "UPDATE {table} SET {retry_after} = {retry_after:now}"
-								 " WHERE {id} = :id AND {due} > {due:now}",
-								 id);
-	return json_object();
-}
-
 /* ------------------------------------------------------------------- the source */
 
 static json_t *
@@ -282,20 +203,10 @@ answer(sqlite_mysql *me, question asked, const char *name, const char *id)
 			return json_pack("{s:O}", "failures", sqlite_mysql_failures(me, name, id));
 		case ASK_WHY:
 			return sqlite_mysql_why(me, name, id);
-		case DO_PAUSE:
-			return result_of(me, ruststream_pause(me->db, name));
-		case DO_RESUME:
-			return result_of(me, ruststream_resume(me->db, name));
-		case DO_CANCEL:
-			return cancel(me, sqlite_mysql_subscription(me, name), id);
-		case DO_RETRY:
-			return retry(me, name, id);
-		case DO_REDRIVE:
-			return redrive(me, sqlite_mysql_subscription(me, name), id);
-		case DO_RUN:
-			return run_now(me, sqlite_mysql_subscription(me, name));
 		default:
-			return source_error("only PostgreSQL supports this request", NULL);
+			if (asked >= DO_PAUSE)
+				return sqlite_mysql_act(me, asked, name, id);
+			return source_error(ONLY_POSTGRES, NULL);
 	}
 }
 

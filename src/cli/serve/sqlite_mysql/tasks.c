@@ -7,18 +7,13 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/rows.h"
+#include "cli/serve/sqlite_mysql/search.h"
 #include "cli/serve/sqlite_mysql/tasks.h"
 
 /* clang-format off */
-#define IS_OPEN "[processed_at:{processed_at} IS NULL][!processed_at:TRUE]"
-#define HAS_ENDED "[processed_at:{processed_at} IS NOT NULL][!processed_at:FALSE]"
-#define IN_GROUP "[group:{group} = :group][!group:TRUE]"
 #define IN_DEAD_GROUP "[group:{group} = :dead_group][!group:FALSE]"
-#define IN_EITHER_GROUP "(" IN_GROUP " OR " IN_DEAD_GROUP ")"
-#define IS_DELAYED "[retry_after:{due} > {due:now}][!retry_after:FALSE]"
 #define IS_DUE "[retry_after:{due} <= {due:now}][!retry_after:TRUE]"
-#define IS_DEAD_IN_PLACE IN_GROUP " AND " HAS_ENDED " AND [outcome:{outcome} = 'dead'][!outcome:FALSE]"
 
 /* Without leases, the workers report their tasks.  These ids are untrusted, so they are written in hex. */
 #define IS_RUNNING \
@@ -28,20 +23,20 @@
 	"CASE WHEN " HAS_ENDED " THEN " OUTCOME " WHEN " IN_DEAD_GROUP " THEN 'dead'" \
 	" WHEN " IS_RUNNING " THEN 'running' WHEN " IS_DELAYED " THEN 'waiting' ELSE 'ready' END"
 
-/* The id is cast to text, because JavaScript rounds large numbers. */
-#define MEMBERS "id,state,attempt,payload,headers,due,ended"
+#define MEMBERS "id,state,attempt,payload,headers,due,ended,lacks_origin"
 #define SELECT \
-	"SELECT " ID_TEXT ", %s, " COLUMN("attempt") ", [payload:SUBSTR({payload}, 1, %d)][!payload:NULL], " \
+	"SELECT {id}, %s, " COLUMN("attempt") ", [payload:SUBSTR({payload}, 1, %d)][!payload:NULL], " \
 	HEADERS ", [retry_after:CAST({retry_after}%s AS CHAR)][!retry_after:NULL]," \
-	" [processed_at:CAST({processed_at}%s AS CHAR)][!processed_at:NULL]" \
-	" FROM %s WHERE %s LIMIT %d OFFSET %d"
+	" [processed_at:CAST({processed_at}%s AS CHAR)][!processed_at:NULL]," \
+	" CASE WHEN " IN_DEAD_GROUP " AND " ORIGIN " IS NULL THEN 1 ELSE 0 END FROM %s WHERE %s"
 
 #define NEWEST_FIRST " ORDER BY {id} DESC"
-#define NEWEST_ROWS "(SELECT * FROM {table}" NEWEST_FIRST " LIMIT 10000) AS newest"
 
 /* These limit the lists that no index finds. */
-#define FIRST_ROWS "(SELECT * FROM {table}{index} WHERE " IN_GROUP " AND " IS_OPEN CLAIM_ORDER " LIMIT 10000) AS front"
-#define IS_RECENT "{id} >= (SELECT MIN({id}) FROM (SELECT {id} FROM {table}" NEWEST_FIRST " LIMIT 100000) AS recent)"
+#define QUEUED "{table}{index} WHERE " IN_GROUP " AND " IS_OPEN
+#define FRONT_ROWS 10000
+#define FRONT "(SELECT * FROM " QUEUED CLAIM_ORDER " LIMIT %d) AS front"
+#define IS_RECENT "{id} >= (SELECT MIN({id}) FROM (SELECT {id} FROM {table}" NEWEST_FIRST " LIMIT %d) AS recent)"
 /* clang-format on */
 
 /* ----------------------------------------------------------- the time limit */
@@ -83,25 +78,14 @@ state_template(sqlite_mysql *me, const rs_plan *plan)
 	return rs_print(&me->arena, STATE, ids);
 }
 
-/* Return the condition and the order for a choice.  The parameter :id is its id or its text. */
+/* Return the condition and the order for a state, whose word tasks.c has checked. */
 static const char *
-condition_of(sqlite_mysql *me, const rs_plan *plan, const json_t *choice, const char *state_of_row)
+condition_of(sqlite_mysql *me, const rs_plan *plan, const char *state, const char *state_of_row)
 {
-	const char *state = text_of(choice, "state"); /* tasks.c has checked this word */
-
-	/* Python's tasks exist only on PostgreSQL. */
-	if (text_of(choice, "function") != NULL)
-		return "FALSE";
-	/* MySQL would take the text "12 chairs" for the number 12. */
-	if (text_of(choice, "id") != NULL)
-		return IN_EITHER_GROUP " AND {id} = :id AND CAST({id} AS CHAR) = :id";
-	if (state == NULL)
-		return IN_EITHER_GROUP
-			" AND INSTR(LOWER(" COLUMN("payload") "), LOWER(:id)) > 0 AND " IS_RECENT NEWEST_FIRST;
 	if (is_equal(state, "dead") && plan->subscription.dead_letter == NULL)
 		return IS_DEAD_IN_PLACE NEWEST_FIRST;
 	if (is_equal(state, "dead"))
-		return IS_DEAD_IN_PLACE " OR " IN_DEAD_GROUP " AND " IS_OPEN NEWEST_FIRST;
+		return IS_DEAD NEWEST_FIRST;
 	/* The comparison of the time lets the index skip the rows of the other state. */
 	if (is_equal(state, "ready") || is_equal(state, "waiting"))
 		return rs_print(&me->arena, IN_GROUP " AND " IS_OPEN " AND %s AND %s = '%s'" CLAIM_ORDER,
@@ -109,12 +93,14 @@ condition_of(sqlite_mysql *me, const rs_plan *plan, const json_t *choice, const 
 	if (is_equal(state, "running"))
 		return rs_print(&me->arena, "%s = 'running'" CLAIM_ORDER, state_of_row);
 	if (is_equal(state, "completed"))
-		return IN_EITHER_GROUP " AND " HAS_ENDED " AND " OUTCOME
-							   " = 'completed' AND " IS_RECENT NEWEST_FIRST;
+		return rs_print(&me->arena,
+						IS_LISTED " AND " HAS_ENDED " AND " OUTCOME
+								  " = 'completed' AND " IS_RECENT NEWEST_FIRST,
+						RECENT_ROWS);
 	/* The other ends are rare, so they need the index on the outcome. */
 	return rs_print(&me->arena,
-					IN_EITHER_GROUP " AND " HAS_ENDED " AND [!outcome:FALSE]"
-									"[outcome:{outcome} = '%s' ORDER BY {processed_at} DESC]",
+					IS_LISTED " AND " HAS_ENDED " AND [!outcome:FALSE]"
+							  "[outcome:{outcome} = '%s' ORDER BY {processed_at} DESC]",
 					state);
 }
 
@@ -133,76 +119,193 @@ number_of(const json_t *choice, const char *name)
 	return (int) json_integer_value(json_object_get(choice, name));
 }
 
-/* Return the chosen tasks among the rows of "from", or NULL after an error. */
-static json_t *
-find_tasks(sqlite_mysql *me, const rs_plan *plan, const json_t *choice, const char *from)
+/* The state of a question for tasks. */
+typedef struct listing
 {
-	const char *value = text_of(choice, "id");
-	const char *state = state_template(me, plan);
-	const char *condition;
+	sqlite_mysql *me;
+	rs_plan *plan;
+	const json_t *choice;
+	const char *state_of_row; /* a template */
+	int64_t deadline;         /* monotonic */
+	rs_rows rows;             /* the result, with the columns MEMBERS */
+	rs_ids ids;               /* or else the ids of the result's rows */
+	bool is_late;
+	bool is_capped;
+} listing;
+
+/* Append the rows of "from" for which a condition is true.  Both are NULL if memory is exhausted.
+ */
+static void
+read_rows(listing *list, const char *from, const char *condition)
+{
+	sqlite_mysql *me = list->me;
+	rs_binding with = rs_binding_of(me->db->session, list->plan);
 	const char *template;
 
-	if (state == NULL || (condition = condition_of(me, plan, choice, state)) == NULL)
-		return NULL;
-	template = rs_print(&me->arena, SELECT, state, number_of(choice, "length"),
-						to_utc(plan, RS_ROLE_RETRY_AFTER), to_utc(plan, RS_ROLE_PROCESSED_AT), from,
-						condition, number_of(choice, "limit"), number_of(choice, "skip"));
-	if (template == NULL)
-		return NULL;
-	if (value == NULL)
-		value = text_of(choice, "text");
-	return sqlite_mysql_find(me, plan, MEMBERS, template, value);
+	if (from == NULL || condition == NULL || me->error != NULL)
+		return;
+	template = rs_print(&me->arena, SELECT, list->state_of_row, number_of(list->choice, "length"),
+						to_utc(list->plan, RS_ROLE_RETRY_AFTER),
+						to_utc(list->plan, RS_ROLE_PROCESSED_AT), from, condition);
+	if (template != NULL && !rs_run_template(&with, template, list->ids, &list->rows))
+		(void) sqlite_mysql_fail(me);
 }
 
-/* An interrupted query returns nothing, so search a text in the newest rows first. */
-static json_t *
-find_newest_first(sqlite_mysql *me, const rs_plan *plan, const json_t *choice)
+/* Return true if the page is not full, and "from" has more rows than the list has looked at. */
+static bool
+has_unread_rows(listing *list, int found, const char *from, int limit)
 {
-	json_t *newest = NULL;
-	json_t *all;
+	const char *template;
 
-	if (is_equal(text_of(choice, "state"), "running"))
-		return find_tasks(me, plan, choice, FIRST_ROWS);
-	if (text_of(choice, "text") != NULL)
-		newest = find_tasks(me, plan, choice, NEWEST_ROWS);
-	all = find_tasks(me, plan, choice, "{table}");
-	return all != NULL ? all : newest;
+	if (found >= number_of(list->choice, "limit"))
+		return false;
+	template = rs_print(&list->me->arena, "SELECT 1 FROM %s LIMIT 1 OFFSET %d", from, limit);
+	return template != NULL &&
+		   first_row(sqlite_mysql_find(list->me, list->plan, "", template, NULL)) != NULL;
 }
 
-static json_t *
-list_tasks(sqlite_mysql *me, const rs_plan *plan, const json_t *choice)
+static void
+find_by_state(listing *list, const char *state)
 {
-	const json_t *failures = sqlite_mysql_failures(me, plan->subscription.name, NULL);
-	json_t *tasks;
-	bool is_late;
-	watchdog dog = {me->db->session, rs_monotonic() + LIST_SECONDS * RS_SECOND};
+	rs_arena *arena = &list->me->arena;
+	const char *condition = condition_of(list->me, list->plan, state, list->state_of_row);
+	bool is_running = is_equal(state, "running");
+
+	if (condition == NULL)
+		return;
+	read_rows(list, is_running ? rs_print(arena, FRONT, FRONT_ROWS) : "{table}",
+			  rs_print(arena, "%s LIMIT %d OFFSET %d", condition, number_of(list->choice, "limit"),
+					   number_of(list->choice, "skip")));
+	if (is_running)
+		list->is_capped = has_unread_rows(list, list->rows.count, QUEUED, FRONT_ROWS);
+	else if (is_equal(state, "completed") && list->plan->table.column[RS_ROLE_PROCESSED_AT] != NULL)
+		list->is_capped = has_unread_rows(list, list->rows.count, "{table}", RECENT_ROWS);
+}
+
+static void
+find_by_id(listing *list)
+{
+	json_t *texts = json_pack("[O]", json_object_get(list->choice, "id"));
+
+	if (number_of(list->choice, "skip") == 0 &&
+		!sqlite_mysql_find_ids(list->me, list->plan, texts, IS_LISTED, &list->ids))
+		(void) sqlite_mysql_fail(list->me);
+	json_decref(texts);
+}
+
+static void
+find_by_text(listing *list, const char *text)
+{
+	int skip = MIN(number_of(list->choice, "skip"), RECENT_ROWS);
+	rs_rows found = {.arena = &list->me->arena};
+
+	list->is_late =
+		!sqlite_mysql_search(list->me, list->plan, text, skip + number_of(list->choice, "limit"),
+							 list->deadline, &found);
+	list->ids = rs_ids_of(&found);
+	skip = MIN(skip, list->ids.count);
+	if (skip > 0)
+		list->ids = (rs_ids){list->ids.id + skip, list->ids.count - skip};
+	if (!list->is_late)
+		list->is_capped = has_unread_rows(list, list->ids.count, "{table}", RECENT_ROWS);
+}
+
+/* Set the list's rows or ids, within the time limit. */
+static void
+find_tasks(listing *list)
+{
+	sqlite_mysql *me = list->me;
+	watchdog dog = {me->db->session, list->deadline};
 	ticker timer;
 
 	if (!start_ticker(&timer, watch, &dog))
-		return source_error("cannot start a thread", NULL);
-	tasks = json_array();
-	json_array_extend(tasks, find_newest_first(me, plan, choice));
+	{
+		me->error = source_error("cannot start a thread", NULL);
+		return;
+	}
+	if (text_of(list->choice, "id") != NULL)
+		find_by_id(list);
+	else if (text_of(list->choice, "text") != NULL)
+		find_by_text(list, text_of(list->choice, "text"));
+	else
+		find_by_state(list, text_of(list->choice, "state"));
 	stop_ticker(&timer);
 
-	is_late = me->error != NULL && rs_monotonic() >= dog.deadline;
-	if (is_late)
+	if (me->error != NULL && rs_monotonic() >= list->deadline)
 	{
+		list->is_late = true;
 		json_decref(me->error);
 		me->error = NULL;
 	}
-	for (size_t i = 0; i < json_array_size(tasks); i++)
-	{
-		json_t *task = json_array_get(tasks, i);
+}
 
-		sqlite_mysql_describe(plan, task, find_member(failures, "id", text_of(task, "id")));
+/* Return a new object with the last recorded failure of each task, by its id. */
+static json_t *
+last_failures(sqlite_mysql *me, const char *name)
+{
+	const json_t *all =
+		sqlite_mysql_query(me, "id,attempt,message",
+						   "SELECT id, attempt, message FROM ruststream_failure"
+						   " WHERE subscription = ? AND id IS NOT NULL ORDER BY number",
+						   name, NULL);
+	json_t *last = json_object();
+
+	for (size_t i = 0; i < json_array_size(all); i++)
+		json_object_set(last, text_of(json_array_get(all, i), "id"), json_array_get(all, i));
+	return last;
+}
+
+static json_t *
+describe_tasks(listing *list)
+{
+	sqlite_mysql *me = list->me;
+	json_t *failures = last_failures(me, list->plan->subscription.name);
+	bool is_shared = sqlite_mysql_shares_dead_letters(me, list->plan);
+	json_t *tasks = json_array();
+
+	for (int i = 0; i < list->rows.count; i++)
+	{
+		const rs_value *id = &list->rows.row[i][0];
+		json_t *task = sqlite_mysql_row(MEMBERS, list->rows.row[i]);
+
+		/* The id is a text, because JavaScript rounds large numbers. */
+		json_object_set_new(task, "id", text_json(sqlite_mysql_id_text(me, id)));
+		if (is_shared && json_integer_value(json_object_get(task, "lacks_origin")) != 0)
+			json_object_set_new(task, "is_shared", json_true());
+		json_object_del(task, "lacks_origin");
+		sqlite_mysql_describe(list->plan, task,
+							  json_object_get(failures, rs_text_of_id(&me->arena, id)));
+		json_array_append_new(tasks, task);
 	}
-	return json_pack("{s:o, s:b}", "tasks", tasks, "timed_out", is_late);
+	json_decref(failures);
+	return tasks;
+}
+
+static json_t *
+list_tasks(sqlite_mysql *me, rs_plan *plan, const json_t *choice)
+{
+	listing list = {.me = me,
+					.plan = plan,
+					.choice = choice,
+					.state_of_row = state_template(me, plan),
+					.deadline = rs_monotonic() + LIST_SECONDS * RS_SECOND,
+					.rows = {.arena = &me->arena}};
+
+	if (list.state_of_row == NULL || me->error != NULL)
+		return NULL;
+	/* Python's tasks exist only on PostgreSQL. */
+	if (text_of(choice, "function") == NULL)
+		find_tasks(&list);
+	if (list.ids.count > 0)
+		read_rows(&list, "{table}{id_index}", "{id} IN (:ids) AND " IS_LISTED NEWEST_FIRST);
+	return json_pack("{s:o, s:b, s:b}", "tasks", describe_tasks(&list), "timed_out", list.is_late,
+					 "capped", list.is_capped);
 }
 
 json_t *
 sqlite_mysql_tasks(sqlite_mysql *me, const char *name, const char *text)
 {
-	const rs_plan *plan = sqlite_mysql_subscription(me, name);
+	rs_plan *plan = sqlite_mysql_subscription(me, name);
 	json_t *choice;
 	json_t *answer;
 

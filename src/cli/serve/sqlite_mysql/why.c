@@ -14,6 +14,7 @@
  */
 #include "cli/serve/sqlite_mysql/locks.h"
 #include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/rows.h"
 #include "cli/serve/sqlite_mysql/why.h"
 #include "client/catalog/allow.h"
 #include "core/template.h"
@@ -44,7 +45,7 @@ typedef struct inquiry
 	int cause;
 	const char *sentence;
 	const char *remedy;
-	bool has_invalid_id; /* the database takes the given text for the id of another task */
+	bool has_invalid_id; /* the database refuses the given text, or takes it for another id */
 } inquiry;
 
 #define PRINT(...) rs_print(&why->me->arena, __VA_ARGS__)
@@ -87,8 +88,14 @@ read_task(inquiry *why, const char *id)
 		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL], {id}"
 		" FROM {table} AS ruststream_row WHERE {id} = :id";
 	/* clang-format on */
+	bool fits = true;
 
 	why->id = id;
+	if (!sqlite_mysql_check_id(why->me, why->plan, id, &fits))
+		(void) sqlite_mysql_fail(why->me);
+	why->has_invalid_id = !fits;
+	if (!fits)
+		return;
 	why->task = find_row(
 		why, "id,group,partition_key,headers,ended,due,lease,attempt,state,lock_key,stored_id",
 		template);
