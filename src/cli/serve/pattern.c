@@ -102,7 +102,7 @@ put_in_each_case(FILE *out, unsigned code, bool is_unicode, locale_t unicode)
 }
 
 char *
-search_pattern(const char *text, bool is_unicode)
+search_pattern(const char *text, size_t count, bool is_unicode)
 {
 	char *pattern = NULL;
 	size_t size;
@@ -114,7 +114,7 @@ search_pattern(const char *text, bool is_unicode)
 	/* macOS has the second name. */
 	if ((unicode = newlocale(LC_CTYPE_MASK, "C.UTF-8", (locale_t) 0)) == (locale_t) 0)
 		unicode = newlocale(LC_CTYPE_MASK, "UTF-8", (locale_t) 0);
-	while (*text != '\0')
+	for (; *text != '\0' && count > 0; count--)
 	{
 		unsigned code = next_character(&text);
 

@@ -30,6 +30,7 @@
 
 #include <libpq-fe.h>
 #include <poll.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -341,22 +342,31 @@ run_list(postgres *me, const json_t *queries)
 	return answer;
 }
 
-/* Answer ASK_TASKS.  A choice with a text gets its "pattern". */
+/* Add a member to a choice, with the pattern for the first characters of its text. */
+static void
+add_pattern(const postgres *me, json_t *choice, const char *name, size_t count)
+{
+	const char *encoding = PQparameterStatus(me->connection, "server_encoding");
+	char *pattern = search_pattern(text_of(choice, "text"), count,
+								   is_equal(encoding, "UTF8") || is_equal(encoding, "SQL_ASCII"));
+
+	json_object_set_new(choice, name, json_string(pattern));
+	free(pattern);
+}
+
+/* Answer ASK_TASKS. */
 static json_t *
 list_tasks(postgres *me, const char *const values[])
 {
-	const char *encoding = PQparameterStatus(me->connection, "server_encoding");
 	json_t *choice = json_loads(values[1], 0, NULL);
-	char *text = NULL;
+	char *text;
 	json_t *queries;
 	json_t *answer;
 
 	if (text_of(choice, "text") != NULL)
 	{
-		text = search_pattern(text_of(choice, "text"),
-							  is_equal(encoding, "UTF8") || is_equal(encoding, "SQL_ASCII"));
-		json_object_set_new(choice, "pattern", json_string(text));
-		free(text);
+		add_pattern(me, choice, "pattern", SIZE_MAX);
+		add_pattern(me, choice, "pattern_start", 3);
 	}
 	text = json_dumps(choice, JSON_COMPACT);
 	json_decref(choice);

@@ -145,8 +145,15 @@ clause AS (
 			WHEN w.state IS NOT NULL
 				THEN format($$%s AND coalesce(%s::text, 'completed') = %L$$, c.is_own, c.outcome, w.state)
 			WHEN w.id IS NOT NULL THEN format('%s AND %s = %L', c.is_own, c.id, w.id)
-			ELSE format('CASE WHEN (%s OR %s) AND %s COLLATE "default" ~* %L THEN %s END',
-				c.in_group, c.in_dead_group, c.searched, w.pattern, c.is_own)
+			-- A long pattern is slow, so reject most rows first: by the text's words in ASCII, which have only one
+			-- spelling, or else by the start of the pattern.
+			ELSE format('CASE WHEN (%s OR %s) AND %s AND %s COLLATE "default" ~* %L THEN %s END',
+				c.in_group, c.in_dead_group,
+				CASE WHEN w.text COLLATE "C" ~ '[0-9A-Za-z]'
+					THEN format('lower(%s COLLATE "C") LIKE %L', c.searched,
+						lower(regexp_replace('%' || w.text || '%' COLLATE "C", '[^0-9A-Za-z]+', '%', 'g')))
+					ELSE format('%s COLLATE "default" ~* %L', c.searched, w.pattern_start) END,
+				c.searched, w.pattern, c.is_own)
 		END AS is_chosen,
 		CASE
 			WHEN w.state IN ('ready', 'waiting', 'running') THEN c.claim_order
@@ -156,7 +163,9 @@ clause AS (
 		n.needed,
 		coalesce(c.function || ' = ' || quote_literal(w.function), 'true') AS has_function
 	FROM condition AS c,
-		jsonb_to_record(c.choice) AS w (state text, id text, pattern text, function text, skip bigint, "limit" bigint),
+		jsonb_to_record(c.choice)
+			AS w (state text, id text, text text, pattern text, pattern_start text, function text,
+				skip bigint, "limit" bigint),
 		-- The number of rows to read from the list.  No index finds a function, so its filter gets a fixed number.
 		LATERAL (SELECT CASE WHEN w.function IS NULL THEN w.skip + w.limit ELSE 10000 END) AS n (needed))
 SELECT CASE
@@ -164,7 +173,7 @@ SELECT CASE
 	WHEN q.is_distributed
 		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed',
 			'hint', 'Read its rows in SQL.')
-	ELSE jsonb_build_object('choice', q.choice - 'pattern',
+	ELSE jsonb_build_object('choice', q.choice,
 	'has_more', 'SELECT to_json(' || nullif(concat_ws(' OR ', 'EXISTS (SELECT FROM ' || q.cut_off || ')',
 		CASE WHEN q.choice ->> 'function' IS NOT NULL
 			THEN format('EXISTS (SELECT FROM %s AS q WHERE %s OFFSET %s)', q.candidates, q.is_chosen, q.needed) END),

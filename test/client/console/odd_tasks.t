@@ -146,6 +146,9 @@ SQL
 		'.. and the tasks');
 	is_deeply([ map { $_->{call} } tasks('default', state => 'ready', function => "f$odd") ],
 		["f$odd()"], '.. also by their function');
+	is_deeply([ map { $_->{id} } tasks('mail', text => "REN\x{c9}") ], ["id $odd"], '.. and by a text in another case')
+	  if $encoding eq 'SQL_ASCII';
+	is_deeply([ map { $_->{id} } tasks('mail', text => "ren\x{e9}") ], ["id $odd"], '.. and by a text');
 	page_lists('mail', 2, "Ren$odd");
 	close_console();
 
@@ -203,7 +206,12 @@ SQL
 		'the console lists huge payloads clipped, among the others');
 	is(length((tasks('job', id => '2'))[0]{payload}), 20_000, "a task's page shows more");
 	# On a busy machine, a search can reach its time limit.
-	becomes(sub { (tasks('job', text => 'first'))[0]{id} }, 1, 'a search gets past them');
+	becomes(
+		sub {
+			join ' ', map { $_->{id} } tasks('job', text => 'first');
+		},
+		1,
+		'a search gets past them');
 	is_deeply(
 		[ map { substr($_->{payload}, 0, 42) } tasks('whole', state => 'ready') ],
 		[ '{"id":1,"document":[1' . '0' x 21, '{"id":2,"document":{"a": 1},"note":null}' ],
