@@ -9,7 +9,7 @@ SELECT ruststream_internal.readable_json(jsonb_build_object('capped', (SELECT co
 		'state', 'dead',
 		'payload', left(d.payload, 20000),
 		'origin', left(d.origin, 200),
-		'is_shared', s.is_contested AND s.dead_letter IS NOT NULL AND nullif(d.origin, s.dead_letter) IS NULL,
+		'is_shared', s.is_contested AND nullif(d.origin, s.dead_letter) IS NULL,
 		'reason', left(coalesce(ruststream_internal.header(d.headers, 'ruststream-reason'), f.message), 1000),
 		'detail', left(ruststream_internal.header(d.headers, 'ruststream-detail'), 20000),
 		'ended', coalesce(ruststream_internal.header(d.headers, 'ruststream-dead-lettered-at'), to_jsonb(f.at) ->> 0))

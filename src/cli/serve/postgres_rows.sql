@@ -25,11 +25,8 @@ FROM ruststream.subscriptions AS s,
 	jsonb_to_record(s.queue_settings)
 		AS c (id_column text, group_column text, processed_at_column text, outcome_column text, headers_column text),
 	LATERAL (
-		SELECT coalesce(s.group_name, s.name), EXISTS (
-			SELECT FROM ruststream.subscriptions AS other, coalesce(other.group_name, other.name) AS other_group
-			WHERE other.queue = s.queue AND other_group <> coalesce(s.group_name, s.name)
-				AND (other.dead_letter = s.dead_letter OR other_group IN (s.dead_letter, '*')))
-	) AS g (name, is_contested),
+		SELECT coalesce(s.group_name, s.name),
+			s.name IN (SELECT o.name FROM ruststream_internal.visible_contested AS o)) AS g (name, is_contested),
 	-- A domain has the output function of its base type.
 	LATERAL (
 		SELECT min(y.typoutput::text) FILTER (WHERE a.attname = c.id_column) AS id_output,

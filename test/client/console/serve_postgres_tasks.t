@@ -83,7 +83,12 @@ SQL
 		'no other row has changed');
 	app(q{SELECT ruststream.unsubscribe('stock')});
 	is(ids('mail', state => 'dead'), '5', 'an unshared dead-letter group needs no origin');
-	app(q{SELECT ruststream.subscribe('gone', 'job', NULL)});
+	server->sql('postgres', 'CREATE ROLE reader LOGIN') if $type eq 'jsonb';
+	app('GRANT USAGE ON SCHEMA app TO reader; GRANT ALL ON job TO reader');
+	# In the extension, app cannot see the subscription of another role.
+	server->sql(
+		'dbname=postgres user=' . (has_extension() ? 'reader' : 'app'),
+		q{SELECT ruststream.subscribe('gone', 'app.job', NULL)});
 	is(ids('mail', state => 'dead'), '5?', '.. unless a subscription reads it');
 	is_deeply(
 		[ @{ (ask('GET', "${place}api/why?name=job&id=$_"))[1] }{qw(cause error)} ],
