@@ -154,6 +154,10 @@ sub check_owners
 	is(act('cancel', 'bare_a', [ 1, 2, 4 ]), 2, '.. and cancel deletes the named tasks');
 	must('unsubscribe', $url, 'bare_b');
 	is(listed('bare_a', state => 'dead') . '/' . act('redrive_all', 'bare_a'), '3/1', 'a sole subscription owns them');
+
+	create_queue('unmarked', 'INTEGER', 'TEXT', 'outcome');
+	subscribe('unmarked', 'unmarked', 'a');
+	like(post('cancel?name=unmarked', { ids => ['1'] })->{hint}, qr/--outcome/, 'cancel needs an outcome');
 	return;
 }
 
@@ -237,6 +241,8 @@ sub check_search
 		'🙃' => '',
 		'C:\new' => $broken =~ s/ //r);
 
+	# MySQL does not keep the escapes of a JSON value.
+	delete $found{'"name": "M\u00fcller"'} if $type eq 'JSON' && !$server->is_mariadb;
 	create_queue($name, 'INTEGER', $type eq 'TEXT' && $server ? 'TEXT CHARACTER SET utf8mb4' : $type);
 	subscribe($name, $name, 'a');
 	$sql->(
@@ -291,6 +297,7 @@ sub check_running
 	must('subscribe', $url, $_, qw(--schedule @yearly --exec), 'exec sleep 600') for qw(report other);
 	is(act('retry', 'other', ['report']), 0, 'retry does not run another schedule');
 	is(act('retry', 'report', ['report']), 1, '.. but its own');
+	like(act('cancel', 'report', ['report']), qr/cannot be cancelled/, 'cancel refuses a schedule');
 	my $worker = start({}, 'work', $url, 'report');
 	eventually { @{ ask('subscription', name => 'report')->{running} } };
 	is(post('interrupt?name=other&id=report')->{changed}, 0, 'interrupt spares the run of another schedule');

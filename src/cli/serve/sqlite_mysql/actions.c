@@ -84,13 +84,15 @@ cancel(rs_session *session, void *arg)
 	action *work = arg;
 	rs_binding with = rs_binding_of(session, work->plan);
 	const char *condition = work->only_dead ? IS_DEAD : IS_LISTED;
-	const char *obstacle = rs_why_only_interrupt(work->plan);
 	char reason[] = CANCEL_REASON;
 	rs_ids ids;
 
-	if (obstacle != NULL)
-		return rs_refuse(session, "Interrupt the running handler instead.", "cannot cancel: %s",
-						 obstacle);
+	if (work->plan->subscription.schedule != NULL)
+		return rs_refuse(session, "Pause the schedule, or interrupt its run.",
+						 "a schedule cannot be cancelled");
+	if (rs_why_only_interrupt(work->plan) != NULL)
+		return rs_refuse(session, "Attach the queue with --outcome.",
+						 "queue \"%s\" cannot mark a task as cancelled", work->plan->table.name);
 	if (!rs_check_cancel(session, work->plan) ||
 		!sqlite_mysql_find_ids(work->me, work->plan, work->ids, condition, &ids))
 		return false;

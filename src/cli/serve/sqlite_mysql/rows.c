@@ -65,10 +65,11 @@ check_charset(sqlite_mysql *me, const char *charset, const char *text, bool *fit
 	*fits = true;
 	if (charset == NULL || is_ascii(text))
 		return true;
-	query = rs_print(
-		&me->arena,
-		"SELECT 1 FROM DUAL WHERE HEX(CONVERT(CONVERT(? USING %s) USING utf8mb4)) = HEX(?)",
-		charset);
+	/* Without the first CONVERT, MySQL would give the parameter that character set, and fail. */
+	query = rs_print(&me->arena,
+					 "SELECT 1 FROM DUAL WHERE HEX(?) ="
+					 " HEX(CONVERT(CONVERT(CONVERT(? USING utf8mb4) USING %s) USING utf8mb4))",
+					 charset);
 	if (!rs_check_memory(session, &me->arena) ||
 		!rs_execute(session, NULL, query, RS_VALUES(rs_text(text), rs_text(text))))
 		return false;
