@@ -157,7 +157,8 @@ clause AS (
 		END AS is_chosen,
 		CASE
 			WHEN w.state IN ('ready', 'waiting', 'running') THEN c.claim_order
-			WHEN w.state <> 'dead' THEN coalesce(c.ended, c.id) || ' DESC'
+			-- Tasks that were cancelled together have one time, so the id must keep their pages apart.
+			WHEN w.state <> 'dead' THEN concat_ws(' DESC, ', c.ended, c.id) || ' DESC'
 			ELSE c.id || ' DESC'
 		END AS ordering,
 		n.needed,

@@ -228,7 +228,7 @@ shows('main', qr/Cancel these 2/, 'choose the other error');
 cancel('true', 'listed');
 lists('', '.. and cancel its tasks');
 tab('cancelled');
-lists('301 302 303', '.. which are then listed as cancelled');
+lists('302 301 303', '.. which are then listed as cancelled');
 
 my $locker = server->session('postgres');
 $locker->do('BEGIN; LOCK app.mails');
