@@ -100,7 +100,7 @@ condition_of(sqlite_mysql *me, const rs_plan *plan, const char *state, const cha
 	/* The other ends are rare, so they need the index on the outcome. */
 	return rs_print(&me->arena,
 					IS_LISTED " AND " HAS_ENDED " AND [!outcome:FALSE]"
-							  "[outcome:{outcome} = '%s' ORDER BY {processed_at} DESC]",
+							  "[outcome:{outcome} = '%s' ORDER BY {processed_at} DESC, {id} DESC]",
 					state);
 }
 
