@@ -86,7 +86,7 @@ nav:
       - Deploying a change: docs/operations/deploying.md
       - An incident: docs/queues/incident.md
       - Why does a task wait?: docs/operations/why.md
-      - The web page and metrics: docs/operations/serve.md
+      - The console and metrics: docs/operations/serve.md
       - Privileges: docs/operations/privileges.md
       - Moving a database: docs/operations/moving.md
       - More than one server: docs/operations/more-than-one-server.md
