@@ -52,6 +52,7 @@ typedef struct postgres
 	PGconn *connection;
 	bool is_unavailable; /* the last query needed a missing library, or one that refuses to work */
 	bool is_no_id;       /* a type refused a text of the last query */
+	bool is_late;        /* the last query reached statement_timeout or lock_timeout */
 	int timeout;         /* connect_timeout, in seconds; 0: none */
 	bool is_silent;      /* the server did not answer in time */
 	int seconds;         /* the statement_timeout of the current question */
@@ -263,6 +264,7 @@ query(postgres *me, const char *sql, const char *const values[])
 	state = PQresultErrorField(result, PG_DIAG_SQLSTATE);
 	me->is_unavailable = is_equal(state, "55000") || is_equal(state, "58P01");
 	me->is_no_id = is_equal(state, "22P02") || is_equal(state, "22003");
+	me->is_late = is_equal(state, "57014") || is_equal(state, "55P03");
 	answer = answer_of(me, result, values[0]);
 	PQclear(result);
 	return answer;
@@ -409,26 +411,34 @@ change_chosen(postgres *me, const char *sql, const json_t *plan, const char *que
 
 /*
  * One statement cancels the tasks that do not run, except on Citus.  The remaining ones need a call
- * each, which interrupts their handler.
+ * each, which interrupts their handler or waits for it.  If those calls take too long, the running
+ * tasks stay unchanged, and the others are still cancelled.
  */
 static json_t *
 cancel(postgres *me, const json_t *plan, const char *queue)
 {
-	json_int_t count = 0;
+	json_int_t count;
 	json_t *answer;
 	json_t *changed;
 
-	if (!json_is_true(json_object_get(plan, "is_distributed")))
-	{
-		answer = change_chosen(me, cancel_many_sql, plan, queue);
-		if (text_of(answer, "error") != NULL)
-			return answer;
-		count = json_integer_value(json_object_get(answer, "changed"));
-		json_decref(answer);
-	}
+	if (json_is_true(json_object_get(plan, "is_distributed")))
+		return change_chosen(me, cancel_each_sql, plan, queue);
+	answer = change_chosen(me, cancel_many_sql, plan, queue);
+	if (text_of(answer, "error") != NULL)
+		return answer;
+	count = json_integer_value(json_object_get(answer, "changed"));
+	json_decref(answer);
+
+	if (!run(me, "SAVEPOINT running", 0))
+		return error_of(me, NULL);
 	answer = change_chosen(me, cancel_each_sql, plan, queue);
 	if ((changed = json_object_get(answer, "changed")) != NULL)
 		json_integer_set(changed, json_integer_value(changed) + count);
+	else if (me->is_late && run(me, "ROLLBACK TO running", STATEMENT_SECONDS))
+	{
+		json_decref(answer);
+		answer = json_pack("{s:I}", "changed", count);
+	}
 	return answer;
 }
 

@@ -157,6 +157,17 @@ my $other = server->session('dbname=postgres user=app');
 $other->do(q{BEGIN; SELECT ruststream.redrive('many', 1)});
 is(cancel_dead('many', 1, 2), '1/1', 'a cancel of dead tasks skips one that another session is redriving');
 $other->do('COMMIT');
+if (long_run())
+{
+	app(<<'SQL');
+SELECT ruststream.subscribe('busy', ruststream.create_queue('busy'), NULL);
+INSERT INTO busy (payload) SELECT '{}' FROM generate_series(1, 3);
+SQL
+	$other->do(q{BEGIN; SELECT count(*) FROM ruststream.claim('busy', 1)});
+	is(act('cancel', 'busy', 1 .. 3), '2/1', 'a task that keeps its row lock does not stop the cancel of the others');
+	$other->do('ROLLBACK');
+	is(ids('busy', state => 'cancelled'), '2 3', '.. and stays unchanged');
+}
 $other->close;
 
 is(act_on($place, 'interrupt', 'many&id=1')->{changed}, 0, 'interrupt does not cancel a task');
