@@ -9,9 +9,9 @@
  *	only_dead	optional.  The operator chose dead tasks, so skip those that are no longer dead
  *
  * A source gets both members, and each id once.  It changes the tasks in one transaction, and
- *checks in that transaction that they belong to the subscription.  It returns the number of
- *"changed" tasks.  The others count as "unchanged", which includes an id that its column cannot
- *hold.
+ * checks in that transaction that they belong to the subscription.  It returns the number of
+ * "changed" tasks.  The others count as "unchanged", which includes an id that its column cannot
+ * hold.
  *
  *-------------------------------------------------------------------------
  */

@@ -22,8 +22,8 @@
  * the rows may have hidden further tasks.
  *
  * A source lists no task that came from another subscription's group.  If several subscriptions
- *have one dead-letter group, and a task's origin is unknown, the task has the member "is_shared".
- *Such tasks are not among the "ids", and "shared" has their number.
+ * have one dead-letter group, and a task's origin is unknown, the task has the member "is_shared".
+ * Such tasks are not among the "ids", and "shared" has their number.
  *
  *-------------------------------------------------------------------------
  */
