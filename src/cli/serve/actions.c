@@ -55,11 +55,13 @@ json_t *
 source_act(source *on, question asked, const char *name, const char *text)
 {
 	json_t *given = json_loads(text, 0, NULL);
-	json_t *ids = distinct_ids(json_object_get(given, "ids"));
+	json_t *listed = NULL;
+	int only_dead = false; /* Jansson stores a Boolean in an int */
+	bool is_valid = json_unpack(given, "{s:o, s?b!}", "ids", &listed, "only_dead", &only_dead) == 0;
+	json_t *ids = is_valid ? distinct_ids(listed) : NULL;
 	json_int_t named = (json_int_t) json_array_size(ids);
 	/* This fails if ids is NULL. */
-	json_t *checked = json_pack("{s:o, s:b}", "ids", ids, "only_dead",
-								json_is_true(json_object_get(given, "only_dead")));
+	json_t *checked = json_pack("{s:o, s:b}", "ids", ids, "only_dead", only_dead);
 	char *checked_text = json_dumps(checked, JSON_COMPACT);
 	json_t *answer;
 	const json_t *changed;

@@ -39,7 +39,11 @@ sub cancel
 	return decode_json($http->post("${place}api/cancel?name=job", { headers => \%page, content => $body })->{content});
 }
 
-for my $body ('1', '{"ids": "1"}', '{"ids": []}', '{"ids": ["1", 2]}',
+for my $body (
+	'1', '{"ids": "1"}', '{"ids": []}',
+	'{"ids": ["1", 2]}',
+	'{"ids": ["1"], "only_dead": "true"}',
+	'{"ids": ["1"], "onlyDead": true}',
 	encode_json({ ids => [ map { "$_" } 1 .. 10_001 ] }))
 {
 	is(cancel($body)->{hint}, 'Choose 1 to 10,000 tasks.', 'an invalid list of ids is refused');
