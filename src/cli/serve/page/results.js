@@ -4,7 +4,8 @@ import {number, some} from './wording.js';
 
 /* For each action on tasks: its participle, and the reasons why it skips a task. */
 const TASK_ACTIONS = {
-	redrive: ['redriven', 'is no longer dead, is locked, or belongs to another subscription'],
+	redrive: ['redriven', 'is no longer dead, is locked, belongs to another subscription, ' +
+		'or has no header that names its original group'],
 	cancel: ['cancelled', 'has finished or was redriven meanwhile, is locked, belongs to another subscription, ' +
 		'or is in a queue that has neither an outcome column nor delete_finished'],
 	retry: ['made due', 'is no longer delayed, is locked, or belongs to another subscription'],
