@@ -44,6 +44,7 @@
 #define VERIFY_SECONDS 3600
 
 #define MAX_NOTICES 5
+#define MAX_ERROR 1024
 
 typedef struct postgres
 {
@@ -161,6 +162,16 @@ run(postgres *me, const char *sql, int seconds)
 	return is_done;
 }
 
+/* Write the first line of the connection's error.  The others can quote a whole statement. */
+static const char *
+connection_error(const postgres *me, char line[MAX_ERROR])
+{
+	const char *text = PQerrorMessage(me->connection);
+
+	(void) snprintf(line, MAX_ERROR, "%.*s", (int) strcspn(text, "\n"), text);
+	return line;
+}
+
 /* Build the error answer for a failed statement.  If result is NULL, use the connection's error. */
 static json_t *
 error_of(const postgres *me, const PGresult *result)
@@ -168,12 +179,13 @@ error_of(const postgres *me, const PGresult *result)
 	const char *state = PQresultErrorField(result, PG_DIAG_SQLSTATE);
 	const char *message = PQresultErrorField(result, PG_DIAG_MESSAGE_PRIMARY);
 	const char *hint = PQresultErrorField(result, PG_DIAG_MESSAGE_HINT);
+	char line[MAX_ERROR];
 	json_t *error;
 
 	if (me->is_silent)
 		return source_error("the database does not answer", NULL);
 	if (message == NULL)
-		message = PQerrorMessage(me->connection);
+		message = connection_error(me, line);
 	error = source_error(message, hint);
 	json_object_set_new(error, "not_found",
 						json_boolean(is_equal(state, "42704") || is_equal(state, "42P01")));
@@ -662,7 +674,7 @@ source *
 source_open_postgres(const request *asked)
 {
 	postgres *me = calloc(1, sizeof(postgres));
-	char message[1024];
+	char line[MAX_ERROR];
 
 	if (me == NULL)
 		return NULL;
@@ -676,10 +688,8 @@ source_open_postgres(const request *asked)
 		(void) PQsetNoticeReceiver(me->connection, keep_notice, me);
 		return &me->base;
 	}
-	(void) snprintf(message, sizeof(message), "%.*s",
-					(int) strcspn(PQerrorMessage(me->connection), "\n"),
-					PQerrorMessage(me->connection));
-	print_error(asked, EXIT_NO_DATABASE, message, connection_hint(me->connection), "");
+	print_error(asked, EXIT_NO_DATABASE, connection_error(me, line),
+				connection_hint(me->connection), "");
 	close_source(&me->base);
 	return NULL;
 }

@@ -137,6 +137,7 @@ for my $function (qw(refuse quit))
 				[ defined $answer->{error}, !!$answer->{in_doubt}, app($dead) ],
 				[ 1, "$function $time" eq 'quit DEFERRED', $count ],
 				"$action changes no task after $function ($time), and only a lost commit is in doubt");
+			unlike($answer->{error}, qr/SQL statement|\n/, '.. and its error quotes no statement');
 		}
 		app('DROP TRIGGER stop ON many');
 	}
