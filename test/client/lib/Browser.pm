@@ -17,7 +17,9 @@ sub new
 	my ($class) = @_;
 	my $directory = tempdir('ruststream-browser.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 	my $port = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 1)->sockport;
-	my $self = bless { place => "http://127.0.0.1:$port", http => HTTP::Tiny->new(timeout => 60), owner => $$ }, $class;
+	# On a reused connection, the body of each request would wait 40 ms for the acknowledgement of its headers.
+	my $http = HTTP::Tiny->new(timeout => 60, keep_alive => 0);
+	my $self = bless { place => "http://127.0.0.1:$port", http => $http, owner => $$ }, $class;
 
 	$self->{pid} = fork() // die "fork: $!\n";
 	if ($self->{pid} == 0)
