@@ -130,6 +130,15 @@ unlike($operator->controls, qr/Pause|Redrive|Select task/, '.. and has none');
 
 # ----------------------------------------------------------- the connection
 
+$operator->visit("$console#orders");
+$operator->value(<<'SCRIPT');
+void (send => fetch = (...request) => new Promise(go => setTimeout(go, 5000)).then(() => send(...request)))(fetch)
+SCRIPT
+$operator->pass_time($_) for 2, 3;
+$operator->press('waiting 1');
+$operator->pass_time(1) for 1 .. 30;
+is($operator->tasks, 48, 'a click during a slow update gets its list');
+
 my $token = 'a-token-of-many-characters';
 $operator->visit(
 	$db->serve({ RUSTSTREAM_TOKEN => $token }, '--allow-actions') =~ s{//}{//operator:$token\@}r . '#orders');

@@ -92,8 +92,8 @@ function markLate() {
 	show();
 }
 
-async function refresh() {
-	const name = chosen(), number = ++refreshes;
+async function refresh(number) {
+	const name = chosen();
 	lateTimer ??= setTimeout(markLate, LATE);
 	const overview = await ask('overview');
 	const row = !isCandidate() && overview.subscriptions?.find(one => one.subscription === name);
@@ -121,12 +121,14 @@ async function refresh() {
 
 /* Update the page now, and then regularly while it is visible. */
 export async function loop() {
+	const number = ++refreshes;
 	clearTimeout(timer);
 	try {
 		if (!document.hidden)
-			await refresh();
+			await refresh(number);
 	} finally {
-		clearTimeout(timer);
-		timer = setTimeout(loop, REFRESH);
+		// The timer of an older refresh would replace a slow newer one before it has shown its answers.
+		if (number === refreshes)
+			timer = setTimeout(loop, REFRESH);
 	}
 }
