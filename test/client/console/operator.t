@@ -218,12 +218,23 @@ sub invalid_id
 	return;
 }
 
+sub other_spelling
+{
+	$db->add_queue('parcels');
+	$db->insert_dead('parcels', 1, 'no street');
+	$operator->visit("$console#parcels/01");
+	$operator->press('Redrive');
+	is($db->ids('parcels', $OPEN), 1, 'a button acts on the shown task, however the address spells its id');
+	return;
+}
+
 on_each_database(
 	sub {
 		($db) = @_;
 		$console = $db->serve({}, '--allow-actions');
 		secret_address();
 		invalid_id();
+		other_spelling() if $db->name eq 'PostgreSQL';
 		searches();
 		selected_tasks();
 		shared_dead_letters();

@@ -103,8 +103,10 @@ export function taskPage(row, id) {
 	}
 	const taskState = task?.state ?? impliedState;
 	const hasButtons = taskState && !ENDS.includes(taskState) && (task || list.refused);
+	// PostgreSQL also finds a task by another spelling of its id, but an action needs the stored one.
+	const exactId = task?.id ?? id;
 	const unread = list.error ?? 'The task could not be read in time. The table may be locked.';
-	return page([taskState && taskBadge(taskState), hasButtons && taskButtons(name, id, taskState, story.cause)],
+	return page([taskState && taskBadge(taskState), hasButtons && taskButtons(name, exactId, taskState, story.cause)],
 		task?.is_shared && h('p', {class: 'notice late', 'data-key': 'shared'},
 			'This task may belong to another subscription, because several share its dead-letter group. ' +
 			`If you redrive it here, it goes to ${name}.`),
