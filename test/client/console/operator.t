@@ -228,6 +228,18 @@ sub other_spelling
 	return;
 }
 
+sub locked_table
+{
+	my $locker = ServeTest::server()->session('postgres');
+
+	$db->insert_dead('parcels', 1, 'no street');
+	$locker->do('BEGIN; LOCK app.parcels');
+	$operator->visit("$console#parcels/2");
+	$operator->sees(qr/could not be read in time/, 'the page of a task says that its table is locked');
+	unlike($operator->text, qr/unfinished/, '.. and does not guess the state');
+	return $locker->close;
+}
+
 on_each_database(
 	sub {
 		($db) = @_;
@@ -235,6 +247,7 @@ on_each_database(
 		secret_address();
 		invalid_id();
 		other_spelling() if $db->name eq 'PostgreSQL';
+		locked_table() if $db->name eq 'PostgreSQL';
 		searches();
 		selected_tasks();
 		shared_dead_letters();

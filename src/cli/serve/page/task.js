@@ -101,7 +101,8 @@ export function taskPage(row, id) {
 				`Task ${id} does not belong to ${name}, but to another group or subscription of the same queue.`)));
 		return page(null, storyPart(story), historyPart({}, recorded));
 	}
-	const taskState = task?.state ?? impliedState;
+	// If the list has failed, "why" may only have seen a lock on the table, which says nothing about the task.
+	const taskState = task?.state ?? (list.refused ? impliedState : undefined);
 	const hasButtons = taskState && !ENDS.includes(taskState) && (task || list.refused);
 	// PostgreSQL also finds a task by another spelling of its id, but an action needs the stored one.
 	const exactId = task?.id ?? id;
