@@ -74,6 +74,13 @@ $operator->search('13');
 $operator->reload;
 $operator->lists(13, '.. and a search');
 
+$operator->visit("$console#mails");
+$db->insert_dead('mails', 15, 'no address');
+$operator->press('Next');
+$operator->press('Select task 1');
+$operator->press('Redrive 1 selected');
+$operator->sees(qr/earlier pages may have tasks/, 'an emptied last page does not deny the other dead tasks');
+
 # Only a long overview has a filter.
 $db->add_schedule("report_$_", '@yearly') for 1 .. 7;
 $operator->visit($console);

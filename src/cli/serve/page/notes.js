@@ -35,13 +35,14 @@ export function limitNote(choice) {
 
 /* Describe an empty list.  Only a complete list shows that no such task exists. */
 export function emptyNote(list, choice) {
-	const more = choice.skip > 0 ? 'more ' : '';
+	if (choice.skip > 0)
+		return 'This page is empty, but earlier pages may have tasks.';
 	if (gapsOf(list, choice).length > 0 || choice.function !== undefined)
-		return `No ${more}tasks were found.`;
+		return 'No tasks were found.';
 	if (choice.text !== undefined)
-		return more ? 'No more tasks were found.' : NOT_FOUND;
+		return NOT_FOUND;
 	if (choice.error !== undefined)
-		return `No ${more}dead tasks have this error.`;
+		return 'No dead tasks have this error.';
 	const among = ENDS.includes(choice.state) ? ' among the newest 100,000' : '';
-	return `There are no ${more}${choice.state} tasks${among}.`;
+	return `There are no ${choice.state} tasks${among}.`;
 }
