@@ -73,6 +73,9 @@ $operator->sees(qr/Redrive these 45/, '.. and the chosen error');
 $operator->search('13');
 $operator->reload;
 $operator->lists(13, '.. and a search');
+$operator->press('Overview');
+$operator->ask('POST', '/back');
+$operator->lists(13, 'the browser\'s "Back" returns to the chosen list');
 
 $operator->visit("$console#mails");
 $db->insert_dead('mails', 15, 'no address');

@@ -7,7 +7,7 @@
 import {act} from './actions.js';
 import {addressPart, chosen, taskAddress} from './address.js';
 import {show} from './show.js';
-import {functionChoice, restoreChoices, state} from './state.js';
+import {functionChoice, restoreChoices, savedChoices, state} from './state.js';
 import {analyze, loop, searchEverywhere} from './updates.js';
 
 function setField(name, value) {
@@ -110,7 +110,7 @@ addEventListener('input', ({target}) => {
 addEventListener('hashchange', event => {
 	// Keep the list and its selection for an operator who returns from one of its tasks.
 	if (addressPart(0, new URL(event.oldURL).hash) !== chosen())
-		Object.assign(state, {choice: {}, selected: new Set(), showsOlderErrors: false});
+		Object.assign(state, {choice: savedChoices().choice, selected: new Set(), showsOlderErrors: false});
 	Object.assign(state, {detail: null, analysis: null, why: null});
 	scrollTo(0, 0);
 	show();

@@ -45,7 +45,9 @@ export function saveChoices() {
 		history.replaceState(choices, '');
 }
 
+export const savedChoices = () => ({filter: '', choice: {}, ...JSON.parse(history.state)});
+
 export function restoreChoices() {
-	const {filter = '', text, choice = {}} = JSON.parse(history.state) ?? {};
+	const {filter, text, choice} = savedChoices();
 	Object.assign(state, {filter, choice, search: text === undefined ? null : {text, lists: []}});
 }
