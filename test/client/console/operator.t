@@ -86,6 +86,18 @@ sub shared_dead_letters
 	return;
 }
 
+sub unknown_owners
+{
+	$db->create_queue('notes', groups => 1, no_headers => 1);
+	$db->subscribe($_, 'notes', '--dead-letter', 'grave') for qw(north south);
+	$db->insert('notes', 2, group_name => 'grave', payload => '{}');
+	$operator->visit("$console#north");
+	$operator->press('Redrive all');
+	$operator->sees(qr/0 tasks were redriven\. Cause: 2 tasks are left out/,
+		'"Redrive all" says that it has skipped the tasks without a known owner');
+	return $operator->pass_time(2);
+}
+
 sub repeated_clicks
 {
 	my $runs = 0;
@@ -251,6 +263,7 @@ on_each_database(
 		searches();
 		selected_tasks();
 		shared_dead_letters();
+		unknown_owners();
 		repeated_clicks();
 		error_groups();
 		incomplete_lists();

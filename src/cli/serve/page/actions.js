@@ -60,7 +60,8 @@ async function redriveAll(button) {
 		return redriveUnlisted(button, list);
 	const notes = [gapsOf(list, choice), sharedNote(list)];
 	if (list.error || list.ids.length === 0) {
-		state.result = tasksResult(button, 0, {error: list.error ?? sentences('no dead task was found.', ...notes)});
+		const cause = list.error ?? sentences(!list.shared && 'no dead task was found.', ...notes);
+		state.result = tasksResult(button, 0, {error: cause});
 		return true;
 	}
 	const tasks = some(list.ids.length, 'dead task', 'dead tasks');

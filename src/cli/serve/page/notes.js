@@ -23,7 +23,7 @@ export const gapsOf = (list, choice) => [
 /* Say how many matching tasks an action on a whole list skips. */
 export const sharedNote = list => list.shared > 0 &&
 	`${some(list.shared, 'task is', 'tasks are')} left out, because another subscription shares the dead-letter ` +
-	'group and may be the owner. Select such a task to include it.';
+	'group and may be the owner. To change such a task, select it and use a button for selected tasks.';
 
 /* Name the limit that applies to a kind of list, whether or not it was reached. */
 export function limitNote(choice) {
