@@ -122,6 +122,9 @@ $operator->press('waiting 1');
 $operator->sees(qr/due in 2 d\b/, '46 hours are rounded to two days');
 unlike($operator->text, qr/no_workers/, 'a state is shown in words');
 
+$operator->visit("$console#/");
+$operator->sees(qr/Queues and schedules/, 'an address without a name shows the overview');
+
 $db->command(qw(subscribe backup --schedule @yearly --exec false));
 $operator->visit("$console#backup");
 $operator->press('Run now');

@@ -12,7 +12,7 @@ export function addressPart(number, hash = location.hash) {
 	}
 }
 
-export const isCandidate = () => location.hash.startsWith('#/');
+export const isCandidate = () => /^#\/[^/]/.test(location.hash);
 export const chosen = () => addressPart(isCandidate() ? 1 : 0);
 export const chosenTask = () => addressPart(1) || undefined;
 
