@@ -161,6 +161,24 @@ sub check_owners
 	return;
 }
 
+sub check_collation
+{
+	my $any_case = $server ? 'VARCHAR(20) COLLATE utf8mb4_general_ci' : 'TEXT COLLATE NOCASE';
+	my $time = $server ? 'DATETIME(6)' : 'TEXT';
+
+	$sql->("CREATE TABLE cased (id INTEGER PRIMARY KEY, name $any_case, attempt INTEGER, lease $time, headers TEXT)");
+	must(
+		'attach', $url,
+		qw(cased --id id --group name --attempt attempt --locked-until lease --headers headers --delete-finished
+		  --create-index));
+	must('subscribe', $url, qw(cased cased --group mail --max-attempts 1 --dead-letter grave --exec false));
+	$sql->("INSERT INTO cased (id, name) VALUES (1, 'mail'), (2, 'Mail')");
+	must('work', $url, qw(cased --drain));
+	is(listed('cased', state => 'dead'), '2 1', 'a dead letter is listed however its row has spelled the group');
+	is(act('redrive_all', 'cased'), 2, '.. and redriven');
+	return;
+}
+
 sub check_odd_ids
 {
 	create_queue('named', $server ? 'VARCHAR(20) CHARACTER SET latin1' : 'TEXT COLLATE NOCASE', 'TEXT');
@@ -374,6 +392,7 @@ on_each_engine
 	my $console = serve($url);
 
 	check_owners();
+	check_collation();
 	check_odd_ids();
 	check_many();
 	check_search($_) for qw(TEXT BLOB), $server ? 'JSON' : ();
