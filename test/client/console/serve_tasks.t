@@ -194,6 +194,8 @@ sub check_odd_ids
 	$sql->("INSERT INTO raw (id) VALUES (X'41ff00')");
 	is(listed('raw', state => 'ready'), '\x41ff00', 'a binary id is listed in hex');
 	is(act('cancel', 'raw', ['\x41ff00']), 1, '.. which an action accepts');
+	$sql->("INSERT INTO raw (id) VALUES (X'616263')");
+	is(act('cancel', 'raw', ['\x616263']), 1, '.. also if the bytes are a text, because workers write them so');
 	return;
 }
 

@@ -145,7 +145,9 @@ sqlite_mysql_find_ids(sqlite_mysql *me, rs_plan *plan, const json_t *texts, cons
 	*found = (rs_ids){.id = similar.id};
 	for (int i = 0; i < similar.count; i++)
 	{
-		if (json_object_del(wanted, sqlite_mysql_id_text(me, &similar.id[i])) == 0)
+		/* Workers and the log write each binary id in hex, also one that the page shows as text. */
+		if (json_object_del(wanted, sqlite_mysql_id_text(me, &similar.id[i])) == 0 ||
+			json_object_del(wanted, rs_text_of_id(&me->arena, &similar.id[i])) == 0)
 			found->id[found->count++] = similar.id[i];
 	}
 	json_decref(wanted);
