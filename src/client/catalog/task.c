@@ -10,8 +10,8 @@
 #include <jansson.h>
 
 /* Read an id of bytes as rs_text_of_id writes it.  Return NULL for any other text. */
-rs_value
-rs_bytes_of_id(rs_arena *arena, const char *id)
+static rs_value
+bytes_of_id(rs_arena *arena, const char *id)
 {
 	size_t length = strlen(id);
 	char *bytes;
@@ -27,12 +27,29 @@ rs_bytes_of_id(rs_arena *arena, const char *id)
 	return (rs_value){.kind = RS_BYTES, .text = bytes, .length = length / 2 - 1};
 }
 
+/*
+ * Return the value other than a text that an id can stand for, or NULL.  A column of SQLite without
+ * a type does not find an integer by its text.
+ */
+rs_value
+rs_decode_id(rs_dialect dialect, rs_arena *arena, const char *id)
+{
+	long long number = strtoll(id, NULL, 10);
+	char digits[sizeof("-9223372036854775808")];
+
+	(void) snprintf(digits, sizeof(digits), "%lld", number);
+	if (dialect == RS_DIALECT_SQLITE && strcmp(digits, id) == 0)
+		return rs_integer(number);
+	return bytes_of_id(arena, id);
+}
+
 /* Bind :id to the id of the row that a user's text names, or to NULL if there is no such row. */
 bool
 rs_bind_task(rs_binding *with, const char *id)
 {
 	rs_rows found = {.arena = &with->plan->arena};
-	const rs_value spellings[] = {rs_text(id), rs_bytes_of_id(found.arena, id)};
+	const rs_value spellings[] = {rs_text(id),
+								  rs_decode_id(with->session->driver->dialect, found.arena, id)};
 
 	for (int i = 0; i < RS_COUNT_OF(spellings) && found.count == 0; i++)
 	{

@@ -196,6 +196,13 @@ sub check_odd_ids
 	is(act('cancel', 'raw', ['\x41ff00']), 1, '.. which an action accepts');
 	$sql->("INSERT INTO raw (id) VALUES (X'616263')");
 	is(act('cancel', 'raw', ['\x616263']), 1, '.. also if the bytes are a text, because workers write them so');
+	return if $server;
+
+	create_queue('untyped', '', 'TEXT');
+	subscribe('untyped', 'untyped', 'a');
+	$sql->('INSERT INTO untyped (id) VALUES (1), (2), (3)');
+	is(act('cancel', 'untyped', [qw(1 03)]), 1, 'an action finds an integer in a column without a type');
+	is(must('cancel', $url, qw(untyped 2)), "true\n", '.. and so does the command line');
 	return;
 }
 

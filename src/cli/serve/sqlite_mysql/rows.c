@@ -110,15 +110,15 @@ list_spellings(sqlite_mysql *me, rs_plan *plan, const json_t *texts, rs_ids *all
 	for (size_t i = 0; i < json_array_size(texts); i++)
 	{
 		const char *text = json_string_value(json_array_get(texts, i));
-		rs_value bytes = rs_bytes_of_id(&me->arena, text);
+		rs_value decoded = rs_decode_id(me->db->driver->dialect, &me->arena, text);
 		bool fits;
 
 		if (!check_charset(me, charset, text, &fits))
 			return false;
 		if (fits)
 			all->id[all->count++] = rs_text(text);
-		if (bytes.kind != RS_NULL && has_binary_ids(me, plan))
-			all->id[all->count++] = bytes;
+		if (decoded.kind != RS_NULL && has_binary_ids(me, plan))
+			all->id[all->count++] = decoded;
 	}
 	return true;
 }
