@@ -193,7 +193,12 @@ sub check_odd_ids
 	subscribe('raw', 'raw', 'a');
 	$sql->("INSERT INTO raw (id) VALUES (X'41ff00')");
 	is(listed('raw', state => 'ready'), '\x41ff00', 'a binary id is listed in hex');
-	is(act('cancel', 'raw', ['\x41ff00']), 1, '.. which an action accepts');
+	$sql->("UPDATE raw SET retry_after = '2037-01-01 00:00:00'");
+	my $why = ask('why', name => 'raw', id => '\x41ff00');
+	is($why->{cause}, 'not_due', '.. which why accepts');
+	$sql->($why->{remedy} // 'SELECT 1');
+	is(listed('raw', state => 'ready'), '\x41ff00', '.. with a remedy that works');
+	is(act('cancel', 'raw', ['\x41ff00']), 1, '.. and which an action accepts');
 	$sql->("INSERT INTO raw (id) VALUES (X'616263')");
 	is(act('cancel', 'raw', ['\x616263']), 1, '.. also if the bytes are a text, because workers write them so');
 	return if $server;

@@ -109,14 +109,14 @@ sqlite_mysql_table_holder(sqlite_mysql *me, const rs_plan *plan)
 
 	if (is_sqlite(me))
 		return find_writer(me);
-	rows = ignore_error(me, sqlite_mysql_find(me, plan, "one", probe, NULL));
+	rows = ignore_error(me, sqlite_mysql_find(me, plan, "one", probe, RS_VALUE_NULL));
 	if (rows != NULL || me->db->error.kind != RS_TRANSIENT)
 		return no_holder;
 	return (holder){.who = "Another session"};
 }
 
 holder
-sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, const char *id)
+sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, rs_value id)
 {
 	const json_t *rows;
 
@@ -131,7 +131,7 @@ sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, const char *id)
 }
 
 holder
-sqlite_mysql_inserter(sqlite_mysql *me, const rs_plan *plan, const char *id)
+sqlite_mysql_inserter(sqlite_mysql *me, const rs_plan *plan, rs_value id)
 {
 	static const char exists[] = "SELECT 1 FROM {table} WHERE {id} = :id";
 

@@ -21,8 +21,8 @@ typedef struct holder
 /* Find the holder of a lock that blocks all claims on the table. */
 extern holder sqlite_mysql_table_holder(sqlite_mysql *me, const rs_plan *plan);
 /* Find the transaction that has locked a committed row, or has inserted an uncommitted one. */
-extern holder sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, const char *id);
-extern holder sqlite_mysql_inserter(sqlite_mysql *me, const rs_plan *plan, const char *id);
+extern holder sqlite_mysql_row_holder(sqlite_mysql *me, const rs_plan *plan, rs_value id);
+extern holder sqlite_mysql_inserter(sqlite_mysql *me, const rs_plan *plan, rs_value id);
 /* Find a session whose row lock has blocked a session of this database for some seconds. */
 extern holder sqlite_mysql_blocker(sqlite_mysql *me);
 /* Find the session that holds an advisory key. */

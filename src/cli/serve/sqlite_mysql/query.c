@@ -177,21 +177,21 @@ sqlite_mysql_render(sqlite_mysql *me, const rs_plan *plan, const char *template)
 
 json_t *
 sqlite_mysql_find(sqlite_mysql *me, const rs_plan *plan, const char *names, const char *template,
-				  const char *id)
+				  rs_value id)
 {
 	rs_time_text now = me->db->driver->format_time(me->now, false);
-	const char *const values[RS_PARAM_COUNT] = {[RS_PARAM_ID] = id,
-												[RS_PARAM_NOW] = now.text,
-												[RS_PARAM_GROUP] = plan->group,
-												[RS_PARAM_DEAD_GROUP] =
-													plan->subscription.dead_letter};
+	const rs_value values[RS_PARAM_COUNT] = {[RS_PARAM_ID] = id,
+											 [RS_PARAM_NOW] = rs_text(now.text),
+											 [RS_PARAM_GROUP] = rs_text(plan->group),
+											 [RS_PARAM_DEAD_GROUP] =
+												 rs_text(plan->subscription.dead_letter)};
 	rs_value bound[RS_MAX_PARAMETERS];
 	rs_statement statement;
 	const char *text = render(me, plan, template, &statement);
 	rs_sql sql = {.text = text, .uses_session_offset = statement.uses_session_offset};
 
 	for (int i = 0; i < statement.parameter_count; i++)
-		bound[i] = rs_text(values[statement.parameters[i]]);
+		bound[i] = values[statement.parameters[i]];
 	return execute(me, names, sql, bound, statement.parameter_count);
 }
 

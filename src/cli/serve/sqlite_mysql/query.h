@@ -51,7 +51,7 @@ extern json_t *sqlite_mysql_query(sqlite_mysql *me, const char *names, const cha
 
 /* Do the same for a template (core/template.h) with :id, :now, :group and :dead_group. */
 extern json_t *sqlite_mysql_find(sqlite_mysql *me, const rs_plan *plan, const char *names,
-								 const char *template, const char *id);
+								 const char *template, rs_value id);
 
 /* Return a row as an object, as sqlite_mysql_query does. */
 extern json_t *sqlite_mysql_row(const char *names, const rs_value *columns);

@@ -15,8 +15,9 @@ sqlite_mysql_shares_dead_letters(sqlite_mysql *me, const rs_plan *plan)
 	static const char template[] = "SELECT 1 FROM ruststream_subscription WHERE queue = :id"
 								   " AND COALESCE(group_name, name) <> :group"
 								   " AND :dead_group IN (dead_letter, COALESCE(group_name, name))";
+	rs_value queue = rs_text(plan->subscription.queue);
 
-	return first_row(sqlite_mysql_find(me, plan, "", template, plan->subscription.queue)) != NULL;
+	return first_row(sqlite_mysql_find(me, plan, "", template, queue)) != NULL;
 }
 
 const char *

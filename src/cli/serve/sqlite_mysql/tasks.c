@@ -161,7 +161,7 @@ has_unread_rows(listing *list, int found, const char *from, int limit)
 		return false;
 	template = rs_print(&list->me->arena, "SELECT 1 FROM %s LIMIT 1 OFFSET %d", from, limit);
 	return template != NULL &&
-		   first_row(sqlite_mysql_find(list->me, list->plan, "", template, NULL)) != NULL;
+		   first_row(sqlite_mysql_find(list->me, list->plan, "", template, RS_VALUE_NULL)) != NULL;
 }
 
 static void

@@ -29,6 +29,7 @@ typedef struct inquiry
 	const json_t *workers;       /* of those subscriptions */
 	holder table_holder;
 	const char *id;
+	rs_value key;  /* the same for queries */
 	json_t *task;  /* NULL: the task is not in the queue */
 	bool is_first; /* this task blocks the task that the user asked about */
 
@@ -73,7 +74,24 @@ answer(inquiry *why, const char *sentence, const char *remedy)
 static json_t *
 find_row(inquiry *why, const char *names, const char *template)
 {
-	return first_row(sqlite_mysql_find(why->me, why->plan, names, template, why->id));
+	return first_row(sqlite_mysql_find(why->me, why->plan, names, template, why->key));
+}
+
+/* Take the id of the row that the console lists under this text.  Return false if there is none. */
+static bool
+take_listed_id(inquiry *why, const char *id)
+{
+	json_t *texts = json_pack("[o]", text_json(id));
+	rs_ids found = {0};
+
+	if (!sqlite_mysql_find_ids(why->me, why->plan, texts, "TRUE", &found))
+		(void) sqlite_mysql_fail(why->me);
+	json_decref(texts);
+	if (found.count == 0)
+		return false;
+	why->key = found.id[0];
+	why->id = sqlite_mysql_id_text(why->me, &why->key);
+	return true;
 }
 
 static void
@@ -89,16 +107,21 @@ read_task(inquiry *why, const char *id)
 		" FROM {table} AS ruststream_row WHERE {id} = :id";
 	/* clang-format on */
 	bool fits = true;
+	bool is_listed;
 
 	why->id = id;
+	why->key = rs_text(id);
 	if (!sqlite_mysql_check_id(why->me, why->plan, id, &fits))
 		(void) sqlite_mysql_fail(why->me);
 	why->has_invalid_id = !fits;
 	if (!fits)
 		return;
+	is_listed = take_listed_id(why, id);
 	why->task = find_row(
 		why, "id,group,partition_key,headers,ended,due,lease,attempt,state,lock_key,stored_id",
 		template);
+	if (is_listed)
+		return;
 	/* For MySQL, the text "12x" equals the number 12. */
 	why->has_invalid_id = json_is_integer(json_object_get(why->task, "stored_id")) &&
 						  !is_equal(text_of(why->task, "id"), id);
@@ -112,11 +135,16 @@ read_task(inquiry *why, const char *id)
 /* ---------------------------------------------------------------- remedies */
 
 static const char *
-literal(inquiry *why, const char *text)
+literal(inquiry *why, rs_value value)
 {
-	const char *quoted = text_of(
-		first_row(sqlite_mysql_query(why->me, "text", "SELECT QUOTE(?)", text, NULL)), "text");
+	const char *template = "SELECT QUOTE(:id)";
+	const char *quoted;
 
+	/* MySQL would leave the bytes as they are. */
+	if (value.kind == RS_BYTES && why->me->db->driver->dialect == RS_DIALECT_MYSQL)
+		template = "SELECT CONCAT('X', QUOTE(HEX(:id)))";
+	quoted =
+		text_of(first_row(sqlite_mysql_find(why->me, why->plan, "text", template, value)), "text");
 	return quoted != NULL ? quoted : "NULL";
 }
 
@@ -127,7 +155,7 @@ set_column(inquiry *why, const char *column, const char *value)
 	return PRINT("UPDATE %s SET %s = %s WHERE %s = %s",
 				 sqlite_mysql_render(why->me, why->plan, "{table}"),
 				 sqlite_mysql_render(why->me, why->plan, column), value,
-				 sqlite_mysql_render(why->me, why->plan, "{id}"), literal(why, why->id));
+				 sqlite_mysql_render(why->me, why->plan, "{id}"), literal(why, why->key));
 }
 
 /* Return a statement that makes the task due now. */
@@ -136,7 +164,7 @@ make_due(inquiry *why)
 {
 	const sqlite_mysql *me = why->me;
 	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
-	const char *now = literal(why, time.text);
+	const char *now = literal(why, rs_text(time.text));
 
 	/* The user's session would read the literal as a local time. */
 	if (why->plan->table.is_zoned[RS_ROLE_RETRY_AFTER])
@@ -164,7 +192,7 @@ is_uncommitted(inquiry *why)
 
 	if (why->task != NULL || why->has_invalid_id)
 		return false;
-	who = sqlite_mysql_inserter(why->me, why->plan, why->id).who;
+	who = sqlite_mysql_inserter(why->me, why->plan, why->key).who;
 	if (who == NULL)
 		return false;
 	return answer(
@@ -352,7 +380,7 @@ has_no_subscription(inquiry *why)
 		return false;
 	if (group == NULL && known != NULL)
 		return answer(why, PRINT("Task %s has no group, so no subscription reads it.", why->id),
-					  set_column(why, "{group}", literal(why, known)));
+					  set_column(why, "{group}", literal(why, rs_text(known))));
 	if (group != NULL)
 		unread = PRINT("group %s", group);
 	if (why->plan->form == RS_FORM_ROW_LOCK)
@@ -526,7 +554,7 @@ is_database_locked(inquiry *why)
 static bool
 is_locked(inquiry *why)
 {
-	return answer_locked(why, sqlite_mysql_row_holder(why->me, why->plan, why->id),
+	return answer_locked(why, sqlite_mysql_row_holder(why->me, why->plan, why->key),
 						 PRINT("task %s", why->id));
 }
 
@@ -805,7 +833,7 @@ is_in_group(const inquiry *why, const char *group)
 
 	plan.group = group;
 	return plan.table.column[RS_ROLE_GROUP] == NULL ||
-		   first_row(sqlite_mysql_find(why->me, &plan, "", template, why->id)) != NULL;
+		   first_row(sqlite_mysql_find(why->me, &plan, "", template, why->key)) != NULL;
 }
 
 /* Explain the task for each subscription that reads it.  Keep the cause latest in causes[]. */
@@ -855,7 +883,8 @@ oldest_due_task(inquiry *why)
 		" ORDER BY [locked_until:COALESCE({lease} > {lease:now}, 0), ]"
 		"[retry_after:{due}, ]{id} LIMIT 100";
 	/* clang-format on */
-	const json_t *due = sqlite_mysql_find(why->me, why->plan, "raw_id", template, why->queue);
+	const json_t *due =
+		sqlite_mysql_find(why->me, why->plan, "raw_id", template, rs_text(why->queue));
 
 	for (size_t i = 0; i < json_array_size(due); i++)
 	{
