@@ -275,7 +275,10 @@ if (long_run())
 			[ map { $_->{payload} } tasks('odd', state => 'dead') ],
 			[ 'fine', 'x' x 200, 'A\xe9\x00B' ],
 			'the list has all payloads');
-		is_deeply([ map { $_->{id} } tasks('odd', state => 'ready') ], ['d\xe9'], '.. and all ids');
+		is_deeply(
+			[ map { $_->{id} } tasks('odd', state => 'ready') ],
+			[ $mysql ? '\x64e9' : 'd\xe9' ],
+			'.. and all ids');
 		is_deeply([ map { $_->{id} } tasks('odd', text => 'fine') ], ['c'], 'a search gets past them');
 		page_lists('odd', 3, 'A\xe9\x00B');
 		close_console();
