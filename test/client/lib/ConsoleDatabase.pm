@@ -122,7 +122,7 @@ sub command
 	return must($command, $self->{url}, @arguments);
 }
 
-# Create and attach a table.  The options are "groups", and "no_headers".
+# Create and attach a table in the database's default form.  The options are "groups", and "no_headers".
 sub create_queue
 {
 	my ($self, $table, %option) = @_;
@@ -131,9 +131,9 @@ sub create_queue
 		payload => $self->{json},
 		attempt => 'INTEGER NOT NULL DEFAULT 1',
 		retry_after => "$self->{time} NOT NULL DEFAULT $self->{now}",
-		locked_until => $self->{time},
 		processed_at => $self->{time},
 		outcome => 'VARCHAR(20)',
+		$self->{name} eq 'SQLite' ? (locked_until => $self->{time}) : (),
 		$option{no_headers} ? () : (headers => $self->{json}),
 		$option{groups} ? (group_name => 'VARCHAR(50)') : ());
 	my %roles = map { (s/_name$//r => $_) } keys %columns;
