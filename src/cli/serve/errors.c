@@ -104,10 +104,12 @@ value_length(const char *text)
 static size_t
 label_length(const char *text)
 {
-	static const char *const endings[] = {"status", "code",     "http",      "errno",
-										  "signal", "sqlstate", "httperror", "responseerror"};
+	static const char *const endings[] = {"status",    "code",         "http",   "errno",
+										  "exit",      "exited",       "signal", "sqlstate",
+										  "httperror", "responseerror"};
 	size_t label = strspn(text, LOWER UPPER "_.");
-	size_t start = label + strspn(text + label, " :='\"(");
+	size_t end = label + (strncmp(text + label, " with ", 6) == 0 ? 6 : 0);
+	size_t start = end + strspn(text + end, " :='\"(");
 	/* Only the whole word counts, because the number after "KeyError" is an id. */
 	bool is_label = label == 5 && strncasecmp(text, "error", label) == 0;
 

@@ -30,6 +30,7 @@ my @groups = (
 		'HTTP/1.1 %d', 'HTTP_%d', 'rc=%d', 'HTTPError: %d',
 		'status_code=%d'),
 	by_code('the program had exit status %d', 1, 2),
+	by_code('convert exited with %d', 1, 137),
 	by_code('[Errno %d]', 110, 111),
 	by_code('ERROR %d', 1062, 1213),
 	by_code('SQLSTATE %s', '40001', '40P01'),

@@ -23,7 +23,7 @@ export const errorParts = one => [
 const failureItem = (one, noun, isOlder) => h('li', {'data-key': 'error ' + one.group, class: isOlder && 'older'},
 	errorParts(one),
 	factsLine(some(one.count, 'time', 'times'), [one.count > 1 ? 'newest ' : '', when(one.at)], idLink(one.id, noun),
-		one.function, one.worker && `worker ${one.worker}`, one.sqlstate && `SQLSTATE ${one.sqlstate}`));
+		one.function, one.worker && `worker ${one.worker}`, one.sqlstate && `error code ${one.sqlstate}`));
 
 /*
  * List the groups of failures, newest first.  Hide the older ones, so that the parts below stay within reach.  All are
