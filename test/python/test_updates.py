@@ -98,6 +98,25 @@ def test_apply_updates_the_plain_edition(fresh, old):
     deliver(fresh, schedules=2, tasks=12)
 
 
+def test_apply_replaces_another_build_unless_its_revision_is_higher(fresh):
+    def build_after_apply(build):
+        fresh.execute(
+            "CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text"
+            f" LANGUAGE sql AS $$ SELECT '{build}' $$"
+        )
+        python(None, *APPLY)
+        return fresh.column("SELECT ruststream_internal.build()")
+
+    fill(None)
+    fresh.execute("DROP FUNCTION ruststream.exchange, ruststream_internal.build")
+    python(None, *APPLY)
+    assert fresh.column("SELECT to_regproc('ruststream.exchange') IS NULL") == [False]
+    [own] = fresh.column("SELECT ruststream_internal.build()")
+    assert build_after_apply(own.split()[0] + " abc") == [own]
+    assert build_after_apply("1000 abc") == ["1000 abc"]
+    deliver(fresh, schedules=2, tasks=6)
+
+
 @each_release
 def test_both_packages_enqueue_before_and_after_alter_extension(fresh, old):
     with psycopg.connect(dbname="updated", autocommit=True) as admin:

@@ -40,7 +40,8 @@ END $install$;
 	-- indentation may differ.  The message includes the remedy, because Knex does not print hints.
 	IF pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(pg_catalog.translate(
 			(SELECT p.prosrc FROM pg_catalog.pg_proc AS p
-				WHERE p.oid OPERATOR(pg_catalog.=) 'ruststream_internal.install(boolean)'::pg_catalog.regprocedure),
+				WHERE p.oid OPERATOR(pg_catalog.=)
+					'ruststream_internal.install(boolean, pg_catalog.text)'::pg_catalog.regprocedure),
 			pg_catalog.concat(' ', pg_catalog.chr(9), pg_catalog.chr(10), pg_catalog.chr(13)), ''), 'UTF8')), 'hex')
 		OPERATOR(pg_catalog.<>) '@CHECKSUM@'
 	THEN
@@ -50,8 +51,14 @@ END $install$;
 			HINT = 'Run "make plain", and give ruststream-base64.sql to your migration tool.';
 	END IF;
 	IF owner IS NOT NULL THEN
-		EXECUTE pg_catalog.format('ALTER FUNCTION ruststream_internal.install(boolean) OWNER TO %s', owner);
+		EXECUTE pg_catalog.format(
+			'ALTER FUNCTION ruststream_internal.install(boolean, pg_catalog.text) OWNER TO %s', owner);
 	END IF;
-	PERFORM ruststream_internal.install(is_new);
-	DROP FUNCTION ruststream_internal.install(boolean);
+	/*
+	 * The builds of one version can differ, so the installers run this file unless the database has this checksum or
+	 * a higher revision.  The revision is the number before the checksum.  Raise it if a program needs a change of the
+	 * SQL, so that a service with an older package cannot undo that change.
+	 */
+	PERFORM ruststream_internal.install(is_new, build => '1 @CHECKSUM@');
+	DROP FUNCTION ruststream_internal.install(boolean, pg_catalog.text);
 END $file$;

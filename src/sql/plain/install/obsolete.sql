@@ -35,6 +35,10 @@ EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.relations() RETUR
 		WHERE c.relkind IN ('r', 'v')
 			AND (c.relnamespace = internal OR c.oid::regclass::text = ANY (public_objects)))));
 
+-- The installers read this function in the same way.  end.sql explains its value.
+EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text '
+	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L', format('SELECT %L::pg_catalog.text', build));
+
 SELECT p.oid::regprocedure INTO namesake FROM pg_proc AS p
 WHERE p.pronamespace = 'ruststream'::regnamespace
 	AND (pg_identify_object(p.tableoid, p.oid, 0)).identity <> ALL (public_objects)
