@@ -77,8 +77,8 @@ is_deeply(\@missing, [], "the functions and tests of a delivery's steps exist");
 my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/{,*/}*.md', 'examples/workers/*/*.md';
 is_deeply(
 	[ sort(slurp_file(source_dir() . '/mkdocs.yml') =~ m{: docs/(\S+)$}mg) ],
-	[ sort grep { $_ ne 'editions/conformance.md' } map { m{/docs/((?:\w+/)?[^/]+)\z} } @pages ],
-	"the website's navigation lists each page once, except the generated report");
+	[ sort map { m{/docs/((?:\w+/)?[^/]+)\z} } @pages ],
+	"the website's navigation lists each page once");
 is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
 	[], 'all blocks of SQL are marked as such, so that they run');
 
