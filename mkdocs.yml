@@ -41,20 +41,20 @@ nav:
   - Tutorial: docs/tutorial.md
   - Installing: docs/installing.md
   - Queues:
-      - Concepts: docs/queues/concepts.md
-      - Your own table as a queue: docs/queues/own-table.md
+      - Concepts: docs/guide/concepts.md
+      - Your own table as a queue: docs/guide/own-table.md
       - Retries and dead tasks: docs/queues/retries.md
       - Priorities and delays: docs/queues/priorities.md
       - Unique tasks: docs/queues/unique.md
       - Cancelling: docs/queues/cancelling.md
       - History: docs/queues/history.md
-      - Schedules: docs/queues/schedules.md
+      - Schedules: docs/guide/schedules.md
       - Mail and webhooks: docs/queues/mail-and-webhooks.md
       - Waiting for many tasks: docs/queues/many-tasks.md
       - Testing: docs/queues/testing.md
-      - Transactions: docs/queues/transactions.md
+      - Transactions: docs/guide/transactions.md
       - Order: docs/queues/order.md
-      - Tenants: docs/queues/tenants.md
+      - Tenants: docs/guide/tenants.md
       - Batches: docs/queues/batches.md
       - Speed: docs/queues/speed.md
       - Workers in other languages: docs/queues/workers.md
@@ -64,11 +64,11 @@ nav:
       - Django: docs/python/django.md
       - Coming from Celery: docs/python/celery.md
       - Middleware: docs/python/middleware.md
-      - Python workers: docs/python/python-workers.md
-      - Python and Django reference: docs/python/python-reference.md
+      - Python workers: docs/operations/workers.md
+      - Python and Django reference: docs/python/reference.md
   - Node.js: docs/node/node.md
   - Materialized views:
-      - Materialized views and derived tables: docs/derive/derive.md
+      - Materialized views and derived tables: docs/views/guide.md
       - Functions that run after a change: docs/derive/on-change.md
       - Derived tables beside a managed server: docs/derive/second-server.md
   - Managed servers:
@@ -80,18 +80,18 @@ nav:
       - MySQL and MariaDB: docs/editions/mysql.md
       - ORMs and schema tools: docs/editions/orms.md
       - Handlers in your application: docs/editions/application-handlers.md
-      - Client reference: docs/editions/client-reference.md
+      - Client reference: docs/command-line.md
   - Operations:
-      - Operations: docs/operations/operations.md
+      - Operations: docs/operations/production.md
       - Deploying a change: docs/operations/deploying.md
       - An incident: docs/queues/incident.md
       - Why does a task wait?: docs/operations/why.md
-      - The console and metrics: docs/operations/serve.md
+      - The console and metrics: docs/operations/console.md
       - Privileges: docs/operations/privileges.md
       - Moving a database: docs/operations/moving.md
-      - More than one server: docs/operations/more-than-one-server.md
+      - More than one server: docs/operations/scaling.md
       - Stability and updates: docs/operations/updating.md
-      - What ruststream does to the server: docs/operations/footprint.md
+      - What ruststream does to the server: src/FOOTPRINT.md
       - Security: SECURITY.md
       - Limits of size: docs/limits.md
       - Known defects: docs/known-defects.md
@@ -102,17 +102,17 @@ nav:
       - Waiting and delivering: docs/sql/delivering.md
       - A worker's round: docs/sql/exchange.md
       - Schedules: docs/sql/schedules.md
-      - Changes: docs/sql/changes.md
+      - Changes: docs/views/reference.md
       - Operating: docs/sql/operating.md
-      - Monitoring views: docs/sql/monitoring.md
+      - Monitoring views: docs/sql/views-and-settings.md
       - Roles: docs/sql/roles.md
       - Settings: docs/sql/settings.md
       - Partitions and Citus: docs/sql/partitions.md
   - Choosing ruststream:
-      - Comparison: docs/evaluation/comparison.md
-      - Migrating: docs/evaluation/migrating.md
-      - Reliability: docs/evaluation/reliability.md
-      - Benchmarks: docs/evaluation/benchmarks.md
+      - Comparison: docs/comparison.md
+      - Migrating: docs/migrating.md
+      - Reliability: docs/reliability.md
+      - Benchmarks: docs/benchmarks.md
       - Benchmarks of views: docs/evaluation/view-benchmarks.md
       - Beside ruststream-sqlx: docs/evaluation/beside-ruststream-sqlx.md
   - The project:

@@ -1,4 +1,4 @@
-# Run the example for Citus in docs/operations/more-than-one-server.md.  test/t/documentation/docs.pl skips it, because it is marked "plpgsql".
+# Run the example for Citus in docs/operations/scaling.md.  test/t/documentation/docs.pl skips it, because it is marked "plpgsql".
 use strict;
 use warnings;
 
@@ -8,7 +8,7 @@ use RuststreamTest;
 use Test::More;
 
 my ($coordinator) = new_cluster();
-my ($example) = slurp_file(source_dir() . '/docs/operations/more-than-one-server.md') =~ /^```plpgsql\n(.*?)^```$/ms;
+my ($example) = slurp_file(source_dir() . '/docs/operations/scaling.md') =~ /^```plpgsql\n(.*?)^```$/ms;
 
 $coordinator->safe_psql('postgres', $example, extra_params => [ '-U', 'app' ]);
 wait_for($coordinator, 'SELECT * FROM accounts ORDER BY tenant', 'the example delivers its tasks', "1|10\n2|20");

@@ -1,4 +1,4 @@
-"""Alembic's commands, with the filters in env.py as python-reference.md shows them."""
+"""Alembic's commands, with the filters in env.py as reference.md shows them."""
 
 import re
 from pathlib import Path
@@ -28,7 +28,7 @@ def project(db, edition, tmp_path):
     from alembic.config import Config
     from sqlalchemy import Column, Integer, MetaData, Table
 
-    page = (Path(__file__).parents[2] / "docs/python/python-reference.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/python/reference.md").read_text()
     [shown] = re.findall(r"^# env\.py\n(.*?)^```", page, re.M | re.S)
     shown = shown.replace("configure(", "configure(include_schemas=True, ")
     config = Config(str(tmp_path / "alembic.ini"))

@@ -1,4 +1,4 @@
-"""The code of docs/queues/own-table.md, with Django or SQLAlchemy as the application."""
+"""The code of docs/guide/own-table.md, with Django or SQLAlchemy as the application."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ from conftest import PATIENCE
 
 pytestmark = pytest.mark.long
 
-PAGE = (Path(__file__).parents[2] / "docs/queues/own-table.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/guide/own-table.md").read_text()
 BLOCKS = re.findall(r"(?ms)^```sql\n(.*?)^```", PAGE)
 ORDERS, PRIVILEGES, *_, SALES, PAYMENTS = BLOCKS
 FIELDS, MODEL, LISTENER = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)

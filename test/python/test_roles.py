@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.long, pytest.mark.both_editions]
 
 DOCS = Path(__file__).parents[2] / "docs"
 GUIDE = (DOCS / "editions/plain-sql.md").read_text()
-REFERENCE = (DOCS / "python/python-reference.md").read_text()
-OWN_TABLE = (DOCS / "queues/own-table.md").read_text()
+REFERENCE = (DOCS / "python/reference.md").read_text()
+OWN_TABLE = (DOCS / "guide/own-table.md").read_text()
 SCRIPT = files("pg_ruststream").joinpath("ruststream.sql").read_text("utf-8")
 UNINSTALL, ADMINISTRATOR, OWNER = re.findall(r"(?ms)<<'SQL'\n(.*?)^SQL$", GUIDE)
 SCHEMAS = "ruststream", "ruststream_internal", "ruststream_tasks"

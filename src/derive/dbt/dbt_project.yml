@@ -1,4 +1,4 @@
-# The materializations "derived" and "stable_view" for dbt-postgres.  See docs/derive/derive.md.
+# The materializations "derived" and "stable_view" for dbt-postgres.  See docs/views/guide.md.
 name: ruststream
 config-version: 2
 require-dbt-version: ">=1.10.0"

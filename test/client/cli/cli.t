@@ -29,7 +29,7 @@ for my $command (qw(install create-queue attach detach subscribe unsubscribe pau
 	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
 	is_deeply(
 		[
-			documented('editions/client-reference.md', qr/settings of the extension\S*\s+except\s([^.]*)/) =~ /`(\w+)`/g
+			documented('command-line.md', qr/settings of the extension\S*\s+except\s([^.]*)/) =~ /`(\w+)`/g
 		],
 		\@lacking,
 		'the reference names the settings that the client lacks');

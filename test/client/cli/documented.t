@@ -10,7 +10,7 @@ use File::Temp qw(tempdir);
 use POSIX qw(strftime);
 use Test::More;
 
-my $REFERENCE = 'editions/client-reference.md';
+my $REFERENCE = 'command-line.md';
 
 # Return a function that runs shell commands in a new directory, and returns their exit status and output.
 # $variables is the line of an example that sets "url" and "sql".  With a server, they name a new database instead.

@@ -53,10 +53,10 @@ on_each_engine
 		'two handlers for the same rows are refused');
 	must('unsubscribe', $url, 'more');
 
-	my $recipe = documented('editions/client-reference.md', qr/^(CREATE TABLE to_ship .*?END)$/ms);
+	my $recipe = documented('command-line.md', qr/^(CREATE TABLE to_ship .*?END)$/ms);
 	$sql->($server ? "DELIMITER //\n$recipe//" : $recipe);
 	must('attach', $url, 'to_ship', split ' ',
-		documented('editions/client-reference.md', qr/Attach\s`to_ship`\swith\s`(.*?)`/));
+		documented('command-line.md', qr/Attach\s`to_ship`\swith\s`(.*?)`/));
 	$subscribe->(qw(ship to_ship parcel));
 	$sql->('INSERT INTO orders (id) VALUES (10), (100)');
 	must('work', $url, '--drain');

@@ -415,12 +415,12 @@ sub statements
 		$form eq 'row_lock' ? 0 : 2,
 		'.. and its writes are undone if there is a transaction');
 
-	my $example = documented('editions/client-reference.md',
+	my $example = documented('command-line.md',
 		$name eq 'sqlite' ? qr/^INSERT INTO sent (.* json_each.*)/m : qr/^INSERT INTO sent (.* JSON_TABLE.*)/m);
 	fresh([ '--handler', "INSERT INTO noted (payload) $example" ]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
-	is(join(', ', $engine->sql($noted)), 'a, b', '.. and the example of docs/editions/client-reference.md works');
+	is(join(', ', $engine->sql($noted)), 'a, b', '.. and the example of docs/command-line.md works');
 	return;
 }
 

@@ -12,7 +12,7 @@ my $SHORT_ROUND = 64;    # of src/client/delivery/skip.c
 on_each_engine
 {
 	my ($url, $sql, $server) = @_;
-	my $clock = documented('editions/client-reference.md',
+	my $clock = documented('command-line.md',
 		$server ? qr/^\| MariaDB.* `(DATETIME\(6\) NOT NULL .*?)`/m : qr/^\| SQLite \| `(DATETIME.*?)`/m);
 	my $id = $server ? 'INT AUTO_INCREMENT PRIMARY KEY' : 'INTEGER PRIMARY KEY AUTOINCREMENT';
 	my @lease = qw(--locked-until lease);

@@ -529,7 +529,7 @@ sub keys_with_times
 		is($keys->(200), 1, "the key is only the id if published_at is $_");
 	}
 
-	my ($advance) = documented('editions/client-reference.md', qr/^\| $name[^|]*\| `(.* 5000000.*)` \|$/mi);
+	my ($advance) = documented('command-line.md', qr/^\| $name[^|]*\| `(.* 5000000.*)` \|$/mi);
 	ask($advance =~ s/jobs/keyed/r);
 	must('publish', $engine->{url}, qw(keyed 7));
 	like($keys->(200), qr/\A500000[01]\@/, "the reference's statement advances the ids");
@@ -762,7 +762,7 @@ sub custom_headers
 # Run the reference's examples for this engine in one shell.  Each worker gets one task, and then ends.
 sub examples
 {
-	my $section = documented('editions/client-reference.md', qr/^## HTTP handlers\n(.*?)^## /ms);
+	my $section = documented('command-line.md', qr/^## HTTP handlers\n(.*?)^## /ms);
 	my $other = $name eq 'postgres' ? 'SQLite' : 'PostgreSQL';
 	my $script = join "\n", grep { !/\A# $other/ } map { split /\n\n/ } $section =~ /^```sh\n(.*?)^```$/msg;
 	$script =~ s/^ruststream work (\S+)/ruststream publish $1 outbox 7; ruststream work $1 --drain/mg;

@@ -32,7 +32,7 @@ my @CASES = (
 	[ "echo said; echo fail no address >$FILE", 'dead', 'no address', 'said' ],
 	[ "echo fail >$FILE", 'dead', 'the handler failed' ],
 	[ "echo undecodable >$FILE", 'dead', '%could not decode%' ],
-	[ documented('editions/client-reference.md', qr/^(if .*?^fi)$/ms) =~ s/30/3600/r, 'waiting' ],
+	[ documented('command-line.md', qr/^(if .*?^fi)$/ms) =~ s/30/3600/r, 'waiting' ],
 	(   map { [ "echo $_ >$FILE", 'dead', qq{%not an outcome: "$_"} ] } '',
 		'done', 'snooze 5m', 'snooze 5 minutes',
 		'snooze soon', 'retry_after -1'),

@@ -399,7 +399,7 @@ SKIP:
 	ok($code == 5 && $err =~ /certificate/, 'an untrusted certificate is refused') or diag($err);
 	($code, $out, $err) = run('status', "$tcp?tls=verify&tls_ca=$certificate" =~ s/127\.0\.0\.1/127.0.0.2/r);
 	ok($code == 5 && $err =~ /TLS\/SSL error/, 'a certificate for another host is refused') or diag($err);
-	# The privileges that docs/editions/client-reference.md lists for the installation and for workers.
+	# The privileges that docs/command-line.md lists for the installation and for workers.
 	sql("CREATE USER installs, works; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON other.* TO installs;"
 		  . 'GRANT SELECT, INSERT, UPDATE, DELETE ON app.* TO works',
 		'') if sql('CREATE DATABASE other', '') eq '';

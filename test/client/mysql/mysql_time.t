@@ -93,7 +93,7 @@ ClientTest::finish($worker);
 # "timestamp" moves the start of the statement ten minutes back, to before the change of the clocks.
 $server->reset;
 must('create-queue', $url, 'made');
-my $column = ClientTest::documented('editions/client-reference.md', qr/^\| MariaDB, MySQL 8.0.13 \| `(DATETIME.*?)`/m);
+my $column = ClientTest::documented('command-line.md', qr/^\| MariaDB, MySQL 8.0.13 \| `(DATETIME.*?)`/m);
 sql("CREATE TABLE documented (retry_after $column, published_at $column)");
 for my $case (
 	[ 'summer time begins', changing_zone(9003, 3600, 7200, -300), -600 ],

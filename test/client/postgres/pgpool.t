@@ -12,7 +12,7 @@ use ServeTest;
 use Test::More;
 use Virtualenv qw(shared_python);
 
-my $GUIDE = 'python/python-reference.md';
+my $GUIDE = 'python/reference.md';
 my $place = tempdir(CLEANUP => 1);
 my $url = "postgres://app@/postgres?host=$place&port=9999";
 

@@ -73,7 +73,7 @@ for (qw(django sqlalchemy))
 	mkdir $_ or die "$_: $!" for $place, "$place/shop";
 	put('shop/__init__.py', '');
 	put('settings.txt', documented($GUIDE, qr/^(DATABASES = .*?)^```/ms));
-	put('fields.txt', documented('queues/own-table.md', qr/^(class ReadOnly.*?)^```/ms));
+	put('fields.txt', documented('guide/own-table.md', qr/^(class ReadOnly.*?)^```/ms));
 	put('model.txt', documented($GUIDE, qr/^(class Order.*?)^```/ms));
 	put('filter.txt', documented('editions/orms.md', qr/^(def include_name.*?)^```/ms));
 

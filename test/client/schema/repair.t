@@ -14,9 +14,9 @@ sub restores
 	my $dumper = MysqlServer::tool($mysql->is_mariadb ? 'mariadb-dump' : 'mysqldump')
 	  or plan skip_all => 'there is no program for dumps';
 	my ($old, $new) = map { $mysql->url($_) =~ s{/app\?}{/$_?}r } qw(source target);
-	my $omit = documented('editions/client-reference.md', qr/`(--ignore-table=.*?)`/) =~ s/DATABASE/source/r;
+	my $omit = documented('command-line.md', qr/`(--ignore-table=.*?)`/) =~ s/DATABASE/source/r;
 	my $option =
-	  $mysql->is_mariadb ? '--skip-ssl' : documented('editions/client-reference.md', qr/`(--set-gtid-purged=.*?)`/);
+	  $mysql->is_mariadb ? '--skip-ssl' : documented('command-line.md', qr/`(--set-gtid-purged=.*?)`/);
 	my $restore = sub {
 		my $dump = join ' ', $dumper, '--no-defaults', $option, '-S', $mysql->socket,
 		  qw(-u source --no-tablespaces), @_, 'source';
@@ -96,7 +96,7 @@ subtest mysql => sub {
 	my $mysql = MysqlServer->new;
 	my $sql = sub { return $mysql->sql(@_); };
 
-	# Install with the privileges that docs/editions/client-reference.md lists.
+	# Install with the privileges that docs/command-line.md lists.
 	$sql->(
 		'CREATE USER installs; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON app.* TO installs'
 	);

@@ -157,7 +157,7 @@ like(
 	qr/HINT:  Run SELECT \* FROM ruststream\.sources/,
 	"derive does not point to explain for another role's view");
 
-my ($documented) = slurp_file(source_dir() . '/docs/sql/changes.md') =~ /surveys\sa\sdatabase:\s`(.*?)`/;
+my ($documented) = slurp_file(source_dir() . '/docs/views/reference.md') =~ /surveys\sa\sdatabase:\s`(.*?)`/;
 is( admin(
 		'BEGIN',
 		'CREATE SCHEMA closed',

@@ -11,6 +11,7 @@ use strict;
 use warnings;
 
 use File::Basename qw(basename dirname);
+use File::Find qw(find);
 use FindBin;
 use JSON::PP qw(decode_json);
 use lib "$FindBin::RealBin/../lib";
@@ -18,6 +19,11 @@ use RuststreamTest;
 use Scenarios;
 use PostgreSQL::Test::Utils;
 use Test::More;
+
+# The pages of the manual, at any depth.
+my @manual;
+find({ no_chdir => 1, wanted => sub { push @manual, $_ if /\.md\z/ } }, source_dir() . '/docs');
+@manual = sort @manual;
 
 # The anchors of a page, as GitHub makes them from its headings.
 sub anchors
@@ -34,8 +40,8 @@ sub anchors
 }
 
 my (@broken, @wide);
-foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
-	'docs/{,*/}*.md', 'src/{,derive/}*.md', 'examples/*.md', 'examples/workers/*/*.md')
+foreach my $page (@manual, map { glob(source_dir() . "/$_") } '*.md',
+	'test/{,torture/}README.md', 'src/{,derive/}*.md', 'examples/*.md', 'examples/workers/*/*.md')
 {
 	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
 	{
@@ -74,27 +80,27 @@ foreach my $step (split /\n/, $steps)
 }
 is_deeply(\@missing, [], "the functions and tests of a delivery's steps exist");
 
-my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/{,*/}*.md', 'examples/workers/*/*.md';
+my @pages = (@manual, map { glob(source_dir() . "/$_") } 'README.md', 'examples/workers/*/*.md');
 is_deeply(
 	[ sort(slurp_file(source_dir() . '/mkdocs.yml') =~ m{: docs/(\S+)$}mg) ],
-	[ sort map { m{/docs/((?:\w+/)?[^/]+)\z} } @pages ],
+	[ sort map { m{.*/docs/(.+)} } @manual ],
 	"the website's navigation lists each page once");
 is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
 	[], 'all blocks of SQL are marked as such, so that they run');
 
-# This page needs two servers, so the long test runs its SQL from the files of its example.
+# These blocks need two servers, so the long test runs their SQL from the files of their example.
 my $example = join '', map { slurp_file($_) } glob(source_dir() . '/examples/second-server/*.sql');
 is_deeply(
 	[
-		grep { index($example, $_) < 0 }
-		  slurp_file(source_dir() . '/docs/derive/second-server.md') =~ /^```sql\n(.*?)^```$/msg
+		map { index($example, $_) >= 0 }
+		  slurp_file(source_dir() . '/docs/views/guide.md') =~ /^```plpgsql\n(.*?)^```$/msg
 	],
-	[],
-	'second-server.md shows the SQL of its example');
+	[ 1, 1 ],
+	'the guide to views shows the SQL of the example with a second server');
 
-# The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
+# The reference prints signatures of functions.  The SQL for the command line is for other databases, too.
 # pg_cron.pl runs the recipe that needs pg_cron, and plain_move.pl runs the move to the extension.
-my @files = grep { !m{/(?:sql/\w+|client-reference|second-server)\.md$} } @pages,
+my @files = grep { !m{/(?:sql/[\w-]+|views/reference|command-line|second-server)\.md$} } @pages,
   grep { !/move-from-pg-cron|move-to-extension/ } glob(source_dir() . '/examples/*.sql');
 
 # Return the SQL that a reader of this Markdown would paste.
@@ -113,8 +119,7 @@ $views->safe_psql('template1', 'CREATE EXTENSION ruststream_derive CASCADE');
 
 # The page on installing describes both extensions.
 my ($view_recipes) = slurp_file(source_dir() . '/examples/README.md') =~ /^## Views and changes\n(.*?)^## /ms;
-my %is_on_views = map { basename($_) => 1 } 'installing.md', glob(source_dir() . '/docs/derive/*.md'),
-  $view_recipes =~ /\(([\w-]+\.sql)\)/g;
+my %is_on_views = map { $_ => 1 } 'installing.md', 'views/guide.md', $view_recipes =~ /\(([\w-]+\.sql)\)/g;
 
 # Create a database with the edition that a page is about, and connect as the page's reader.
 sub installation
@@ -124,7 +129,7 @@ sub installation
 
 	# The guide for tenants has its own roles.
 	return "CREATE DATABASE $database OWNER migrator STRATEGY file_copy;\n\\connect $database migrator\n"
-	  if $name eq 'tenants.md';
+	  if $name eq 'guide/tenants.md';
 	return
 		"CREATE DATABASE $database OWNER migrator STRATEGY file_copy TEMPLATE template0;\n"
 	  . "GRANT CREATE ON DATABASE $database TO jobs;\n"
@@ -132,7 +137,7 @@ sub installation
 	  . "GRANT CREATE ON SCHEMA public TO jobs;\n"
 	  if $name eq 'tenants.md in the plain edition';
 	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n"
-	  if $name eq 'plain-sql.md' || $name eq 'follow-by-trigger.sql';
+	  if $name eq 'editions/plain-sql.md' || $name eq 'follow-by-trigger.sql';
 	return "$create TEMPLATE template0;\n\\connect $database\n" if $name eq 'installing.md';
 	return "$create;\n\\connect $database app\n";
 }
@@ -164,8 +169,8 @@ sub tidy { return ($_[0] // '') =~ s/ +$//mgr =~ s/\s+\z//r; }
 $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 
 my @with_tabs;
-my @runs = map { [ $_, m{/workers/(\w+/README\.md)\z} ? $1 : basename($_) ] } @files;
-foreach my $run (@runs, [ source_dir() . '/docs/queues/tenants.md', 'tenants.md in the plain edition' ])
+my @runs = map { [ $_, m{.*/(?:docs|examples/workers)/(.+\.md)\z} ? $1 : basename($_) ] } @files;
+foreach my $run (@runs, [ source_dir() . '/docs/guide/tenants.md', 'tenants.md in the plain edition' ])
 {
 	my ($file, $name) = @$run;
 	my $database = lc $name =~ s/\W/_/gr;
@@ -187,7 +192,7 @@ foreach my $run (@runs, [ source_dir() . '/docs/queues/tenants.md', 'tenants.md 
 }
 
 # Many readers paste the first examples as the superuser, into a database of their application.
-my ($first_view) = slurp_file(source_dir() . '/docs/derive/derive.md') =~ /^## (.*?)^## /ms;
+my ($first_view) = slurp_file(source_dir() . '/docs/views/guide.md') =~ /^## (.*?)^## /ms;
 foreach
   my $case ([ $queues, 'the README and then the tutorial', $readme . slurp_file(source_dir() . '/docs/tutorial.md') ],
 	[ $views, 'the first view', $first_view ])

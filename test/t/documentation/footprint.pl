@@ -1,4 +1,4 @@
-# docs/operations/footprint.md says what the extension does to the server.  Compare it with the source.
+# src/FOOTPRINT.md says what the extension does to the server.  Compare it with the source.
 use strict;
 use warnings;
 
@@ -51,7 +51,7 @@ sub matches
 
 # --------------------------------------------------------------------- the page
 
-my $page = content("$top/docs/operations/footprint.md");
+my $page = content("$top/src/FOOTPRINT.md");
 my ($on_queue, $on_views) = split /^## The second library$/m, $page;
 my @listed;
 

@@ -1,4 +1,4 @@
-# The package src/derive/dbt with dbt-postgres from PyPI, in a project that has the code of docs/derive/derive.md.
+# The package src/derive/dbt with dbt-postgres from PyPI, in a project that has the code of docs/views/guide.md.
 use strict;
 use warnings;
 
@@ -12,7 +12,7 @@ use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
-my ($section) = slurp_file(source_dir() . '/docs/derive/derive.md') =~ /^### dbt\n(.*?)^##/ms;
+my ($section) = slurp_file(source_dir() . '/docs/views/guide.md') =~ /^### dbt\n(.*?)^##/ms;
 my ($packages, $by_day, $staging) = $section =~ /^```\w+\n(.*?)^```$/msg;
 my $package = source_dir() . '/src/derive/dbt';
 my $node = new_node('dbt', preload => 'views');

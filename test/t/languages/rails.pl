@@ -1,4 +1,4 @@
-# The steps for Rails in docs/derive/derive.md, with Debian's ActiveRecord: migrations, both formats of the schema,
+# The steps for Rails in docs/views/guide.md, with Debian's ActiveRecord: migrations, both formats of the schema,
 # and tests with fixtures.
 use strict;
 use warnings;
@@ -11,7 +11,7 @@ use PostgreSQL::Test::Utils;
 use RuststreamTest;
 use Test::More;
 
-my $guide = slurp_file(source_dir() . '/docs/derive/derive.md');
+my $guide = slurp_file(source_dir() . '/docs/views/guide.md');
 my ($migration, $load_definitions, $run_pending) = $guide =~ /^```ruby\n(.*?)^```$/msg;
 my ($save_definitions) = $guide =~ m{^(psql .*>db/ruststream\.sql)$}m;
 my $node = new_node('rails', preload => 'views', extension => 0);

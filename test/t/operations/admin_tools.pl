@@ -108,7 +108,7 @@ SQL
 
 # ---------------------------------------------------------------------- dumps
 
-# An ordinary role cannot restore the extension's tables, so it follows docs/operations/operations.md.
+# An ordinary role cannot restore the extension's tables, so it follows docs/operations/production.md.
 sub needs_definitions { return is_extension() && $role eq 'owner'; }
 
 # Restore a dump into the database "copy", and run tasks there.  Without --clean, that database is new.

@@ -1,5 +1,5 @@
 # Dumps, restores and repeated deployments by roles that are not superusers.  The commands come from
-# docs/operations/operations.md.  copies.pl checks that copies do not deliver.
+# docs/operations/production.md.  copies.pl checks that copies do not deliver.
 use strict;
 use warnings;
 
@@ -12,7 +12,7 @@ use Test::More;
 
 my $node =
   new_node('dumps', preload => 'views', extension => 0, conf => "log_statement = none\nruststream.workers = off");
-my ($save, $restore) = (slurp_file(source_dir() . '/docs/operations/operations.md') =~ /^## Dumps\n(.*?)^## /ms)[0] =~
+my ($save, $restore) = (slurp_file(source_dir() . '/docs/operations/production.md') =~ /^## Dumps\n(.*?)^## /ms)[0] =~
   /^```sh\n(.*?)^```/msg;
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');

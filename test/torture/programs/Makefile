@@ -26,7 +26,7 @@ go:
 	cp ours.go $(addprefix $(TOP)/examples/workers/go/,worker.go go.mod go.sum) build/go
 	cd build/go && go build -o worker .
 
-# The peers have the versions of the results in docs/evaluation/reliability.md.
+# The peers have the versions of the results in docs/reliability.md.
 
 # The Python client of pgmq contains its SQL script.
 pgmq:
