@@ -38,86 +38,57 @@ validation:
 
 nav:
   - Home: README.md
-  - Tutorial: docs/tutorial.md
   - Installing: docs/installing.md
-  - Queues:
+  - Tutorial: docs/tutorial.md
+  - Guide:
       - Concepts: docs/guide/concepts.md
-      - Your own table as a queue: docs/guide/own-table.md
-      - Retries and dead tasks: docs/queues/retries.md
-      - Priorities and delays: docs/queues/priorities.md
-      - Unique tasks: docs/queues/unique.md
-      - Cancelling: docs/queues/cancelling.md
-      - History: docs/queues/history.md
+      - Tasks: docs/guide/tasks.md
       - Schedules: docs/guide/schedules.md
-      - Mail and webhooks: docs/queues/mail-and-webhooks.md
-      - Waiting for many tasks: docs/queues/many-tasks.md
-      - Testing: docs/queues/testing.md
+      - Your own table as a queue: docs/guide/own-table.md
       - Transactions: docs/guide/transactions.md
-      - Order: docs/queues/order.md
+      - Order and speed: docs/guide/order-and-speed.md
       - Tenants: docs/guide/tenants.md
-      - Batches: docs/queues/batches.md
-      - Speed: docs/queues/speed.md
-      - Workers in other languages: docs/queues/workers.md
+      - Work outside the server: docs/guide/outside.md
       - Recipes: examples/README.md
-  - Python and Django:
+  - Python and Node.js:
       - Python: docs/python/python.md
       - Django: docs/python/django.md
-      - Coming from Celery: docs/python/celery.md
-      - Middleware: docs/python/middleware.md
-      - Python workers: docs/operations/workers.md
-      - Python and Django reference: docs/python/reference.md
-  - Node.js: docs/node/node.md
-  - Materialized views:
-      - Materialized views and derived tables: docs/views/guide.md
-      - Functions that run after a change: docs/derive/on-change.md
-      - Derived tables beside a managed server: docs/derive/second-server.md
-  - Managed servers:
+      - Python reference: docs/python/reference.md
+      - Node.js: docs/node/node.md
+  - Other databases:
       - The plain SQL edition: docs/editions/plain-sql.md
-      - Differences between the editions: docs/editions/editions.md
-  - SQLite and MySQL:
       - SQLite and MySQL: docs/editions/client.md
       - SQLite: docs/editions/sqlite.md
       - MySQL and MariaDB: docs/editions/mysql.md
       - ORMs and schema tools: docs/editions/orms.md
-      - Handlers in your application: docs/editions/application-handlers.md
-      - Client reference: docs/command-line.md
+  - Materialized views:
+      - Guide to views: docs/views/guide.md
+      - Reference for views: docs/views/reference.md
   - Operations:
-      - Operations: docs/operations/production.md
-      - Deploying a change: docs/operations/deploying.md
-      - An incident: docs/queues/incident.md
-      - Why does a task wait?: docs/operations/why.md
+      - Production: docs/operations/production.md
+      - Troubleshooting: docs/operations/troubleshooting.md
+      - Workers outside the server: docs/operations/workers.md
       - The console and metrics: docs/operations/console.md
       - Privileges: docs/operations/privileges.md
-      - Moving a database: docs/operations/moving.md
-      - More than one server: docs/operations/scaling.md
-      - Stability and updates: docs/operations/updating.md
-      - What ruststream does to the server: src/FOOTPRINT.md
+      - Scaling: docs/operations/scaling.md
       - Security: SECURITY.md
-      - Limits of size: docs/limits.md
       - Known defects: docs/known-defects.md
-  - SQL reference:
-      - Overview: docs/sql-reference.md
+  - Reference:
       - Queues: docs/sql/queues.md
-      - Subscriptions: docs/sql/subscriptions.md
+      - Subscriptions and schedules: docs/sql/subscriptions.md
       - Waiting and delivering: docs/sql/delivering.md
-      - A worker's round: docs/sql/exchange.md
-      - Schedules: docs/sql/schedules.md
-      - Changes: docs/views/reference.md
-      - Operating: docs/sql/operating.md
-      - Monitoring views: docs/sql/views-and-settings.md
-      - Roles: docs/sql/roles.md
-      - Settings: docs/sql/settings.md
-      - Partitions and Citus: docs/sql/partitions.md
+      - Views and settings: docs/sql/views-and-settings.md
+      - The command line: docs/command-line.md
+      - Limits of size: docs/limits.md
   - Choosing ruststream:
       - Comparison: docs/comparison.md
       - Migrating: docs/migrating.md
-      - Reliability: docs/reliability.md
       - Benchmarks: docs/benchmarks.md
-      - Benchmarks of views: docs/evaluation/view-benchmarks.md
-      - Beside ruststream-sqlx: docs/evaluation/beside-ruststream-sqlx.md
+      - Reliability: docs/reliability.md
   - The project:
       - Changes: CHANGELOG.md
       - The source: src/README.md
       - The source of the views: src/derive/README.md
+      - What the extension does to the server: src/FOOTPRINT.md
       - The tests: test/README.md
       - Contributing: CONTRIBUTING.md
