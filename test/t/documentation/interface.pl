@@ -91,7 +91,7 @@ SQL
 # ------------------------------------------------------ the duration of retries
 
 # The backoff doubles by default, and the jitter shortens each delay by up to a quarter.
-my $retries = slurp_file("$source/docs/queues/retries.md");
+my $retries = slurp_file("$source/docs/guide/tasks.md");
 for my $case ([ 5, 'second' ], [ 10, 'minute' ], [ 20, 'hour' ])
 {
 	my ($attempts, $unit) = @$case;
