@@ -1,4 +1,4 @@
-# Run the commands of docs/operations/moving.md for a dump and for logical replication, with both editions.
+# Run the commands of docs/operations/production.md for a move by dump and by logical replication, with both editions.
 # pg_upgrade.pl tests the third way.
 use strict;
 use warnings;
@@ -11,7 +11,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my ($stop, $restore, $replicate, $end_replication, $refresh, $resume) =
-  slurp_file(source_dir() . '/docs/operations/moving.md') =~ /^```sh\n(.*?)^```$/msg;
+  (slurp_file(source_dir() . '/docs/operations/production.md') =~ /^## Moving a database\n(.*?)^## /ms)[0] =~
+  /^```sh\n(.*?)^```$/msg;
 my ($stop_role) =
   slurp_file(source_dir() . '/docs/operations/privileges.md') =~ /^## Stopping all work.*?^```sh\n(.*?)^```$/ms;
 

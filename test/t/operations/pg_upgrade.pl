@@ -1,4 +1,4 @@
-# Run pg_upgrade on a server with both extensions and the plain SQL edition, as docs/operations/moving.md says.
+# Run pg_upgrade on a server with both extensions and the plain SQL edition, as docs/operations/production.md says.
 #
 # By default, the new server has the same version.  "test/matrix pg_upgrade" names another installation in
 # RUSTSTREAM_NEW_PREFIX, and the file with the settings that find its extension in RUSTSTREAM_NEW_CONFIG.
