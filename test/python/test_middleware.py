@@ -1,4 +1,4 @@
-"""Middleware, and the examples of docs/python/middleware.md with the real SDKs."""
+"""Middleware, and the examples of docs/python/python.md with the real SDKs."""
 
 import asyncio
 import re
@@ -19,7 +19,7 @@ pytestmark = [
 
 
 def example(name):
-    page = (Path(__file__).parents[2] / "docs/python/middleware.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/python/python.md").read_text()
     [code] = re.findall(rf"^# {name}\n(.*?)^```", page, re.M | re.S)
     return code
 

@@ -1,4 +1,4 @@
-"""The recipes of docs/python/celery.md, with a real worker."""
+"""The recipes for users of Celery in docs/migrating.md, with a real worker."""
 
 import os
 import re
@@ -18,7 +18,8 @@ import pg_ruststream
 pytestmark = [long, one_edition]
 project = test_children_django.project  # a fixture
 
-PAGE = (Path(__file__).parents[2] / "docs/python/celery.md").read_text()
+MIGRATING = (Path(__file__).parents[2] / "docs/migrating.md").read_text()
+[PAGE] = re.findall(r"^## From Celery\n(.*?)^## ", MIGRATING, re.M | re.S)
 
 # The functions that the page leaves to its reader.
 SERVICES = """
