@@ -34,6 +34,21 @@ for my $command (qw(install create-queue attach detach subscribe unsubscribe pau
 		\@lacking,
 		'the reference names the settings that the client lacks');
 }
+{
+	my $options = documented('command-line.md', qr/^## Options\n(.*?)^## /ms);
+
+	for my $command (grep { $_ ne 'help' } must('help') =~ s/^URL is.*//msr =~ /^  (\S+)/mg)
+	{
+		# A command has its own table, a row in the table of the other commands, or no options.
+		my ($table) = $options =~ /^### `$command`\n(.*?)^#/ms;
+		my @cells = $table ? $table =~ /^\|([^|]*)/mg : $options =~ /^\| `$command` \|([^|]*)/m;
+
+		is_deeply(
+			[ sort '--json', map { /`(--[\w-]+)/g } @cells ],
+			[ sort(must($command, '--help') =~ s/^Example:.*//msr =~ /^  (--\S+)/mg) ],
+			"the reference has exactly the options of $command");
+	}
+}
 ($code, $out) = run('--version');
 like($out, qr/^ruststream \d+\.\d+ \(.*\bsqlite\b/, '--version');
 

@@ -29,7 +29,7 @@ on_each_engine
 	my $counts = sub {
 		join ' ', map { $view->($_[0], "$_, '-'") } qw(ready waiting running dead);
 	};
-	my $alert = documented('editions/' . ($server ? 'mysql' : 'sqlite') . '.md', qr/^(SELECT subscription.*?)^```/ms);
+	my $alert = documented('editions/client.md', qr/^(SELECT subscription.*?)^```/ms);
 	my $alerts = sub { join ' ', sort $sql->($alert) =~ /^(\w+)/mg };
 	my @served = qw(ok degraded behind stalled failing paused broken);
 

@@ -1,4 +1,4 @@
-# Programs and receivers that complete their task in their own transaction, as in docs/editions/application-handlers.md.
+# Programs and receivers that complete their task in their own transaction, as in docs/editions/client.md.
 use strict;
 use warnings;
 use FindBin;
@@ -12,7 +12,7 @@ use MIME::Base64;
 use Test::More;
 use Text::ParseWords qw(shellwords);
 
-my $GUIDE = 'editions/application-handlers.md';
+my $GUIDE = 'editions/client.md';
 my $KEY = 'the key of the application';
 my $TASKS = 40;
 my $EXAMPLES = "$FindBin::Bin/../../../examples/receivers";
@@ -231,7 +231,7 @@ sub check_guide
 {
 	my ($trace) = @_;
 
-	for my $line (documented($GUIDE, qr/(.*)/s) =~ /^ruststream (.*)/mg)
+	for my $line (documented($GUIDE, qr/^## Handlers in your application\n(.*?)^## /ms) =~ /^ruststream (.*)/mg)
 	{
 		must(map { s/\$url/$url/r =~ s/:8000/:$port/r } shellwords($line));
 	}

@@ -1,4 +1,4 @@
-# Functions for the tests of schema tools, which follow "Deployments and test databases" in the guides.
+# Functions for the tests of schema tools, which follow "Deployments and test databases" in the guide.
 package SchemaTools;
 use strict;
 use warnings;
@@ -30,17 +30,19 @@ sub put
 	return close $out;
 }
 
-sub section
-{
-	my ($engine) = $_[0] =~ /^(\w+)/;
-	return documented("editions/$engine.md", qr/^## Deployments and test databases\n(.*?)^## /ms);
-}
-
 # Run the guide's script.
 sub deploy
 {
 	my ($url) = @_;
-	return in_project('env', "url=$url", 'sh', '-ec', section($url) =~ /^```sh\n(.*?)^```/ms);
+	my $section = documented('editions/client.md', qr/^## Deployments and test databases\n(.*?)^## /ms);
+	my ($script) = $section =~ /^```sh\n(.*?)^```/ms;
+
+	if ($url =~ /^sqlite:/)
+	{
+		my ($option) = $section =~ /On SQLite, add `(.*?)` to `install`/ or die 'the guide has no option for SQLite';
+		$script =~ s/^ruststream install .*\K/ $option/m;
+	}
+	return in_project('env', "url=$url", 'sh', '-ec', $script);
 }
 
 # Attach the application's table "orders".

@@ -115,7 +115,7 @@ for my $retention ('0', '1d')
 # An application completes the only task of a queue.  A scan of an index would also lock the gap behind that task.
 # The queue has no groups, because MariaDB chooses the primary key for a queue with groups even without IS TRUE.
 {
-	my $complete = documented('editions/application-handlers.md', qr/^(UPDATE job .*?)\n```/ms) =~ s/\?/1/r;
+	my $complete = documented('editions/client.md', qr/^(UPDATE job .*?)\n```/ms) =~ s/\?/1/r;
 	my $receiver = $server->session;
 
 	$complete =~ s/group_name = 'credit'\s+AND //;
