@@ -1,4 +1,4 @@
-# Create the queues of docs/evaluation/beside-ruststream-sqlx.md.  The extension and the crate's statements must both be
+# Create the queues of docs/comparison.md.  The extension and the crate's statements must both be
 # able to deliver from them, in the same order, and never the same task.
 use strict;
 use warnings;
@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $page = slurp_file(source_dir() . '/docs/evaluation/beside-ruststream-sqlx.md');
+my $page = slurp_file(source_dir() . '/docs/comparison.md');
 my ($recipe) = $page =~ /^```sql\n(.*?)^```$/msg;
 my $node = new_node('beside');
 

@@ -100,7 +100,7 @@ is_deeply(
 
 # The reference prints signatures of functions.  The SQL for the command line is for other databases, too.
 # pg_cron.pl runs the recipe that needs pg_cron, and plain_move.pl runs the move to the extension.
-my @files = grep { !m{/(?:sql/[\w-]+|views/reference|command-line|second-server)\.md$} } @pages,
+my @files = grep { !m{/(?:sql/[\w-]+|views/reference|command-line)\.md$} } @pages,
   grep { !/move-from-pg-cron|move-to-extension/ } glob(source_dir() . '/examples/*.sql');
 
 # Return the SQL that a reader of this Markdown would paste.

@@ -125,7 +125,7 @@ sub restore
 	}
 	elsif (!is_extension())
 	{
-		# docs/editions/editions.md asks for this.
+		# docs/editions/plain-sql.md asks for this.
 		sql_as($role, 'DROP SCHEMA ruststream, ruststream_internal CASCADE');
 	}
 

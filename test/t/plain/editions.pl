@@ -1,5 +1,5 @@
 # Run the regression files and isolation specs on both editions, and expect the same rows and
-# SQLSTATEs.  plain-differences.txt lists the exceptions, and docs/editions/editions.md shows its table.
+# SQLSTATEs.  plain-differences.txt lists the exceptions, and docs/editions/plain-sql.md shows its table.
 #
 # The environment variable FILES selects tests, as in FILES='queue.sql keys.spec'.
 use strict;
@@ -48,7 +48,7 @@ for (split /^== /m, slurp_file("$source/test/t/plain/plain-differences.txt") =~ 
 		else { $is_left_out{$file} = 1; }
 	}
 }
-is( (slurp_file("$source/docs/editions/editions.md") =~ /^\| \| in this edition \|\n\| --- \| --- \|\n((?:\|.*\n)*)/m)
+is( (slurp_file("$source/docs/editions/plain-sql.md") =~ /^\| \| in this edition \|\n\| --- \| --- \|\n((?:\|.*\n)*)/m)
 	[0],
 	$table,
 	'the documentation has the same differences');
