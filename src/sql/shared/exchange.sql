@@ -112,7 +112,7 @@ END $$;
 /*
  * exchange: apply a worker's reports about its leased tasks, and claim up to "free" tasks that can start now, and up to
  * "ahead" that would wait.  With "atomic", only ack, and raise an error unless all acks succeed.
- * docs/sql/exchange.md describes the reports and the result.
+ * docs/sql/delivering.md describes the reports and the result.
  * Errors: 42704 no such subscription, 42501 not a member of its owner, 25006 read-only, 0A000 the isolation level is
  * above read committed, 22004 a null, 22023 an invalid argument, or the queue has no leases.
  */

@@ -4,7 +4,7 @@
  * Only a new installation runs this file and tables.sql.  The later files also run in an upgrade, so they use
  * CREATE OR REPLACE.  The search path is pg_catalog while the scripts run.
  *
- * The schema ruststream has the interface, which docs/sql-reference.md describes.  Everything else belongs in the
+ * The schema ruststream has the interface, which docs/sql/queues.md lists.  Everything else belongs in the
  * schema ruststream_internal.  Other roles can execute some of its functions, which extension/end.sql lists.
  */
 

@@ -1,4 +1,4 @@
-# ruststream.exchange in both editions: the sentences of docs/sql/exchange.md.
+# ruststream.exchange in both editions: the sentences about it in docs/sql/delivering.md.
 use strict;
 use warnings;
 

@@ -27,11 +27,12 @@ sub only_in
 # ---------------------------------------------------------------- the reference
 
 # The reference has an object in a heading, with its schema, or in the table of the other views.
-my $reference = join '', map { slurp_file($_) } glob("$source/docs/sql/*.md");
+my $reference = join '', map { slurp_file($_) } glob("$source/docs/sql/*.md"), "$source/docs/views/reference.md";
 my @documented = (
 	(map { /`(\w+)`/g } $reference =~ /^## (.*)/mg),
 	$reference =~ /\bruststream\.(\w+)\b(?! =)/g,
 	($reference =~ /^## Other views$(.*?)^#/ms)[0] =~ /^\| `(\w+)`/mg);
+my @indexed = (slurp_file("$source/docs/sql/queues.md") =~ /^\| to \| call \|\n(.*?)\n\n/ms)[0] =~ /`(\w+)`/g;
 
 for my $edition (sort keys %install)
 {
@@ -44,7 +45,28 @@ UNION SELECT typname FROM pg_type WHERE typnamespace = 'ruststream'::regnamespac
 SQL
 	is(only_in(\@objects, \@documented), '', "$edition: the reference has each object of the schema");
 	is(only_in(\@documented, \@objects), '', "$edition: the schema has each object of the reference");
+
+	my @functions = split /\n/,
+	  $node->safe_psql($edition, q{SELECT proname FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace});
+	is(only_in(\@functions, \@indexed), '', "$edition: the index has each function");
+	is(only_in(\@indexed, \@functions), '', "$edition: the schema has each function of the index");
 }
+
+# Our own SQLSTATEs have the class RS, or a subclass that begins with R.
+my $own_code = qr/RS[0-9A-Z][0-9]{2}|[0-9][0-9A-Z]R[0-9A-Z]{2}/;
+my @raised;
+find(
+	sub {
+		$File::Find::prune = /^(?:build|node_modules)$/;
+		return unless -f && /\.(?:[ch]|sql)$/;
+		my $text = slurp_file($_) =~ s/MAKE_SQLSTATE\((.*?)\)/"'" . $1 =~ tr{0-9A-Z}{}cdr . "'"/gesr;
+
+		push @raised, $text =~ /['"]($own_code)['"]/g;
+	},
+	"$source/src");
+my @listed = join('', ($reference =~ /^## SQLSTATEs$(.*?)^#/ms)[0] =~ /^\|([^|]*)/mg) =~ /`($own_code)`/g;
+is(only_in(\@raised, \@listed), '', 'the table of SQLSTATEs has each code of our own');
+is(only_in(\@listed, \@raised), '', 'the source has each of our codes in that table');
 
 # A row of the table of options has one or two names, and as many defaults.
 my %default_of;
