@@ -213,7 +213,34 @@ BEGIN
 		queue.locked_until_column IS NOT NULL OR queue.lock_key IS NOT NULL);
 END $$;
 
--- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group, and names one.
+/*
+ * Return the expression for the group from which row "q" has come, if another group shares the subscription's
+ * dead-letter group.  Return NULL if all its rows count as the subscription's.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.shared_origin(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format(CASE a.atttypid
+	WHEN 'jsonb'::regtype THEN 'pg_catalog.jsonb_path_query_first(q.%1$I, %3$L, silent => true) '
+		'OPERATOR(pg_catalog.#>>) %4$L'
+	-- The type json must be parsed, so skip huge values.
+	ELSE 'CASE WHEN pg_catalog.octet_length(pg_catalog.concat(q.%1$I)) OPERATOR(pg_catalog.<) 1000000 '
+		'THEN ruststream_internal.header(q.%1$I, %2$L) END' END,
+	a.attname, 'ruststream-origin-group', 'strict $."ruststream-origin-group" ? (@.type() == "string")', '{}')
+FROM pg_attribute AS a
+WHERE a.attrelid = s.queue AND a.attname = queue.headers_column AND coalesce(s.group_name, s.name) <> '*'
+	AND EXISTS (SELECT FROM ruststream_internal.subscription AS o
+		WHERE o.queue = s.queue AND o.dead_letter_group = s.dead_letter_group
+			AND coalesce(o.group_name, o.name) <> coalesce(s.group_name, s.name));
+$$;
+
+/*
+ * Return the query that counts a subscription's dead tasks, in place and in its dead-letter group, and names one.  It
+ * reads at most 100,000 rows of a shared group, and its third column says whether that group has more.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.counting_dead(
 	s ruststream_internal.subscription, queue ruststream_internal.queue, label text)
 RETURNS text
@@ -226,12 +253,22 @@ DECLARE
 	and_group pg_catalog.text := ' AND q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ';
 	total pg_catalog.text := 'SELECT pg_catalog.count(*), (pg_catalog.array_agg(d.id))[1]';
 	and_end pg_catalog.text := ' AND q.' || quote_ident(queue.processed_at_column);
+	in_group pg_catalog.text := and_group || quote_literal(s.dead_letter_group) || concat(and_end || ' IS NULL');
+	letters pg_catalog.text := rows || in_group;
+	has_more pg_catalog.text := 'false';
+	origin pg_catalog.text := CASE WHEN letters IS NOT NULL THEN ruststream_internal.shared_origin(s, queue) END;
 BEGIN
 	IF s.dead_letter_group IS NULL AND queue.outcome_column IS NULL THEN
-		RETURN 'SELECT NULL, NULL';
+		RETURN 'SELECT NULL, NULL, false';
+	ELSIF origin IS NOT NULL THEN
+		has_more := format('EXISTS (%s OFFSET 100000)', letters);
+		letters := format('SELECT pg_catalog.concat(l.id) AS id '
+				|| 'FROM (SELECT q.%I AS id, %s AS origin FROM %s AS q WHERE %s %s LIMIT 100000) AS l '
+				|| 'WHERE l.origin IS NULL OR l.origin OPERATOR(pg_catalog.=) ANY (%L)',
+			queue.id_column, origin, label, ruststream_internal.is_named(s.queue), in_group,
+			ARRAY[coalesce(s.group_name, s.name), s.dead_letter_group]);
 	END IF;
-	RETURN format('%s FROM (%s LIMIT 10001) AS d', total, concat_ws(' UNION ALL ',
-		rows || and_group || quote_literal(s.dead_letter_group) || concat(and_end || ' IS NULL'),
+	RETURN format('%s, %s FROM (%s LIMIT 10001) AS d', total, has_more, concat_ws(' UNION ALL ', letters,
 		rows || concat(and_group || quote_literal(nullif(coalesce(s.group_name, s.name), '*')))
 			|| and_end || ' IS NOT NULL AND q.' || quote_ident(queue.outcome_column)
 			|| ' OPERATOR(pg_catalog.=) ''dead'''));
@@ -356,11 +393,11 @@ BEGIN
 		END IF;
 		SELECT format('SELECT c.*, d.* FROM (%s) AS d, (%s) AS c',
 				CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue, label)
-					ELSE 'SELECT NULL, NULL' END, ruststream_internal.counting(s, queue, label))
+					ELSE 'SELECT NULL, NULL, false' END, ruststream_internal.counting(s, queue, label))
 			INTO query FROM ruststream_internal.only(s.queue) AS label;
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
-		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task, dead, dead_task
-			USING now;
+		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task,
+			dead, dead_task, capped USING now;
 		IF (ready OPERATOR(pg_catalog.+) waiting) OPERATOR(pg_catalog.>) 10000 THEN
 			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond, beyond_id USING now;
 		END IF;
@@ -375,7 +412,7 @@ BEGIN
 		since := least(since, beyond);
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
 		-- The queries read one more row than the limit, which shows that there are more.
-		capped := greatest(ready + waiting, dead) > 10000;
+		capped := capped OR greatest(ready + waiting, dead) > 10000;
 		ready := least(ready, 10000);
 		waiting := least(waiting, 10000 - ready);
 		IF dead > 10000 THEN
