@@ -90,21 +90,24 @@ DECLARE
 BEGIN
 	RETURN QUERY
 	WITH loss AS MATERIALIZED (
-		SELECT f.id, f.attempt FROM ruststream.failure AS f WHERE f.subscription = $1 AND f.sqlstate = '55R01')
+		SELECT f.id, f.attempt, f.worker FROM ruststream.failure AS f
+		WHERE f.subscription = $1 AND f.sqlstate = '55R01')
 	SELECT r.place, CASE
 		WHEN r.has_expired AND r.id = ANY (running) THEN 'running'
-		-- A high attempt alone proves no crash, because a reopened row keeps its attempt.
-		WHEN r.attempt > max_attempts AND (r.has_expired OR is_ordered OR l.last = r.attempt - 1) THEN 'spent'
+		-- A reopened row keeps its attempt and its failures.  The claim that has recorded an expired lease has also
+		-- ended the task, so only a loss that a worker has recorded can be unsettled.
+		WHEN r.attempt > max_attempts AND (r.has_expired OR is_ordered OR l.reported = r.attempt - 1) THEN 'spent'
 		WHEN r.has_expired OR l.last IS NOT NULL THEN 'alone'
 		ELSE 'ordinary' END
 	FROM jsonb_to_recordset(retries) AS r (place integer, id text, attempt bigint, has_expired boolean),
-		LATERAL (SELECT max(loss.attempt) FROM loss WHERE loss.id = r.id AND loss.attempt < r.attempt) AS l (last)
+		LATERAL (SELECT max(loss.attempt), max(loss.attempt) FILTER (WHERE loss.worker IS NOT NULL)
+			FROM loss WHERE loss.id = r.id AND loss.attempt < r.attempt) AS l (last, reported)
 	ORDER BY r.place;
 END $$;
 
 /*
- * Return how many of the "claimed" rows a worker may keep, counted from the first, and the places of the spent ones
- * among them.  The other results are those of exchange.
+ * Return how many of the "claimed" rows a worker may keep, counted from the first, and the places of all spent ones.
+ * The other results are those of exchange.
  *
  * Errors: 55000 the claim has taken a task that the worker still runs.
  */
@@ -127,10 +130,10 @@ BEGIN
 		IF retry.verdict = 'running' THEN
 			RAISE object_not_in_prerequisite_state USING
 				MESSAGE = 'claims wait until the expired lease of a running task is renewed';
-		ELSIF kept IS NOT NULL THEN
-			CONTINUE;
 		ELSIF retry.verdict = 'spent' THEN
 			spent := spent || retry.place;
+		ELSIF kept IS NOT NULL THEN
+			CONTINUE;
 		ELSIF slot > free OR retry.verdict = 'alone' AND slot > 1 THEN
 			kept := retry.place - 1;
 			needs_slot := true;
@@ -224,16 +227,17 @@ BEGIN
 
 	is_alone := verdict.is_alone;
 	FOR place IN 1 .. cardinality(claimed) LOOP
-		IF place > verdict.kept THEN
-			PERFORM ruststream_internal.write_report(path, subscription, 'unstarted', claimed[place]::jsonb);
-		ELSIF place <> ALL (verdict.spent) THEN
-			tasks := tasks || claimed[place];
-		ELSE
+		-- Never hand a spent task back, because that would clear its expired lease.
+		IF place = ANY (verdict.spent) THEN
 			-- This SQLSTATE tells settle that the claim has recorded the failure already.
 			PERFORM ruststream_internal.apply_reports(path, subscription, max_attempts, jsonb_build_array(
 				jsonb_build_object('id', claimed[place] ->> 'id', 'lease', claimed[place] ->> 'lease',
 					'action', 'dead_letter', 'sqlstate', '55R01',
 					'reason', 'attempt is above max_attempts: a worker crashed, or the task was moved')));
+		ELSIF place > verdict.kept THEN
+			PERFORM ruststream_internal.write_report(path, subscription, 'unstarted', claimed[place]::jsonb);
+		ELSE
+			tasks := tasks || claimed[place];
 		END IF;
 	END LOOP;
 END $$;

@@ -379,6 +379,13 @@ sub test_crashes
 	like(serve_with_crashes(0), qr/^[^,]*, 2#2 alone$/, "$edition: no task starts more often than max_attempts");
 	is(outcomes(), 'dead completed dead', "$edition: a task that has lost its last attempt is dead");
 
+	$db->do('UPDATE jobs SET processed_at = NULL, outcome = NULL WHERE id = 3');
+	is(serve_with_crashes(0), '3#3 alone', "$edition: if an UPDATE reopens it, it starts once more");
+
+	new_queue(3, 'max_attempts => 2, rate_limit => 100');
+	send_reports(map { report($_, $_->{id} eq '3' ? 'failed' : 'unstarted') } claim(3));
+	unlike(serve_with_crashes(0), qr/3#3/, "$edition: a rate limit gives no further attempt behind a lone task");
+
 	new_queue(2, 'max_attempts => 5');
 	claim(1);
 	crash();
