@@ -75,10 +75,12 @@ check_query_start(
 	'the runs of a schedule',
 	q{SELECT ruststream.schedule('often', '1 s', 'pass', catch_up => true);
 	UPDATE ruststream.schedule SET run_at = run_at - interval '1 min', due = due - interval '1 min'});
+
+# A run would give way after a short wait for a lock, and start again.
 check_query_start(
 	'the runs of on_change', q{
 	CREATE TABLE item (id int PRIMARY KEY);
-	CREATE FUNCTION changed(ids int[]) RETURNS void LANGUAGE sql AS 'SELECT pass()';
+	CREATE FUNCTION changed(ids int[]) RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pass()';
 	INSERT INTO item VALUES (1);
 	SELECT ruststream.on_change('item', 'changed', workers => 1)}, 'INSERT INTO item VALUES (2)');
 
