@@ -55,8 +55,7 @@ on_each_engine
 
 	my $recipe = documented('command-line.md', qr/^(CREATE TABLE to_ship .*?END)$/ms);
 	$sql->($server ? "DELIMITER //\n$recipe//" : $recipe);
-	must('attach', $url, 'to_ship', split ' ',
-		documented('command-line.md', qr/Attach\s`to_ship`\swith\s`(.*?)`/));
+	must('attach', $url, 'to_ship', split ' ', documented('command-line.md', qr/Attach\s`to_ship`\swith\s`(.*?)`/));
 	$subscribe->(qw(ship to_ship parcel));
 	$sql->('INSERT INTO orders (id) VALUES (10), (100)');
 	must('work', $url, '--drain');

@@ -15,8 +15,7 @@ sub restores
 	  or plan skip_all => 'there is no program for dumps';
 	my ($old, $new) = map { $mysql->url($_) =~ s{/app\?}{/$_?}r } qw(source target);
 	my $omit = documented('command-line.md', qr/`(--ignore-table=.*?)`/) =~ s/DATABASE/source/r;
-	my $option =
-	  $mysql->is_mariadb ? '--skip-ssl' : documented('command-line.md', qr/`(--set-gtid-purged=.*?)`/);
+	my $option = $mysql->is_mariadb ? '--skip-ssl' : documented('command-line.md', qr/`(--set-gtid-purged=.*?)`/);
 	my $restore = sub {
 		my $dump = join ' ', $dumper, '--no-defaults', $option, '-S', $mysql->socket,
 		  qw(-u source --no-tablespaces), @_, 'source';
