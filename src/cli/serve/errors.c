@@ -179,7 +179,7 @@ collect_values(const json_t *rows, const char *member)
 
 	for (size_t i = 0; i < json_array_size(rows); i++)
 	{
-		parsed_error parsed;
+		parsed_error parsed = {0};
 		json_t *places;
 
 		parse_error(text_of(json_array_get(rows, i), member), &parsed);
@@ -205,7 +205,7 @@ collect_values(const json_t *rows, const char *member)
 static void
 write_key(const json_t *patterns, const char *message, char key[MAX_KEY])
 {
-	parsed_error parsed;
+	parsed_error parsed = {0};
 	const json_t *places;
 
 	parse_error(message, &parsed);
