@@ -15,16 +15,18 @@ LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
+DECLARE
+	extreme CONSTANT pg_catalog.jsonpath := 'strict $.** ? (@ > 1e400 || @ < -1e400 || @ > -1e-400 && @ < 1e-400)';
 BEGIN
 	IF jsonb_path_exists(value, 'strict $.**{1000}') THEN
 		RETURN true;
-	ELSIF NOT jsonb_path_exists(value, 'strict $.** ? (@ > 1e400 || @ < -1e400 || @ > -1e-400 && @ < 1e-400)') THEN
+	ELSIF NOT jsonb_path_exists(value, extreme) THEN
 		RETURN false;
 	END IF;
-	-- Zero is short, unless it was written like 0e-16000.
+	-- Zero is short, unless it was written like 0e-16000.  jsonb_path_query would take quadratic time for many zeros.
 	RETURN EXISTS (
-		SELECT FROM jsonb_path_query(value, 'strict $.** ? (@ > 1e400 || @ < -1e400 || @ > -1e-400 && @ < 1e-400)') AS n
-		WHERE n::numeric <> 0 OR scale(n::numeric) > 400);
+		SELECT FROM (SELECT jsonb_array_elements(jsonb_path_query_array(value, extreme))::numeric) AS found (n)
+		WHERE found.n <> 0 OR scale(found.n) > 400);
 END $$;
 
 /*

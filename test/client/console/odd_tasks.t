@@ -173,7 +173,7 @@ INSERT INTO job (payload, headers, processed_at, outcome)
 SELECT p::jsonb, h::jsonb, now(), 'dead' FROM (VALUES
 	($exploding, '{"ruststream-reason": "kept", "other": ' || $exploding || '}'),
 	(repeat('[', 3000) || $exploding || repeat(']', 3000), '{"ruststream-reason": ' || $exploding || '}'),
-	('[' || repeat('0e-16000, ', 100000) || '0]', '{}'),
+	('[' || repeat('0e-16000, ', 70000) || '0]', '{}'),
 	('{"text": "' || repeat('x', 5000000) || '"}', '{"ruststream-reason": "' || repeat('y', 5000000) || '"}'),
 	('"last"', '{}')) AS t (p, h);
 INSERT INTO ruststream_tasks.task (group_name, payload, headers, locked_until)

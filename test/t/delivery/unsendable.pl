@@ -164,6 +164,19 @@ SQL
 	return;
 }
 
+# In quadratic time, each of these statements would take several minutes.
+sub test_many_numbers
+{
+	my $limit = "SET statement_timeout = '${PostgreSQL::Test::Utils::timeout_default}s'";
+
+	define();
+	sql(q{INSERT INTO job (payload) VALUES (('[' || repeat('0,', 1500000) || '0]')::jsonb)});
+	is(sql("$limit; SELECT length(ruststream_internal.payload_text(payload)) FROM job"),
+		4_500_003, "$label: a payload of many numbers can be printed");
+	is(sql("$limit; SELECT claim_ids(1)"), '1', '.. and claimed');
+	return;
+}
+
 for my $edition (qw(extension plain))
 {
 	for my $case (
@@ -180,6 +193,7 @@ for my $edition (qw(extension plain))
 			$test->(@arguments);
 		}
 		test_expired_lease() if $database eq 'extension_utf8';
+		test_many_numbers() if $database eq 'plain_utf8';
 	}
 }
 
