@@ -14,8 +14,8 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/serve/pattern.h"
+#include "cli/serve/unicode.h"
 
-#include <locale.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -26,20 +26,6 @@
 
 #define SIGMA 0x3a3
 #define FINAL_SIGMA 0x3c2
-
-/* Return the next character of a text, and advance the text. */
-static unsigned
-next_character(const char **text)
-{
-	unsigned code = (unsigned char) *(*text)++;
-	int more = (code >= 0xc0) + (code >= 0xe0) + (code >= 0xf0);
-
-	if (more > 0)
-		code &= 0x3fU >> more;
-	while (more-- > 0)
-		code = code << 6 | (*(*text)++ & 0x3f);
-	return code;
-}
 
 static void
 put_ascii(FILE *out, unsigned code)
@@ -61,16 +47,13 @@ put_ascii(FILE *out, unsigned code)
 static void
 put_spellings(FILE *out, unsigned code, bool also_as_itself)
 {
-	unsigned char bytes[5] = {0};
-	int count = 2 + (code >= 0x800) + (code >= 0x10000);
+	char bytes[5];
 
-	bytes[0] = (unsigned char) (0xf00U >> count | code >> 6 * (count - 1));
-	for (int i = 1; i < count; i++)
-		bytes[i] = (unsigned char) (0x80 | (code >> 6 * (count - 1 - i) & 0x3f));
+	*write_character(bytes, code) = '\0';
 	if (also_as_itself)
-		(void) fprintf(out, "%s|", (const char *) bytes);
-	for (int i = 0; i < count; i++)
-		(void) fprintf(out, "\\\\%o", (unsigned) bytes[i]);
+		(void) fprintf(out, "%s|", bytes);
+	for (const char *byte = bytes; *byte != '\0'; byte++)
+		(void) fprintf(out, "\\\\%o", (unsigned) (unsigned char) *byte);
 	if (code < 0x10000)
 		(void) fprintf(out, "|" ESCAPE "u%04x", code);
 	else
@@ -104,6 +87,7 @@ put_in_each_case(FILE *out, unsigned code, bool is_unicode, locale_t unicode)
 char *
 search_pattern(const char *text, size_t count, bool is_unicode)
 {
+	const char *end = text + strlen(text);
 	char *pattern = NULL;
 	size_t size;
 	FILE *out = open_memstream(&pattern, &size);
@@ -111,13 +95,12 @@ search_pattern(const char *text, size_t count, bool is_unicode)
 
 	if (out == NULL)
 		return NULL;
-	/* macOS has the second name. */
-	if ((unicode = newlocale(LC_CTYPE_MASK, "C.UTF-8", (locale_t) 0)) == (locale_t) 0)
-		unicode = newlocale(LC_CTYPE_MASK, "UTF-8", (locale_t) 0);
-	for (; *text != '\0' && count > 0; count--)
+	unicode = open_unicode_locale();
+	for (; text < end && count > 0; count--)
 	{
-		unsigned code = next_character(&text);
+		uint32_t code;
 
+		text += read_character(text, end, &code);
 		if (code < 0x80)
 			put_ascii(out, code);
 		else

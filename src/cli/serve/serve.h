@@ -15,6 +15,7 @@
  *	metrics.c			the metrics in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
  *	pattern.c			its regular expression for a search
+ *	unicode.c			characters, for the search in each database
  *	sqlite_mysql/		answers from SQLite, MySQL and MariaDB.  Begin with its source.c
  *	why.c				ruststream why
  *	page.*, page/		the page and its modules, which are built into the program

@@ -10,8 +10,8 @@
  */
 #include "cli/serve/sqlite_mysql/rows.h"
 #include "cli/serve/sqlite_mysql/search.h"
+#include "cli/serve/unicode.h"
 
-#include <locale.h>
 #include <stdlib.h>
 #include <string.h>
 #include <wctype.h>
@@ -79,32 +79,6 @@ read_escape(const char *at, const char *end, uint32_t *character)
 	}
 	*character = (uint32_t) first;
 	return first >= 0 ? 6 : 0;
-}
-
-/* Read a character of UTF-8, or U+FFFD for an invalid byte.  Return its length. */
-static size_t
-read_character(const char *at, const char *end, uint32_t *character)
-{
-	size_t length = rs_utf8_length(at, (size_t) (end - at));
-
-	*character =
-		length == 0 ? 0xFFFD : (unsigned char) at[0] & (length == 1 ? 0x7F : 0x7F >> length);
-	for (size_t i = 1; i < length; i++)
-		*character = *character << 6 | ((unsigned char) at[i] & 0x3F);
-	return MAX(length, 1);
-}
-
-/* Write a character as UTF-8, and return the position after it. */
-static char *
-write_character(char *to, uint32_t character)
-{
-	static const unsigned char marks[] = {0x00, 0xC0, 0xE0, 0xF0};
-	int following = (character >= 0x80) + (character >= 0x800) + (character >= 0x10000);
-
-	*to++ = (char) (marks[following] | character >> (6 * following));
-	while (following-- > 0)
-		*to++ = (char) (0x80 | (character >> (6 * following) & 0x3F));
-	return to;
 }
 
 /* Go through the upper case, because some capitals have two small letters, such as sigma. */
@@ -216,15 +190,6 @@ search_part(search *work, rs_value *last, int *count)
 		*last = rs_copy_value(work->ids->arena, &rows.row[rows.count - 1][PART_ID]);
 	rs_arena_free(&arena);
 	return done && rs_check_memory(work->with.session, work->ids->arena);
-}
-
-static locale_t
-open_unicode_locale(void)
-{
-	locale_t unicode = newlocale(LC_CTYPE_MASK, "C.UTF-8", (locale_t) 0);
-
-	return unicode != (locale_t) 0 ? unicode
-								   : newlocale(LC_CTYPE_MASK, "en_US.UTF-8", (locale_t) 0);
 }
 
 bool
