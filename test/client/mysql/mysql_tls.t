@@ -67,6 +67,26 @@ subtest 'a server without TLS' => sub {
 	$server->stop;
 };
 
+subtest 'a server without TLS asks for the password in clear text' => sub {
+	my $listener = IO::Socket::INET->new(Listen => 1, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
+	my $child = start({}, 'status', 'mysql://pam:secret@127.0.0.1:' . $listener->sockport . '/app?tls=on');
+	my $client = $listener->accept or die "accept: $!";
+	my $greeting = pack 'C Z* V Z9 v C v v C x10 Z13 Z*', 10, '8.0.30', 1, 'a' x 8, 0xf7ff, 33, 2, 0xff, 21, 'b' x 12,
+	  'mysql_native_password';
+	my $switch = pack 'C Z*', 0xfe, 'mysql_clear_password';
+	my $sent = '';
+	local $SIG{PIPE} = 'IGNORE';
+
+	for my $packet (pack('V', length $greeting) . $greeting, pack('V', 2 << 24 | length $switch) . $switch)
+	{
+		syswrite $client, $packet;
+		sysread $client, $sent, 65536, length $sent;
+	}
+	close $client;
+	like((finish($child))[2], qr/not encrypted|SSL is required/, 'tls=on refuses it');
+	unlike($sent, qr/secret/, '.. without sending the password');
+};
+
 start_server(ssl_key => "$place/own.key", ssl_cert => "$place/own.pem");
 my $url = url('strict');
 
