@@ -16,6 +16,9 @@
 
 #define RETRY_MS 100
 
+/* How often a worker hands one attempt back although the check of its handler then succeeds. */
+#define HAND_BACK_LIMIT 4
+
 /*
  * Return true if the database reports a change of its schema since the last call.  The worker then
  * checks its subscription before the next claim.
@@ -134,5 +137,29 @@ rs_await_migration(ruststream_worker *worker)
 		rs_report_if_due(worker, RUSTSTREAM_FOREVER);
 	}
 	(void) poll(NULL, 0, RETRY_MS);
+	return true;
+}
+
+/*
+ * Count a hand-back for an error that a deployment may have caused.  Return false if the attempt
+ * has reached HAND_BACK_LIMIT, so the error is probably the task's own.  Other workers may take the
+ * row in between, so remember more than the last one.  A broken worker forgets them all.
+ */
+bool
+rs_may_hand_back(const rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	uint64_t hash = rs_hash_of_attempt(claim->rows);
+	int times = 0;
+
+	for (int i = 0; i < RS_MAX_HANDED_BACK; i++)
+	{
+		if (worker->handed_back[i] == hash)
+			times++;
+	}
+	if (times == HAND_BACK_LIMIT)
+		return false;
+	worker->handed_back[worker->next_handed_back] = hash;
+	worker->next_handed_back = (worker->next_handed_back + 1) % RS_MAX_HANDED_BACK;
 	return true;
 }

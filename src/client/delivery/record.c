@@ -90,7 +90,7 @@ rs_report_failure(const rs_row *row)
 
 /* Add a row to ruststream_failure.  worker_id is NULL if the attempt's worker is unknown. */
 static bool
-insert_failure(const rs_row *row, const char *worker_id)
+insert_failure(rs_row *row, const char *worker_id)
 {
 	static const char insert[] =
 		"INSERT INTO ruststream_failure (at, subscription, queue, id, attempt, `sqlstate`, message,"
@@ -104,6 +104,7 @@ insert_failure(const rs_row *row, const char *worker_id)
 		duration = rs_integer(row->answer.duration / RS_MILLISECOND);
 	if (!rs_bind_now(&with))
 		return false;
+	row->failed_at = with.now;
 	return rs_execute(with.session, NULL, insert,
 					  RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
 								rs_text(row->delivery.queue), rs_text(row->delivery.id),
@@ -112,11 +113,31 @@ insert_failure(const rs_row *row, const char *worker_id)
 								rs_text(hint), rs_text(worker_id), duration));
 }
 
-/* Record the row's attempt in the open transaction, if it is a failure. */
-bool
-rs_record_failure(const rs_row *row)
+/* Look for the last record that insert_failure has written, and set the session's "found". */
+static bool
+find_own_record(const rs_row *row)
 {
-	return !rs_has_failed(row) || row->is_recorded || insert_failure(row, row->worker->id);
+	rs_session *session = row->worker->handle->session;
+	rs_time_text at = session->driver->format_time(row->failed_at, false);
+
+	return rs_query(session, NULL,
+					"SELECT 1 FROM ruststream_failure"
+					" WHERE subscription = ? AND id = ? AND worker = ? AND at = ?",
+					RS_VALUES(rs_text(row->worker->name), rs_text(row->delivery.id),
+							  rs_text(row->worker->id), rs_text(at.text)));
+}
+
+/* Record the row's attempt in the open transaction, if it is a failure that has no record yet. */
+bool
+rs_record_failure(rs_row *row)
+{
+	if (!rs_has_failed(row) || row->is_recorded)
+		return true;
+	if (row->failed_at != 0 && !find_own_record(row))
+		return false;
+	if (row->failed_at != 0 && row->worker->handle->session->found > 0)
+		return true;
+	return insert_failure(row, row->worker->id);
 }
 
 /*

@@ -306,7 +306,11 @@ settle_together(ruststream_worker *worker, rs_slot **slots, int count, rs_stage 
 	}
 	*stage = RS_STAGE_COMMIT;
 	if (!rs_commit(worker))
+	{
+		for (int i = 0; i < count; i++)
+			rs_note_failed_commit(row_of(slots[i]));
 		return false;
+	}
 	for (int i = 0; i < count; i++)
 		rs_conclude(row_of(slots[i]), true);
 	return true;

@@ -28,6 +28,11 @@ CREATE PROCEDURE lose (IN how TEXT) BEGIN
 	IF how = 'an error' THEN SIGNAL SQLSTATE '45000'; END IF;
 	KILL CONNECTION_ID();
 END//
+CREATE PROCEDURE cut (IN how TEXT) BEGIN
+	IF how = 'COMMIT' THEN COMMIT; ELSE ROLLBACK; END IF;
+	DO RELEASE_ALL_LOCKS();
+	KILL CONNECTION_ID();
+END//
 SQL
 
 # Create the queue, and a table for its rows as the other claim has left them.
@@ -40,7 +45,8 @@ sub make_queue
 	return;
 }
 
-# Drain the queue, but replace the first commit after a command that matches the pattern.  Return true if there was one.
+# Drain the queue, but replace the first commit after a command that matches the pattern, or after a function has
+# returned true.  Return true if there was such a commit.
 sub drain_with
 {
 	my ($pattern, $replacement) = @_;
@@ -49,7 +55,7 @@ sub drain_with
 	my $proxy = CountingProxy->new(
 		$server,
 		change => sub {
-			$has_matched ||= $_[0] =~ $pattern;
+			$has_matched ||= ref $pattern eq 'CODE' ? $pattern->() : $_[0] =~ $pattern;
 			return if !$has_matched || -s "$hit" || $_[0] !~ /^query (COMMIT|SET SESSION autocommit = 1)$/;
 			syswrite $hit, $_[0];
 			return $replacement;
@@ -116,7 +122,7 @@ for my $queue ([], \@key)
 	is(sql('SELECT attempt FROM effect'), 1, '.. but the task runs when the lease has expired');
 }
 
-# A retry has committed although its answer is lost, and the other worker claims the row in the same second.
+# A release has committed although its answer is lost, and the other worker claims the row in the same second.
 sql(<<'SQL');
 DELIMITER //
 CREATE PROCEDURE lose_settlement () BEGIN
@@ -125,17 +131,105 @@ CREATE PROCEDURE lose_settlement () BEGIN
 	CALL lose('a lost connection');
 END//
 SQL
-for my $case ([ 'a program', qw(--exec false) ], [ 'a handler', '--handler', "SIGNAL SQLSTATE '45000'" ])
+my $FAILURE = qr/INSERT INTO ruststream_failure/;
+my $FAILURES = 'SELECT COUNT(*) FROM ruststream_failure';
+my @fails = ('--handler', "SIGNAL SQLSTATE '45000'");
+for my $case (
+	[ "a program's retry", $FAILURE, 1, qw(--exec false) ],
+	[ "a handler's retry", $FAILURE, 1, @fails ],
+	[ 'a retry without an attempt column', $FAILURE, 1, qw(--exec false) ],
+	[
+		"a program's snooze",
+		sub { -e "$directory/snoozed" },
+		0, '--exec', "echo snooze 0.1 | tee $directory/snoozed >\$RUSTSTREAM_OUTCOME"
+	],
+	[
+		"a handler's snooze",
+		qr/^query UPDATE \S+ SET `retry_after`/,
+		0, '--handler', q{SET @ruststream_outcome = 'snooze', @ruststream_delay = 0.1}
+	])
 {
-	my ($name, @handler) = @$case;
+	my ($name, $pattern, $failures, @handler) = @$case;
 
 	make_queue('lease');
+	must('attach', $url, qw(jobs --id id --payload payload --delete-finished --create-index), @{ $FORM{lease} })
+	  if $name =~ /without an attempt/;
 	sql(    'CREATE TRIGGER note AFTER UPDATE ON jobs FOR EACH ROW'
 		  . ' INSERT IGNORE INTO won (id, locked_until) VALUES (NEW.id, NEW.locked_until);'
 		  . "INSERT INTO jobs (payload) VALUES ('{}')");
 	must('subscribe', $url, qw(s jobs --lease 1h --on-error retry), @handler);
-	ok(drain_with(qr/INSERT INTO ruststream_failure/, 'CALL lose_settlement()'), "$name: a retry's commit is in doubt");
+	ok(drain_with($pattern, 'CALL lose_settlement()'), "the commit of $name is in doubt");
 	is(sql($ROWS), sql('SELECT * FROM won'), '.. and the next claim keeps its lease');
+	is(sql($FAILURES), $failures, ".. and the attempt has $failures failures");
+}
+
+# The same for the ack of a schedule that is behind.  Its next run has the same row and the same attempt.
+make_queue('lease');
+sql(<<'SQL');
+DELIMITER //
+CREATE TRIGGER note_run AFTER UPDATE ON ruststream_schedule FOR EACH ROW
+	INSERT IGNORE INTO won (id, locked_until) SELECT 1, NEW.locked_until FROM DUAL WHERE NEW.locked_until IS NOT NULL//
+CREATE PROCEDURE lose_run () BEGIN
+	SET @token = (SELECT locked_until FROM won);
+	UPDATE ruststream_schedule SET locked_until = @token, attempt = 2;
+	CALL lose('a lost connection');
+END//
+SQL
+must('subscribe', $url, qw(tick --schedule @yearly --catch-up --lease 1h --handler), 'INSERT INTO effect () VALUES ()');
+sql(q{UPDATE ruststream_schedule SET run_at = '2020-01-01', due = '2020-01-01'});
+ok(drain_with(qr/^query INSERT INTO effect/, 'CALL lose_run()'), "the commit of a schedule's run is in doubt");
+is(sql('SELECT COUNT(*) FROM effect'), 1, '.. and the run is not repeated in place of the next one');
+sql('DROP TRIGGER note_run');
+
+# A failure is recorded and counted once, whether or not its commit has succeeded.
+for my $case ([ 'lease', qw(--exec false) ], [ 'advisory_lock', qw(--exec false) ], [ 'advisory_lock', @fails ])
+{
+	my ($form, @handler) = @$case;
+
+	for my $end ('COMMIT', 'ROLLBACK')
+	{
+		make_queue($form);
+		must('subscribe', $url, qw(s jobs --retry-delay 1h --max-retry-delay 1h), @handler);
+		sql("INSERT INTO jobs (payload) VALUES ('{}')");
+		ok(drain_with($FAILURE, "CALL cut('$end')"), "@$case: a failure loses its connection at $end");
+		is(sql("SELECT ($FAILURES), attempt, locked_until FROM jobs"), '1 2 NULL', '.. and counts once');
+	}
+}
+
+make_queue('lease');
+must('subscribe', $url, qw(s jobs), @program);
+sql("INSERT INTO jobs (payload) VALUES ('{}')");
+{
+	my @steps = ([ qr/^query START TRANSACTION/, $CountingProxy::CUT ], [ qr/^query COMMIT$/, "CALL cut('COMMIT')" ]);
+	my $proxy = CountingProxy->new(
+		$server,
+		change => sub {
+			return if !-e "$directory/starts" || !@steps || $_[0] !~ $steps[0][0];
+			return (shift @steps)->[1];
+		});
+
+	run('work', $proxy->url, '--drain');
+	is(left() . sql($FAILURES), '000', 'an ack that loses its connection twice is no failure');
+	unlink "$directory/starts";
+}
+
+# A slow server keeps the key of a connection that the worker has given up.
+sql("DELIMITER //\nCREATE PROCEDURE begin_slowly () BEGIN DO SLEEP(3.5); START TRANSACTION; END//");
+{
+	my $is_late;
+	my $proxy = CountingProxy->new(
+		$server,
+		change => sub {
+			return if $is_late || $_[0] !~ /^query START TRANSACTION/ || !-e "$directory/starts";
+			$is_late = 1;
+			return 'CALL begin_slowly()';
+		});
+
+	make_queue('advisory_lock');
+	must('subscribe', $url, qw(s jobs), @program);
+	sql("INSERT INTO jobs (payload) VALUES ('{}')");
+	run('work', $proxy->url . '&connect_timeout=2', '--drain');
+	is(left() . sql($FAILURES), '000', 'with advisory locks, a settlement outlasts connect_timeout');
 }
 
 # A renewal has succeeded although its answer is lost, so its repetition changes no row.
