@@ -11,7 +11,7 @@
  *	tasks.c		lists of tasks
  *	search.c	the search for a text
  *	actions.c	everything that writes
- *	why.c		why a task waits, with the help of locks.c
+ *	why.c		why a task waits, with the help of locks.c and remedy.c
  *
  *-------------------------------------------------------------------------
  */

@@ -8,48 +8,15 @@
  * cause.  We report the cause that comes latest in the array, because that subscription is closest
  * to delivering the task.
  *
- * A remedy is an SQL statement, or a shell command if it begins with a lower-case letter.
- *
  *-------------------------------------------------------------------------
  */
-#include "cli/serve/sqlite_mysql/locks.h"
-#include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/inquiry.h"
 #include "cli/serve/sqlite_mysql/rows.h"
 #include "cli/serve/sqlite_mysql/why.h"
-#include "client/catalog/allow.h"
 #include "core/template.h"
 
 #include <string.h>
 
-typedef struct inquiry
-{
-	sqlite_mysql *me;
-	const char *queue;
-	const json_t *subscriptions; /* of the queue */
-	const json_t *workers;       /* of those subscriptions */
-	holder table_holder;
-	const char *id;
-	rs_value key;  /* the same for queries */
-	json_t *task;  /* NULL: the task is not in the queue */
-	bool is_first; /* this task blocks the task that the user asked about */
-
-	/*
-	 * A subscription that reads the task, or NULL.  "plan" describes the subscription and its
-	 * table.  If the subscription is NULL or cannot be loaded, "plan" describes only the table.
-	 */
-	const json_t *subscription;
-	const char *name;
-	rs_plan *plan;
-	rs_error problem;
-
-	/* The answer. */
-	int cause;
-	const char *sentence;
-	const char *remedy;
-	bool has_invalid_id; /* the database refuses the given text, or takes it for another id */
-} inquiry;
-
-#define PRINT(...) rs_print(&why->me->arena, __VA_ARGS__)
 #define IF_LATER(role, value)                                                                      \
 	"[" role ":CASE WHEN {" value "} > {" value ":now} THEN CAST({" role "} AS CHAR) END][!" role  \
 	":NULL]"
@@ -130,57 +97,6 @@ read_task(inquiry *why, const char *id)
 	/* The row has an id that is not UTF-8 with escapes, so further queries would not find that. */
 	if (text_of(why->task, "id") != NULL && rs_is_utf8(id, strlen(id)))
 		why->id = text_of(why->task, "id");
-}
-
-/* ---------------------------------------------------------------- remedies */
-
-static const char *
-literal(inquiry *why, rs_value value)
-{
-	const char *template = "SELECT QUOTE(:id)";
-	const char *quoted;
-
-	/* MySQL would leave the bytes as they are. */
-	if (value.kind == RS_BYTES && why->me->db->driver->dialect == RS_DIALECT_MYSQL)
-		template = "SELECT CONCAT('X', QUOTE(HEX(:id)))";
-	quoted =
-		text_of(first_row(sqlite_mysql_find(why->me, why->plan, "text", template, value)), "text");
-	return quoted != NULL ? quoted : "NULL";
-}
-
-/* Return an UPDATE that sets a column of the task.  "column" is a template such as "{group}". */
-static const char *
-set_column(inquiry *why, const char *column, const char *value)
-{
-	return PRINT("UPDATE %s SET %s = %s WHERE %s = %s",
-				 sqlite_mysql_render(why->me, why->plan, "{table}"),
-				 sqlite_mysql_render(why->me, why->plan, column), value,
-				 sqlite_mysql_render(why->me, why->plan, "{id}"), literal(why, why->key));
-}
-
-/* Return a statement that makes the task due now. */
-static const char *
-make_due(inquiry *why)
-{
-	const sqlite_mysql *me = why->me;
-	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
-	const char *now = literal(why, rs_text(time.text));
-
-	/* The user's session would read the literal as a local time. */
-	if (why->plan->table.is_zoned[RS_ROLE_RETRY_AFTER])
-		now = "CURRENT_TIMESTAMP";
-
-	/*
-	 * run_at is the scheduled time of this run, and the worker computes the next run from it.  If
-	 * run_at is in the future, set it to now, so that the early run does not replace the regular
-	 * run.
-	 */
-	if (why->plan->subscription.schedule != NULL)
-		now = PRINT("%s, planned_by = CASE WHEN run_at > %s THEN '" RS_EXTRA_RUN
-					"' ELSE planned_by END,"
-					" run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END",
-					now, now, now, now);
-	return set_column(why, "{retry_after}", now);
 }
 
 /* --------------------------------------------------------- the task itself */
@@ -303,26 +219,11 @@ is_dead_letter(inquiry *why)
 	return answer_dead(why, PRINT("moved to the dead-letter group %s", group));
 }
 
-/* Return statements that reopen the task.  If the table has a guard, they announce the intent. */
-static const char *
-reopen(inquiry *why)
-{
-	const char *values = sqlite_mysql_render(
-		why->me, why->plan, "NULL[outcome:, {outcome} = NULL][attempt:, {attempt} = 1]");
-	const char *update = set_column(why, "{processed_at}", values);
-
-	if (!rs_has_guard(&why->plan->queue))
-		return update;
-	if (why->me->db->driver->dialect == RS_DIALECT_SQLITE)
-		return PRINT("%s; %s", set_column(why, "{processed_at}", "'reopen'"), update);
-	return PRINT("SET @ruststream_reopen = 1; %s; SET @ruststream_reopen = NULL", update);
-}
-
 static bool
 answer_finished(inquiry *why, const char *state)
 {
 	return answer_ended(why, state, PRINT("was %s", state), " The remedy runs it again.",
-						reopen(why));
+						remedy_reopen(why));
 }
 
 static bool
@@ -345,29 +246,6 @@ is_completed(inquiry *why)
 		   answer_ended(why, "completed", "was completed", "", NULL);
 }
 
-/* Return a subscribe command.  Use a new name, so that no existing subscription is replaced. */
-static const char *
-subscribe(inquiry *why, const char *group)
-{
-	static const char is_used[] = "SELECT 1 FROM ruststream_subscription WHERE name = ?";
-	const char *stem = group != NULL ? group : why->queue;
-	const char *name = stem;
-	const char *verb = "subscribe --exec ./handler";
-
-	/* subscribe refuses a program on row locks. */
-	if (why->plan->form == RS_FORM_ROW_LOCK)
-		verb = "subscribe --handler 'CALL handle(:id)'";
-	for (int i = 2; first_row(sqlite_mysql_query(why->me, "", is_used, name, NULL)) != NULL; i++)
-		name = PRINT("%s_%d", stem, i);
-	if (group != NULL && name != stem)
-		verb = PRINT("%s --group %s", verb, rs_shell_quote(&why->me->arena, group));
-	if (verb != NULL && why->plan->table.fifo)
-		verb = PRINT("%s --on-error retry", verb);
-	if (name == NULL || verb == NULL)
-		return NULL;
-	return sqlite_mysql_command(why->me, verb, name, why->queue);
-}
-
 static bool
 has_no_subscription(inquiry *why)
 {
@@ -380,13 +258,13 @@ has_no_subscription(inquiry *why)
 		return false;
 	if (group == NULL && known != NULL)
 		return answer(why, PRINT("Task %s has no group, so no subscription reads it.", why->id),
-					  set_column(why, "{group}", literal(why, rs_text(known))));
+					  remedy_set_group(why, known));
 	if (group != NULL)
 		unread = PRINT("group %s", group);
 	if (why->plan->form == RS_FORM_ROW_LOCK)
 		placeholder = "procedure in place of \"handle\"";
 	return answer(why, PRINT("No subscription reads %s. Write your %s.", unread, placeholder),
-				  subscribe(why, group));
+				  remedy_subscribe(why, group));
 }
 
 /*
@@ -455,27 +333,6 @@ is_broken(inquiry *why)
 	return answer(why, PRINT("Subscription %s cannot deliver: %s.", why->name, problem), remedy);
 }
 
-/*
- * Return the command that runs the due tasks, or NULL if the handler is an application's callback,
- * which the command line cannot call.
- */
-static const char *
-drain_command(inquiry *why)
-{
-	const ruststream_subscription *subscription = &why->plan->subscription;
-	const char *to_allow =
-		rs_text_to_allow(why->me->db, subscription->handler, subscription->program);
-	const char *verb = "work --drain";
-
-	if (subscription->handler == NULL && subscription->program == NULL)
-		return NULL;
-	if (to_allow != NULL)
-		verb = PRINT("%s %s", verb, rs_allow_option(&why->me->arena, to_allow));
-	if (verb == NULL)
-		return NULL;
-	return sqlite_mysql_command(why->me, verb, why->name, NULL);
-}
-
 static bool
 has_no_workers(inquiry *why)
 {
@@ -483,7 +340,7 @@ has_no_workers(inquiry *why)
 		return false;
 	return answer(
 		why, PRINT("Task %s is due, but no worker serves subscription %s.", why->id, why->name),
-		drain_command(why));
+		remedy_drain(why));
 }
 
 /* Return the name (host:pid:number) of the worker that holds SQLite's write lock, or NULL. */
@@ -524,7 +381,7 @@ has_busy_workers(inquiry *why)
 				  PRINT("All workers of subscription %s are busy with other tasks. To add workers, "
 						"increase its setting \"workers\" and restart the workers.",
 						why->name),
-				  is_exclusive ? NULL : drain_command(why));
+				  is_exclusive ? NULL : remedy_drain(why));
 }
 
 /* --------------------------------------------------- locks and other tasks */
@@ -698,7 +555,7 @@ has_unreadable_time(inquiry *why)
 				  PRINT("Task %s never runs, because its time %s is unreadable. Write a text such "
 						"as 2030-01-31 12:00:00+01:00. The remedy makes it due now.",
 						why->id, time),
-				  make_due(why));
+				  remedy_make_due(why));
 }
 
 static bool
@@ -719,7 +576,7 @@ is_refused(inquiry *why)
 	if (text_of(why->task, "due") != NULL)
 	{
 		when = PRINT("at %s", time_of(why, why->task, "due"));
-		remedy = make_due(why);
+		remedy = remedy_make_due(why);
 	}
 	else if (entry.waits_until > why->me->now)
 	{
@@ -747,7 +604,7 @@ is_not_due(inquiry *why)
 	if (failure == NULL)
 		failure = "";
 	return answer(why, PRINT("Task %s is not due until %s.%s", why->id, time, failure),
-				  make_due(why));
+				  remedy_make_due(why));
 }
 
 static bool
@@ -764,7 +621,7 @@ has_failed(inquiry *why)
 		why,
 		PRINT("Its worker tries task %s again after the retry delay of subscription %s.%s", why->id,
 			  why->name, failure),
-		drain_command(why));
+		remedy_drain(why));
 }
 
 static bool
