@@ -43,6 +43,25 @@ async function newProxy(t) {
     return { host, silence };
 }
 
+/** Return a pool that loses one answer. When a request has the text, it awaits `onAnswer`, and then disconnects. */
+function losingPool(t, database, text, onAnswer = () => {}) {
+    let isArmed = true;
+    const onConnect = ({ connection }) => {
+        const { bind, emit } = connection;
+        let isDeaf = false;
+        connection.bind = (request, ...more) => {
+            const hasText = request.values?.some((value) => typeof value === "string" && text.test(value));
+            if (isArmed && hasText) [isArmed, isDeaf] = [false, true];
+            bind.call(connection, request, ...more);
+        };
+        connection.emit = (name, ...values) => {
+            if (!isDeaf || name === "error" || name === "end") return emit.call(connection, name, ...values);
+            if (name === "readyForQuery") void Promise.try(onAnswer).then(() => connection.stream.destroy());
+        };
+    };
+    return newPool(t, database, { onConnect });
+}
+
 /** Start a worker in a process of its own. Its handler reports its start, and then runs the given code. */
 async function spawnWorker(t, job, env, grace, code) {
     const script = `
@@ -257,6 +276,40 @@ testEditions("the worker's life", async (t, pool, edition) => {
         await until(() => (t.mock.timers.tick(10_000), isFinished(job)));
         assert.ok(logger.has("connecting again"));
         assert.deepEqual(await effects(), [0, 1]);
+    });
+
+    const ENDINGS = {
+        "a plain ack": () => {},
+        "a transaction": async (task) => (await task.transaction()).query(WRITE, [0]),
+        "a deferred write": (task) => task.defer(WRITE, [0]),
+    };
+    for (const [name, end] of Object.entries(ENDINGS)) {
+        await t.test(`${name} without an answer is not logged as a failure`, async (t) => {
+            const job = await newJob(pool, {}, end);
+            await pool.query(`INSERT INTO ${job.table} (id, payload) OVERRIDING SYSTEM VALUE VALUES (777, '0')`);
+            const { logger } = await start(t, losingPool(t, database, /^777$|"777".*"ack"/), [job]);
+            await until(() => logger.has("got no answer") || logger.has("failed"));
+            assert.ok(!logger.has("failed"), logger.lines.join("\n"));
+            assert.deepEqual(await outcomes(pool, job), ["completed 1"]);
+            assert.deepEqual(await effects(), name === "a plain ack" ? [] : [0]);
+        });
+    }
+
+    await t.test("a renewal without an answer costs no attempt", async (t) => {
+        const [isRenewed, isLost] = [Promise.withResolvers(), Promise.withResolvers()];
+        // One task commits before the worker notices the loss, and the other one reports after it.
+        const run = async (task) => {
+            await (task.payload === 0 ? isRenewed : isLost).promise;
+            if (task.payload === 0) await ENDINGS["a transaction"](task);
+        };
+        const job = await newJob(pool, { lease: 1000 }, run, [0, 1]);
+        const lossy = losingPool(t, database, /"extend"/, async () => {
+            isRenewed.resolve();
+            await until(async () => (await effects()).length > 0).finally(isLost.resolve);
+        });
+        await start(t, lossy, [job]);
+        await until(() => isFinished(job));
+        assert.deepEqual(await outcomes(pool, job), ["completed 1", "completed 1"]);
     });
 
     await t.test("finished handlers are not repeated after a restart of the server", async (t) => {

@@ -115,7 +115,7 @@ export async function attempt(
         hasEnded = true;
         if (!begun) return writes;
         await Promise.race([aborted.promise, begun]);
-        await Promise.race([aborted.promise, session?.commitWith(job.name, claim, writes)]);
+        await Promise.race([aborted.promise, session?.commitWith(job, claim, writes)]);
         return "committed";
     } catch (error) {
         hasEnded = true;

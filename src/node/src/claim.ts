@@ -15,6 +15,15 @@ export type Claimed = {
 /** A report for ruststream.exchange, without the fields that identify the task. */
 export type Report = { action: string } & Record<string, string | undefined>;
 
+/**
+ * Return a query for the present lease of a task, whose id and attempt are these SQL expressions. It finds no lease of
+ * another worker, because each claim counts an attempt.
+ */
+export const presentLease = (table: string, id: string, attempt: string) => `
+    SELECT (extract(epoch FROM locked_until) OPERATOR(pg_catalog.*) 1000000)::pg_catalog.int8::pg_catalog.text AS lease
+    FROM ${table} WHERE id OPERATOR(pg_catalog.=) ${id}
+        AND (attempt OPERATOR(pg_catalog.-) 1) OPERATOR(pg_catalog.=) ${attempt}`;
+
 export class Claim {
     readonly task: Claimed;
     /** Since this time, the task waits for a slot. */
@@ -29,6 +38,12 @@ export class Claim {
     renewal: Promise<unknown> | undefined;
     /** False after a lost lease, and while an ack with the present lease is on its way. */
     isRenewable = true;
+    /** True from a renewal until its answer. If that is lost, only the task's row has the lease. */
+    mayHaveNewLease = false;
+    /** The commits and outcomes that have got no answer, and so may have settled the task. */
+    unanswered = 0;
+    /** A failure that counts only if none of those has settled the task. */
+    doubtfulFailure: { error: unknown; detail: string } | undefined;
     /** Set while an attempt runs. */
     abort: ((reason: Error) => void) | undefined;
     leaseMs = 0;
@@ -44,8 +59,8 @@ export class Claim {
     }
 
     /**
-     * Stop the renewals, because each one changes the lease that an ack needs. In a full pooler, a
-     * renewal waits for the caller's connection, so the old lease stays valid. Otherwise the ack fails.
+     * Stop the renewals, because each one changes the lease that an ack needs. Do not wait long for a running one,
+     * because in a full pooler it waits for the caller's connection.
      */
     async freeze() {
         this.isRenewable = false;

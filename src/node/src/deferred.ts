@@ -2,6 +2,7 @@
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Claim } from "./claim.ts";
 import type { Connections } from "./connections.ts";
+import type { Job } from "./job.ts";
 import type { Statement } from "./pipeline.ts";
 import { CHECK_CONSTRAINTS, CHECK_GUARD, Session } from "./session.ts";
 
@@ -14,13 +15,13 @@ const LIMIT_TIME = `pg_catalog.set_config('statement_timeout', '1 s', true),
 const DEFER_CONSTRAINTS = { text: "SET CONSTRAINTS ALL DEFERRED" };
 
 export class SharedCommits {
-    readonly #job: string;
+    readonly #job: Job;
     readonly #connections: Connections;
     #queue: Entry[] = [];
     #isFlushing = false;
     #lastCommit: Promise<void> | undefined;
 
-    constructor(job: string, connections: Connections) {
+    constructor(job: Job, connections: Connections) {
         this.#job = job;
         this.#connections = connections;
     }

@@ -2,7 +2,7 @@
 import { hostname } from "node:os";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { attempt, STOPPED } from "./attempt.ts";
-import { Claim, type Claimed, type Report } from "./claim.ts";
+import { Claim, type Claimed, presentLease, type Report } from "./claim.ts";
 import { type Connections, sqlstate } from "./connections.ts";
 import { SharedCommits } from "./deferred.ts";
 import type { Job } from "./job.ts";
@@ -74,7 +74,7 @@ export class Runner {
     constructor(job: Job, context: Context) {
         this.job = job;
         this.#context = context;
-        this.#shared = new SharedCommits(job.name, context.transactions);
+        this.#shared = new SharedCommits(job, context.transactions);
     }
 
     get freeSlots() {
@@ -152,8 +152,31 @@ export class Runner {
         return JSON.parse((await this.#context.control.query(EXCHANGE, values)).rows[0].answer);
     }
 
+    /** Read the leases that earlier renewals may have written without an answer. */
+    async #readLeases(claims: Claim[]) {
+        const text = `SELECT (${presentLease(this.job.table, "held.id", "held.attempt")})
+            FROM ROWS FROM (pg_catalog.unnest($1::pg_catalog.int8[]), pg_catalog.unnest($2::pg_catalog.int4[]))
+                WITH ORDINALITY AS held (id, attempt, place) ORDER BY place`;
+        const values = [claims.map(({ task }) => task.id), claims.map(({ task }) => task.attempt)];
+        const { rows } = await this.#context.control.query(text, values);
+        for (const [index, claim] of claims.entries()) {
+            claim.task.lease = rows[index].lease ?? claim.task.lease;
+            claim.mayHaveNewLease = false;
+        }
+    }
+
     async #round(reporting: Claim[], room?: { free: number; ahead: number }) {
         const sentAt = (this.askedAt = performance.now());
+        const unsure = reporting.filter((claim) => claim.mayHaveNewLease);
+        if (unsure.length > 0) {
+            await this.#readLeases(unsure).catch((error: unknown) => {
+                this.#pause(error);
+                for (const claim of unsure) claim.pausedUntil = this.#claimAt;
+            });
+            this.askedAt = undefined;
+            return;
+        }
+        for (const claim of reporting) claim.mayHaveNewLease = !claim.report;
         const reports = reporting.map(({ task: { id, lease }, report, tries }) =>
             report ? { id, lease, tries, ...report } : { id, lease, action: "extend" },
         );
@@ -166,8 +189,11 @@ export class Runner {
         this.#roundAt = performance.now();
         for (const [index, claim] of reporting.entries()) {
             const result = answer?.results[index] ?? { status: "again", lease: "" };
+            if (answer) claim.mayHaveNewLease = false;
+            else if (reports[index]?.action !== "extend") claim.unanswered++;
             if (answer && result.lease) claim.setLease(result.lease, sentAt, answer.lease_ms);
-            if (result.status === "again") claim.pausedUntil = this.#roundAt + (answer ? TICK : PAUSE);
+            // A claim that came before the repeated report could take this task, if its lease has expired.
+            if (result.status === "again") claim.pausedUntil = answer ? this.#roundAt + TICK : this.#claimAt;
             if (reports[index]?.action === "extend") this.#afterRenewal(claim, result);
             else this.#afterReport(claim, result);
         }
@@ -211,16 +237,27 @@ export class Runner {
     #afterReport(claim: Claim, { status, message }: Result) {
         claim.tries++;
         if (status === "again") return;
+        const action = claim.report?.action;
+        if (status === "lost" && claim.unanswered > 0 && action !== "unstarted") return this.#forgetSettled(claim);
+        if (claim.doubtfulFailure) this.#noteFailure(claim, claim.doubtfulFailure.error, claim.doubtfulFailure.detail);
+        Object.assign(claim, { unanswered: 0, doubtfulFailure: undefined });
         if (status === "repeat") {
             Object.assign(claim, { report: undefined, isRenewable: true, readyAt: Infinity });
             return void this.#ready.unshift(claim);
         }
-        const action = claim.report?.action;
         // A failure is logged already, and a task that has not started cannot have failed.
         const isHarmless = status === "lost" && (action === "failed" || action === "unstarted");
         if (status === "done" && action === "ack") this.#context.onCompleted?.();
         else if (status !== "done" && !isHarmless)
             this.#noteFailure(claim, new Error(message), `the server did not accept ${action}: ${message}`);
+        this.#forget(claim);
+    }
+
+    /** Forget a task whose lease has ended after a commit without an answer. */
+    #forgetSettled(claim: Claim) {
+        const detail = `id ${claim.task.id} has its outcome, unless it was cancelled or has lost its lease`;
+        this.#context.log.add("warn", `a commit of ${this.job.name} got no answer`, detail);
+        if (claim.doubtfulFailure || claim.report?.action === "ack") this.#context.onCompleted?.();
         this.#forget(claim);
     }
 
@@ -296,7 +333,8 @@ export class Runner {
         if (action === "snooze" || action === "discard")
             return { action, delay, reason: outcome?.message || undefined };
         const detail = describe(error, "stack");
-        this.#noteFailure(claim, error, detail);
+        if (claim.unanswered > 0) claim.doubtfulFailure = { error, detail };
+        else this.#noteFailure(claim, error, detail);
         // An ORM wraps the server's error in its own.
         const code = withCauses(error).map(sqlstate).find(Boolean);
         // Use the server's words, but send them, because the server records a retry_after only if it has a reason.

@@ -1,8 +1,9 @@
 /** A transaction that commits the writes of handlers with their acks, and leaves no state behind. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { QueryConfig, QueryResult } from "pg";
-import type { Claim } from "./claim.ts";
+import { type Claim, presentLease } from "./claim.ts";
 import { type Connection, type Connections, sqlstate } from "./connections.ts";
+import type { Job } from "./job.ts";
 import { describe, ignore } from "./log.ts";
 import type { Statement } from "./pipeline.ts";
 
@@ -37,12 +38,24 @@ const beginners = new WeakMap<Connection, () => Promise<Saved>>();
 const needsReconnect = (error: unknown) => /^(08|57P|25006|26000)/.test(sqlstate(error) ?? "08");
 
 /** Return a statement that acks all tasks, or raises an error. For one task, settle is much cheaper. */
-function ackAll(job: string, claims: Claim[]): Statement {
+function ackAll(job: Job, claims: Claim[]): Statement {
     const acks = claims.map(({ task: { id, lease } }) => ({ id, lease, action: "ack" }));
     const [only] = acks;
     return only && acks.length === 1
-        ? { text: "SELECT ruststream.settle($1, $2, lease => $3)", values: [job, only.id, only.lease] }
-        : { text: "SELECT ruststream.exchange($1, $2, atomic => true)", values: [job, JSON.stringify(acks)] };
+        ? { text: "SELECT ruststream.settle($1, $2, lease => $3)", values: [job.name, only.id, only.lease] }
+        : { text: "SELECT ruststream.exchange($1, $2, atomic => true)", values: [job.name, JSON.stringify(acks)] };
+}
+
+/** Return a statement that acks a task whose renewal has no answer. The row lock waits for that renewal. */
+const ackRenewed = (job: Job, { task: { id, lease, attempt } }: Claim): Statement => ({
+    text: `SELECT ruststream.settle($1, $2,
+        lease => coalesce((${presentLease(job.table, "$4", "$5")} FOR NO KEY UPDATE), $3))`,
+    values: [job.name, id, lease, id, `${attempt}`],
+});
+
+function ackStatements(job: Job, claims: Claim[]): Statement[] {
+    const { known, renewed = [] } = Object.groupBy(claims, (claim) => (claim.mayHaveNewLease ? "renewed" : "known"));
+    return [...(known ? [ackAll(job, known)] : []), ...renewed.map((claim) => ackRenewed(job, claim))];
 }
 
 async function prepare(connection: Connection): Promise<() => Promise<Saved>> {
@@ -150,24 +163,32 @@ export class Session {
      * Write, ack and commit in one round trip. The reset precedes the ack, which must not depend on a
      * task's settings. After an error, the caller must roll back.
      */
-    async commit(job: string, claims: Claim[], writes: Statement[] = [], onError?: (index: number) => void) {
+    async commit(job: Job, claims: Claim[], writes: Statement[] = [], onError?: (index: number) => void) {
         await this.#last;
         await Promise.all(claims.map((claim) => claim.freeze()));
         // No await may follow this check, because after an abort the connection can belong to another task.
         this.#checkOpen();
         this.#pending++;
+        for (const claim of claims) claim.unanswered++;
         const sent = this.connection.send(
             [
                 ...writes,
                 CHECK_CONSTRAINTS,
                 ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text })),
-                ackAll(job, claims),
+                ...ackStatements(job, claims),
                 { text: "COMMIT" },
             ],
             onError,
             writes.length === 0, // Parsing and planning would take a quarter of the server's time per task.
         );
-        await sent.finally(() => this.#pending--);
+        try {
+            await sent;
+        } catch (error) {
+            if (!needsReconnect(error)) for (const claim of claims) claim.unanswered--;
+            throw error;
+        } finally {
+            this.#pending--;
+        }
         this.#isOpen = false;
         this.connection.release();
     }
@@ -176,7 +197,7 @@ export class Session {
      * Commit one task with its deferred writes. No renewal is possible while the ack waits behind them. So if they are
      * slow, undo them, and run them in round trips of their own.
      */
-    async commitWith(job: string, claim: Claim, writes: Statement[]) {
+    async commitWith(job: Job, claim: Claim, writes: Statement[]) {
         if (writes.length === 0) return this.commit(job, [claim]);
         const limit = Math.ceil(Math.min(claim.leaseMs / 3, 1000) / writes.length);
         const first = [{ text: "SAVEPOINT ruststream_deferred" }, { text: `SET LOCAL statement_timeout = ${limit}` }];
