@@ -104,7 +104,8 @@ eventually
 };
 # This worker will wait for the renewal of a lease.  Its program notes SIGTERM.
 my $renewing = start_other($relay->{directory}, 'renewing', '--exec',
-	"trap 'touch $place/stopped; exit 1' TERM; touch $place/running; while [ -d $place ]; do sleep 1; done");
+		"trap 'touch $place/stopped; exit 1' TERM; touch $place/running; while [ -d $place ]; do sleep 1;"
+	  . " if rm $place/write 2>/dev/null; then head -c 200000 /dev/zero; touch $place/written; fi; done");
 other(q{SELECT ruststream.alter_subscription('renewing', lease => '4 s')},
 	q{SELECT ruststream.publish('renewing', '0')});
 appears("$place/running");
@@ -112,6 +113,8 @@ $relay->lose('CALL');
 ok(said($stuck{$_}, $WAITING), "$_: the worker logs a poll that gets no answer") for sort keys %KINDS;
 other("SELECT ruststream.publish('stuck_$_', '0')") for keys %KINDS;
 said($_, $WAITING) for $renewing, values %ending;
+symlink('.', "$place/write");
+ok(eventually { -e "$place/written" }, 'the worker watches a program while the renewal of its lease gets no answer');
 kill 'TERM', map { $_->{pid} } $renewing, values %ending;
 
 # One of two workers waits in a settlement.
@@ -310,6 +313,22 @@ for my $arguments (\@EXEC, [ @EXEC, qw(--batch-size 2) ], [ @URL, qw(--concurren
 	completes('outside', $id, '.. and the task completes');
 	stop($worker);
 }
+
+app(q{SELECT ruststream.create_queue('keyed', 'lease', partition_key => true)},
+	q{SELECT ruststream.subscribe('keyed', 'keyed', NULL, lease => '1 s')},
+	'CREATE TRIGGER refuse BEFORE UPDATE ON keyed FOR EACH ROW'
+	  . ' WHEN (NEW.attempt = OLD.attempt AND NEW.locked_until IS NOT NULL) EXECUTE FUNCTION refuse()',
+	q{SELECT ruststream.publish('keyed', '0', partition_key => 'a', priority => 2)});
+hold('keyed');
+$worker = start({}, 'work', $url, 'keyed', noting('keyed'), qw(--workers 2));
+eventually { starts('keyed') };
+app(q{SELECT ruststream.publish('keyed', '0', partition_key => 'a', priority => 1)});
+eventually { ClientTest::contents("$worker->{files}.err") =~ /claims wait/ || starts('keyed') > 1 };
+is(starts('keyed'), 1, 'a worker does not claim a more urgent task with the key of one that its process runs');
+app('DROP TRIGGER refuse ON keyed');
+release('keyed');
+completes('keyed', $_, ".. and task $_ completes") for 1, 2;
+stop($worker);
 
 hold('unlocked');
 my $unlocked = publish('locked', 0);
