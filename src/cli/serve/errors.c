@@ -133,6 +133,15 @@ is_like_status(const char *start, size_t length)
 		   number[0] <= '5' && before + 3 + strcspn(number + 3, DIGITS) >= length;
 }
 
+/* Return true for capitals before at least four digits, as in ORA-00942, TS2345 or SQL0204N. */
+static bool
+is_like_vendor_code(const char *start)
+{
+	size_t prefix = strspn(start, UPPER);
+
+	return prefix > 0 && strspn(start + prefix + (start[prefix] == '-'), DIGITS) >= 4;
+}
+
 /* Split a message, which may be NULL, into its pattern and its values. */
 static void
 parse_error(const char *message, parsed_error *parsed)
@@ -156,10 +165,12 @@ parse_error(const char *message, parsed_error *parsed)
 			pattern = (char *) memcpy(pattern, next, length) + length;
 		else
 		{
+			bool is_like_code = label > 0 || is_like_status(next, length) ||
+								is_like_vendor_code(next + strspn(next, "=:\" "));
+
 			*pattern++ = '#';
 			if (parsed->value_count < MAX_VALUES)
-				parsed->values[parsed->value_count++] =
-					(value){next, length, label > 0 || is_like_status(next, length)};
+				parsed->values[parsed->value_count++] = (value){next, length, is_like_code};
 		}
 		next += length;
 	}
