@@ -201,6 +201,13 @@ sub check_odd_ids
 	is(act('cancel', 'raw', ['\x41ff00']), 1, '.. and which an action accepts');
 	$sql->("INSERT INTO raw (id) VALUES (X'616263')");
 	is(act('cancel', 'raw', ['\x616263']), 1, '.. also if the bytes are a text, because workers write them so');
+	$sql->("INSERT INTO raw (id) VALUES (X'78797a')");
+	must('subscribe', $url, qw(raw raw --group a --max-attempts 1 --exec false));
+	must('work', $url, qw(raw --drain));
+	my $shown = $server ? 'xyz' : '\x78797a';
+	is(listed('raw', state => 'dead'), $shown, 'MySQL lists such an id as its text');
+	is(scalar @{ ask('failures', name => 'raw', id => $shown)->{failures} }, 1, '.. which finds its failures');
+	like(ask('why', name => 'raw', id => $shown)->{explanation}, qr/Last error/, '.. also in why');
 	return if $server;
 
 	create_queue('untyped', '', 'TEXT');

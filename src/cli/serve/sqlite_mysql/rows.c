@@ -97,6 +97,18 @@ has_binary_ids(const sqlite_mysql *me, const rs_plan *plan)
 		   strstr(column[RS_COLUMN_TYPE].text, "binary") != NULL;
 }
 
+const char *
+sqlite_mysql_recorded_id(sqlite_mysql *me, const rs_plan *plan, const char *text)
+{
+	rs_value id = rs_text(text);
+
+	if (me->db->driver->dialect != RS_DIALECT_MYSQL || !has_binary_ids(me, plan) ||
+		rs_decode_id(RS_DIALECT_MYSQL, &me->arena, text).kind == RS_BYTES)
+		return text;
+	id.kind = RS_BYTES;
+	return rs_text_of_id(&me->arena, &id);
+}
+
 /* List the values that the texts can stand for. */
 static bool
 list_spellings(sqlite_mysql *me, rs_plan *plan, const json_t *texts, rs_ids *all)

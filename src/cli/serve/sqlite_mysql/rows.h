@@ -35,6 +35,10 @@ extern bool sqlite_mysql_shares_dead_letters(sqlite_mysql *me, const rs_plan *pl
 /* Return the text with which the page names a row.  The caller checks me->arena for failure. */
 extern const char *sqlite_mysql_id_text(sqlite_mysql *me, const rs_value *id);
 
+/* Convert such a text to the one that workers record, which has each binary id in hex. */
+extern const char *sqlite_mysql_recorded_id(sqlite_mysql *me, const rs_plan *plan,
+											const char *text);
+
 /* Set *fits to false if MySQL would refuse to compare the queue's ids with this text. */
 extern bool sqlite_mysql_check_id(sqlite_mysql *me, rs_plan *plan, const char *text, bool *fits);
 

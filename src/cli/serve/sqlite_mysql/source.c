@@ -17,6 +17,7 @@
  */
 #include "cli/serve/sqlite_mysql/actions.h"
 #include "cli/serve/sqlite_mysql/query.h"
+#include "cli/serve/sqlite_mysql/rows.h"
 #include "cli/serve/sqlite_mysql/tasks.h"
 #include "cli/serve/sqlite_mysql/why.h"
 
@@ -186,6 +187,17 @@ answer_subscription(sqlite_mysql *me, const char *name)
 					 "has_outcome", plan != NULL && plan->table.column[RS_ROLE_OUTCOME] != NULL);
 }
 
+static json_t *
+answer_failures(sqlite_mysql *me, const char *name, const char *id)
+{
+	const rs_plan *plan = sqlite_mysql_subscription(me, name);
+
+	/* A broken subscription has no plan, but its failures still matter. */
+	if (plan != NULL)
+		id = sqlite_mysql_recorded_id(me, plan, id);
+	return json_pack("{s:O}", "failures", sqlite_mysql_failures(me, name, id));
+}
+
 /* ------------------------------------------------------------------- the source */
 
 static json_t *
@@ -200,7 +212,7 @@ answer(sqlite_mysql *me, question asked, const char *name, const char *id)
 		case ASK_TASKS:
 			return sqlite_mysql_tasks(me, name, id);
 		case ASK_FAILURES:
-			return json_pack("{s:O}", "failures", sqlite_mysql_failures(me, name, id));
+			return answer_failures(me, name, id);
 		case ASK_WHY:
 			return sqlite_mysql_why(me, name, id);
 		default:

@@ -18,7 +18,7 @@
 /* Without leases, the workers report their tasks.  These ids are untrusted, so they are written in hex. */
 #define IS_RUNNING \
 	"[locked_until:{lease} > {lease:now}]" \
-	"[!locked_until:HEX(CAST({id} AS CHAR)) IN (%s)]"
+	"[!locked_until:(HEX(CAST({id} AS CHAR)) IN (%s) OR HEX(" ID_TEXT ") IN (%s))]"
 #define STATE \
 	"CASE WHEN " HAS_ENDED " THEN " OUTCOME " WHEN " IN_DEAD_GROUP " THEN 'dead'" \
 	" WHEN " IS_RUNNING " THEN 'running' WHEN " IS_DELAYED " THEN 'waiting' ELSE 'ready' END"
@@ -65,17 +65,23 @@ state_template(sqlite_mysql *me, const rs_plan *plan)
 {
 	const json_t *workers = sqlite_mysql_workers(me, plan->subscription.queue);
 	const char *ids = "NULL";
+	const char *binary_ids = "NULL";
 
-	for (size_t i = 0; i < json_array_size(workers) && ids != NULL; i++)
+	for (size_t i = 0; i < json_array_size(workers) && !me->arena.is_exhausted; i++)
 	{
-		const char *id = text_of(json_array_get(workers, i), "hex_id");
+		const char *id = text_of(json_array_get(workers, i), "id");
+		const char *hex_id = text_of(json_array_get(workers, i), "hex_id");
 
-		if (id != NULL && id[0] != '\0')
-			ids = rs_print(&me->arena, "%s, '%s'", ids, id);
+		if (id == NULL || hex_id == NULL || hex_id[0] == '\0')
+			continue;
+		ids = rs_print(&me->arena, "%s, '%s'", ids, hex_id);
+		/* Such a text has only hexadecimal digits after its "\x". */
+		if (rs_decode_id(me->db->driver->dialect, &me->arena, id).kind == RS_BYTES)
+			binary_ids = rs_print(&me->arena, "%s, UPPER('%s')", binary_ids, id + 2);
 	}
-	if (ids == NULL)
+	if (me->arena.is_exhausted)
 		return NULL;
-	return rs_print(&me->arena, STATE, ids);
+	return rs_print(&me->arena, STATE, ids, binary_ids);
 }
 
 /* Return the condition and the order for a state, whose word tasks.c has checked. */

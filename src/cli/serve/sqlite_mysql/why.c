@@ -61,6 +61,13 @@ take_listed_id(inquiry *why, const char *id)
 	return true;
 }
 
+/* Return the task's id as the workers write it into our tables. */
+static const char *
+recorded_id(inquiry *why)
+{
+	return sqlite_mysql_recorded_id(why->me, why->plan, why->id);
+}
+
 static void
 read_task(inquiry *why, const char *id)
 {
@@ -168,7 +175,8 @@ static bool
 answer_ended(inquiry *why, const char *state, const char *verb, const char *advice,
 			 const char *remedy)
 {
-	const json_t *failure = first_row(sqlite_mysql_last_failure(why->me, why->queue, why->id));
+	const json_t *failure =
+		first_row(sqlite_mysql_last_failure(why->me, why->queue, recorded_id(why)));
 	json_t *task = json_copy(why->task); /* the next subscription needs the original */
 	const char *attempts = "";
 	const char *reason = "";
@@ -289,7 +297,7 @@ answer_blocked(inquiry *why, const char *sentence)
 static bool
 is_running(inquiry *why)
 {
-	const json_t *worker = find_member(why->workers, "id", why->id);
+	const json_t *worker = find_member(why->workers, "id", recorded_id(why));
 	const char *sentence;
 
 	if (worker == NULL)
@@ -531,7 +539,7 @@ is_key_locked(inquiry *why)
 static const char *
 last_failure(inquiry *why)
 {
-	const json_t *row = first_row(sqlite_mysql_failures(why->me, why->name, why->id));
+	const json_t *row = first_row(sqlite_mysql_failures(why->me, why->name, recorded_id(why)));
 
 	if (row == NULL)
 		return NULL;
@@ -566,7 +574,7 @@ is_refused(inquiry *why)
 	const char *remedy = sqlite_mysql_command(why->me, "resume", why->name, NULL);
 	rs_refusal entry;
 
-	if (!rs_find_refusal(session, why->plan, why->id, &entry))
+	if (!rs_find_refusal(session, why->plan, recorded_id(why), &entry))
 	{
 		(void) sqlite_mysql_fail(why->me);
 		return false;
@@ -747,7 +755,8 @@ oldest_due_task(inquiry *why)
 	{
 		const char *id = text_of(json_array_get(due, i), "raw_id");
 
-		if (find_member(why->workers, "id", id) == NULL)
+		if (find_member(why->workers, "id", sqlite_mysql_recorded_id(why->me, why->plan, id)) ==
+			NULL)
 			return id;
 	}
 	return text_of(first_row(due), "raw_id");
