@@ -49,5 +49,8 @@ FROM ruststream.subscriptions AS s,
 					THEN ruststream_internal.header(q.%1$s::json, %%L) END',
 					replace(quote_ident(c.headers_column), '%', '%%'))
 			END AS header) AS e,
-	format('nullif(%s, %L)', format(e.header, 'ruststream-origin-group'), s.dead_letter) AS o (origin)
+	-- The origin has the row's spelling, so the CASE gives it the collation of the column, which may ignore case.
+	format('nullif(CASE WHEN false THEN %s::text ELSE %s END, %L)',
+		coalesce('q.' || quote_ident(c.group_column), 'NULL'), format(e.header, 'ruststream-origin-group'),
+		s.dead_letter) AS o (origin)
 WHERE s.name = $1 AND s.queue IS NOT DISTINCT FROM $3::oid

@@ -97,6 +97,23 @@ SQL
 	app('DROP TABLE job');
 }
 
+SKIP:
+{
+	skip 'the server lacks ICU', 2 if !app(q{SELECT count(*) FROM pg_collation WHERE collprovider = 'i'});
+	app(<<'SQL');
+CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+CREATE TABLE job (id int PRIMARY KEY, kind text COLLATE any_case NOT NULL, headers jsonb);
+CREATE INDEX ON job (kind, id);
+SELECT ruststream.attach_queue('job', 'id', group_column => 'kind', headers_column => 'headers',
+	delete_finished => true);
+SELECT ruststream.subscribe('mail', 'job', NULL, dead_letter => 'gone');
+INSERT INTO job VALUES (1, 'gone', '{"ruststream-origin-group": "Mail"}');
+SQL
+	is(ids('mail', state => 'dead'), '1', 'a dead letter is listed however its row has spelled the group');
+	is(act('redrive', 'mail', 1), '1/0', '.. and redriven');
+	app('DROP TABLE job');
+}
+
 my $uuid = 'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11';
 for my $case ([ uuid => $uuid, $uuid =~ s/a/b/r ], [ text => '*', 'b' ], [ text => q({"a\\,'), 'NULL' ])
 {

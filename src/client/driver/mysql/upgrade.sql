@@ -44,3 +44,29 @@ WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'ruststream_subscription' AND C
 SELECT 'ALTER TABLE ruststream_subscription DROP COLUMN pause_reason'
 FROM information_schema.COLUMNS
 WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = 'ruststream_subscription' AND COLUMN_NAME = 'pause_reason';
+
+-- Since version 5, the origin of a dead letter is spelled like its subscription's group, because redrive compares it
+-- exactly.  Earlier, it had the row's spelling, so compare that in the collation of the column.
+SELECT CONCAT('UPDATE ', queue, ' SET ', headers, ' = JSON_SET(', headers, ', ', path, ', ', origin, ')',
+	' WHERE ', group_column, ' = ', dead_letter, ' AND CASE WHEN JSON_VALID(', headers, ') THEN',
+	' CAST(CONVERT(JSON_UNQUOTE(JSON_EXTRACT(', headers, ', ''$."ruststream-origin-subscription"''))',
+	' USING utf8mb4) AS BINARY) = X''', HEX(name), '''',
+	' AND HEX(CONVERT(JSON_UNQUOTE(JSON_EXTRACT(', headers, ', ', path, ')) USING utf8mb4)) <> HEX(', origin, ')',
+	' AND CONVERT(JSON_UNQUOTE(JSON_EXTRACT(', headers, ', ', path, ')) USING ', charset_name, ')',
+	' COLLATE ', collation_name, ' = ', origin, ' END')
+FROM (
+	SELECT s.name, '''$."ruststream-origin-group"''' AS path,
+		CONCAT('`', REPLACE(q.name, '`', '``'), '`') AS queue,
+		CONCAT('`', REPLACE(q.group_column, '`', '``'), '`') AS group_column,
+		CONCAT('`', REPLACE(q.headers_column, '`', '``'), '`') AS headers,
+		CONCAT('_utf8mb4 X''', HEX(COALESCE(s.group_name, s.name)), '''') AS origin,
+		CONCAT('_utf8mb4 X''', HEX(s.dead_letter), '''') AS dead_letter,
+		CONVERT(g.CHARACTER_SET_NAME USING utf8mb4) COLLATE utf8mb4_bin AS charset_name,
+		CONVERT(g.COLLATION_NAME USING utf8mb4) COLLATE utf8mb4_bin AS collation_name
+	FROM ruststream_subscription AS s JOIN ruststream_queue AS q ON q.name = s.queue
+		JOIN information_schema.COLUMNS AS g ON CAST(g.TABLE_NAME AS BINARY) = CAST(q.name AS BINARY)
+		JOIN information_schema.COLUMNS AS h ON CAST(h.TABLE_NAME AS BINARY) = CAST(q.name AS BINARY)
+	WHERE s.dead_letter IS NOT NULL AND g.TABLE_SCHEMA = DATABASE() AND h.TABLE_SCHEMA = DATABASE()
+		AND CAST(g.COLUMN_NAME AS BINARY) = CAST(q.group_column AS BINARY) AND RIGHT(g.COLLATION_NAME, 3) = '_ci'
+		AND CAST(h.COLUMN_NAME AS BINARY) = CAST(q.headers_column AS BINARY)) AS route
+WHERE NOT EXISTS (SELECT 1 FROM ruststream_version WHERE version >= 5);

@@ -75,3 +75,18 @@ SELECT printf('PRAGMA writable_schema = on; UPDATE sqlite_schema SET sql = %Q'
 		|| substr(sql, name_at + instr(substr(sql, name_at), ',') - 1),
 	(SELECT schema_version + 1 FROM pragma_schema_version))
 FROM definition;
+
+-- Since version 5, the origin of a dead letter is spelled like its subscription's group, because redrive compares it
+-- exactly.  Earlier, it had the row's spelling, which can differ if the column ignores case.
+SELECT printf('UPDATE "%w" SET "%w" = json_set("%w", %Q, %Q) WHERE "%w" = %Q AND CASE WHEN json_valid("%w") THEN'
+		|| ' json_extract("%w", %Q) = %Q AND nullif(json_extract("%w", %Q), %Q) = %Q COLLATE NOCASE END',
+	queue, headers, headers, path, origin, group_column, dead_letter, headers,
+	headers, '$."ruststream-origin-subscription"', name, headers, path, origin, origin)
+FROM (
+	SELECT s.name, s.queue, s.dead_letter, coalesce(s.group_name, s.name) AS origin, q.group_column,
+		q.headers_column AS headers, '$."ruststream-origin-group"' AS path
+	FROM ruststream_subscription AS s JOIN ruststream_queue AS q ON q.name = s.queue
+		JOIN sqlite_schema AS t ON t.type = 'table' AND t.name = q.name COLLATE NOCASE
+	WHERE s.dead_letter IS NOT NULL AND t.sql LIKE '%nocase%'
+		AND (SELECT count(*) FROM pragma_table_info(t.name) WHERE name IN (q.group_column, q.headers_column)) = 2)
+WHERE NOT EXISTS (SELECT 1 FROM ruststream_version WHERE version >= 5);
