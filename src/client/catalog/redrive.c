@@ -51,6 +51,26 @@ static const char routes_query[] =
 	" dead_letter IN (SELECT origin FROM reader)"
 	" FROM route ORDER BY origin IN (SELECT dead_letter FROM route), origin";
 
+bool
+rs_find_contest(rs_session *session, rs_plan *plan, bool *is_shared, bool *is_read)
+{
+	rs_rows routes = {.arena = &plan->arena};
+
+	*is_shared = *is_read = false;
+	if (!rs_query(session, &routes, routes_query, RS_VALUES(rs_text(plan->subscription.queue))))
+		return false;
+	for (int i = 0; i < routes.count; i++)
+	{
+		const rs_value *route = routes.row[i];
+
+		if (strcmp(route[ROUTE_DEAD_GROUP].text, plan->subscription.dead_letter) != 0)
+			continue;
+		*is_shared = route[ROUTE_IS_SHARED].integer != 0;
+		*is_read = route[ROUTE_IS_READ].integer != 0;
+	}
+	return true;
+}
+
 /* Run an operation's statement for all tasks or for some, if the queue has it.  Count the rows. */
 static bool
 move(redriving *work, rs_binding *with, rs_operation operation)

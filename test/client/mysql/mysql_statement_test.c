@@ -190,9 +190,8 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 	MYSQL_BIND bound[RS_MAX_PARAMETERS];
 	MYSQL_STMT *prepared = mysql_stmt_init(db);
 	/* Counting dead letters or a whole queue reads the rows in any order up to a limit. */
-	bool any_order = operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_DEPTH_SHARED_GROUP ||
-					 operation == RS_OP_COUNT_DEAD || operation == RS_OP_DEPTH_OF_QUEUE ||
-					 operation == RS_OP_PUBLISH;
+	bool any_order = operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_COUNT_DEAD ||
+					 operation == RS_OP_DEPTH_OF_QUEUE || operation == RS_OP_PUBLISH;
 
 	statements++;
 	(void) snprintf(explain, sizeof(explain), "%s%s", any_order ? "" : prefix, text);

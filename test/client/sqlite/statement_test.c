@@ -114,7 +114,7 @@ check_statement(const char *text, rs_operation operation, const rs_table *table,
 	(void) sqlite3_finalize(statement);
 	/* These count rows in any order up to a limit.  But a count of tasks must not read finished
 	 * ones. */
-	if (operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_DEPTH_SHARED_GROUP ||
+	if (operation == RS_OP_DEPTH_DEAD_GROUP ||
 		(operation == RS_OP_DEPTH_OF_QUEUE && table->column[RS_ROLE_PROCESSED_AT] == NULL))
 		return;
 	check_plan(text, by_id_alone);

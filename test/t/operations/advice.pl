@@ -80,7 +80,8 @@ sub test_status
 	drain_both();
 	sql(q{UPDATE job SET headers = '{}';
 		SELECT ruststream.subscribe('mail', 'job', NULL, group_name => 'it''s mail', dead_letter => 'grave')});
-	is(state_of(advised_redrive('mail')), '55000', "$edition: the advice adopts no dead letter of unknown origin");
+	is(state_of(q{SELECT ruststream.redrive('job', group_name => 'it''s mail')}),
+		'55000', "$edition: a group adopts no dead letter of unknown origin");
 	changes_only_mail(q{SELECT ruststream.redrive('job', 1, 'it''s mail')}, 'a call with the id');
 	sql(q{SELECT ruststream.subscribe('post', 'job', NULL, dead_letter => 'bin');
 		INSERT INTO job (group_name) VALUES ('bin')});
@@ -96,7 +97,9 @@ SELECT ruststream.create_queue('ordered', groups => true, fifo => true);
 SELECT ruststream.subscribe('ordered', 'ordered', NULL, group_name => '*', on_error => 'retry_after');
 INSERT INTO ordered (group_name, processed_at, outcome) VALUES ('a', now(), 'dead'), ('b', now(), 'dead');
 SQL
-	is(state_of(advised_redrive('a')), '55000', "$edition: the advice adopts nothing in a table without headers");
+	is(state_of(q{SELECT ruststream.redrive('headless', group_name => 'a')}),
+		'55000', "$edition: a group adopts nothing in a table without headers");
+	is(sql(advised_redrive('a') =~ s/\bID\b/1/r), 1, "$edition: .. so the advice has an id");
 	is(sql(advised_redrive('ordered')), 2, "$edition: the advice for all groups covers all of them");
 
 	# Task 3 is a dead letter of "ordered".  Tasks 4 and 5 have died in the subscription that reads such letters.
@@ -112,7 +115,7 @@ SQL
 
 	# Task 6 was published to the dead-letter group, for the subscription that reads it.
 	sql(q{SELECT ruststream.publish('ordered', '6', 'morgue')});
-	is(sql(advised_redrive('ordered') . '; SELECT group_name FROM ordered WHERE id = 6'),
+	is(sql(q{SELECT ruststream.redrive('ordered', group_name => '*'); SELECT group_name FROM ordered WHERE id = 6}),
 		"0\nmorgue", "$edition: .. and does not take that subscription's own task for a dead letter");
 	sql(<<'SQL');
 SELECT ruststream.create_queue('tiers', 'lease', groups => true);

@@ -4,8 +4,9 @@
  *	  The directory api/observe/: the functions behind the status views, why and dead_letters.
  *
  * These functions change no queue.  They read a queue as the owner of a subscription, and do not
- * wait for its locks (inspect.h).  activity.c reads shared memory, depth.c counts tasks, task.h
- * reads one task, and holder.h finds the session whose lock keeps rows from being claimed.
+ * wait for its locks (inspect.h).  activity.c reads shared memory, depth.c counts tasks, origins.h
+ * attributes dead letters, task.h reads one task, and holder.h finds the session whose lock keeps
+ * rows from being claimed.
  *
  *-------------------------------------------------------------------------
  */

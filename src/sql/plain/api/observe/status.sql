@@ -9,6 +9,7 @@
  * Twin: src/backend/api/observe/activity.c
  * Twin: src/backend/api/observe/depth.c
  * Twin: src/backend/api/observe/groups.c
+ * Twin: src/backend/api/observe/origins.c
  * Twin: src/backend/api/observe/status.c
  */
 
@@ -214,32 +215,47 @@ BEGIN
 END $$;
 
 /*
- * Return the expression for the group from which row "q" has come, if another group shares the subscription's
- * dead-letter group.  Return NULL if all its rows count as the subscription's.
+ * Return the query for the first 100,001 rows of a subscription's dead-letter group, with the columns id and is_own.
+ * is_own is true if a redrive of the subscription's group moves the row, and NULL if that call refuses it.  Without
+ * headers, each row may be the subscription's own.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.shared_origin(
-	s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.reading_letters(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, label text)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format(CASE a.atttypid
-	WHEN 'jsonb'::regtype THEN 'pg_catalog.jsonb_path_query_first(q.%1$I, %3$L, silent => true) '
-		'OPERATOR(pg_catalog.#>>) %4$L'
-	-- The type json must be parsed, so skip huge values.
-	ELSE 'CASE WHEN pg_catalog.octet_length(pg_catalog.concat(q.%1$I)) OPERATOR(pg_catalog.<) 1000000 '
-		'THEN ruststream_internal.header(q.%1$I, %2$L) END' END,
-	a.attname, 'ruststream-origin-group', 'strict $."ruststream-origin-group" ? (@.type() == "string")', '{}')
-FROM pg_attribute AS a
-WHERE a.attrelid = s.queue AND a.attname = queue.headers_column AND coalesce(s.group_name, s.name) <> '*'
-	AND EXISTS (SELECT FROM ruststream_internal.subscription AS o
-		WHERE o.queue = s.queue AND o.dead_letter_group = s.dead_letter_group
-			AND coalesce(o.group_name, o.name) <> coalesce(s.group_name, s.name));
-$$;
+DECLARE
+	own_group pg_catalog.text := nullif(coalesce(s.group_name, s.name), '*');
+	rows pg_catalog.text := format('FROM %s AS q WHERE %s AND q.%I OPERATOR(pg_catalog.=) %L%s LIMIT 100001',
+		label, ruststream_internal.is_named(s.queue), queue.group_column, s.dead_letter_group,
+		' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL');
+	origin pg_catalog.text;
+BEGIN
+	IF queue.headers_column IS NULL THEN
+		RETURN format('SELECT q.%I AS id, true AS is_own %s', queue.id_column, rows);
+	END IF;
+	origin := format(CASE ruststream_internal.column_type(s.queue, queue.headers_column)
+		WHEN 'jsonb'::regtype THEN 'pg_catalog.jsonb_path_query_first(q.%1$I, %3$L, silent => true) '
+			'OPERATOR(pg_catalog.#>>) %4$L'
+		-- The type json must be parsed, so skip huge values.
+		ELSE 'CASE WHEN pg_catalog.octet_length(pg_catalog.concat(q.%1$I)) OPERATOR(pg_catalog.<) 1000000 '
+			'THEN ruststream_internal.header(q.%1$I, %2$L) END' END,
+		queue.headers_column, 'ruststream-origin-group',
+		'strict $."ruststream-origin-group" ? (@.type() == "string")', '{}');
+	RETURN format($query$
+		SELECT l.id, CASE WHEN l.origin OPERATOR(pg_catalog.<>) %L THEN %s
+			WHEN NOT l.has_no_reader THEN false WHEN %L::boolean THEN true END AS is_own
+		FROM (SELECT q.%I AS id, %s AS origin, %s AS has_no_reader %s) AS l
+		$query$,
+		s.dead_letter_group, coalesce('l.origin OPERATOR(pg_catalog.=) ' || quote_literal(own_group), 'true'),
+		ruststream_internal.default_origins(s.queue, own_group, may_adopt => false) ->> s.dead_letter_group = own_group,
+		queue.id_column, origin, ruststream_internal.has_no_reader(queue), rows);
+END $$;
 
 /*
- * Return the query that counts a subscription's dead tasks, in place and in its dead-letter group, and names one.  It
- * reads at most 100,000 rows of a shared group, and its third column says whether that group has more.
+ * Return the query that counts a subscription's dead tasks, in place and in its dead-letter group, and names one.  Its
+ * third column says whether that group has unread rows.  The fourth is the id of a row of unknown origin.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.counting_dead(
 	s ruststream_internal.subscription, queue ruststream_internal.queue, label text)
@@ -248,30 +264,44 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	rows pg_catalog.text := format('SELECT pg_catalog.concat(q.%I) AS id FROM %s AS q WHERE %s',
-		queue.id_column, label, ruststream_internal.is_named(s.queue));
-	and_group pg_catalog.text := ' AND q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ';
-	total pg_catalog.text := 'SELECT pg_catalog.count(*), (pg_catalog.array_agg(d.id))[1]';
-	and_end pg_catalog.text := ' AND q.' || quote_ident(queue.processed_at_column);
-	in_group pg_catalog.text := and_group || quote_literal(s.dead_letter_group) || concat(and_end || ' IS NULL');
-	letters pg_catalog.text := rows || in_group;
-	has_more pg_catalog.text := 'false';
-	origin pg_catalog.text := CASE WHEN letters IS NOT NULL THEN ruststream_internal.shared_origin(s, queue) END;
+	total CONSTANT pg_catalog.text := 'SELECT pg_catalog.count(*), (pg_catalog.array_agg(pg_catalog.concat(d.id)))[1]';
+	in_place pg_catalog.text := format('SELECT q.%I AS id FROM %s AS q WHERE %s%s',
+			queue.id_column, label, ruststream_internal.is_named(s.queue),
+			' AND q.' || quote_ident(queue.group_column)
+				|| ruststream_internal.group_test(s.queue, coalesce(s.group_name, s.name)))
+		|| ' AND q.' || quote_ident(queue.processed_at_column) || ' IS NOT NULL'
+		|| ' AND q.' || quote_ident(queue.outcome_column) || ' OPERATOR(pg_catalog.=) ''dead''';
 BEGIN
-	IF s.dead_letter_group IS NULL AND queue.outcome_column IS NULL THEN
-		RETURN 'SELECT NULL, NULL, false';
-	ELSIF origin IS NOT NULL THEN
-		has_more := format('EXISTS (%s OFFSET 100000)', letters);
-		letters := format('SELECT pg_catalog.concat(l.id) AS id '
-				|| 'FROM (SELECT q.%I AS id, %s AS origin FROM %s AS q WHERE %s %s LIMIT 100000) AS l '
-				|| 'WHERE l.origin IS NULL OR l.origin OPERATOR(pg_catalog.=) ANY (%L)',
-			queue.id_column, origin, label, ruststream_internal.is_named(s.queue), in_group,
-			ARRAY[coalesce(s.group_name, s.name), s.dead_letter_group]);
+	IF s.dead_letter_group IS NULL THEN
+		RETURN coalesce(total || ', false, NULL FROM (' || in_place || ' LIMIT 10001) AS d',
+			'SELECT NULL, NULL, false, NULL');
 	END IF;
-	RETURN format('%s, %s FROM (%s LIMIT 10001) AS d', total, has_more, concat_ws(' UNION ALL ', letters,
-		rows || concat(and_group || quote_literal(nullif(coalesce(s.group_name, s.name), '*')))
-			|| and_end || ' IS NOT NULL AND q.' || quote_ident(queue.outcome_column)
-			|| ' OPERATOR(pg_catalog.=) ''dead'''));
+	-- The server reads the WITH query only as far as needed.  So if the count is full, do not ask for further rows.
+	RETURN format($query$
+		WITH letter AS MATERIALIZED (%s)
+		%s, CASE WHEN %3$s THEN EXISTS (SELECT FROM letter OFFSET 100000) ELSE false END,
+			CASE WHEN %3$s THEN (SELECT pg_catalog.concat(l.id) FROM letter AS l WHERE l.is_own IS NULL LIMIT 1) END
+		FROM (SELECT l.id FROM letter AS l WHERE l.is_own %4$s LIMIT 10001) AS d
+		$query$,
+		ruststream_internal.reading_letters(s, queue, label), total,
+		'pg_catalog.count(*) OPERATOR(pg_catalog.<=) 10000', 'UNION ALL ' || in_place);
+END $$;
+
+-- Return why rows of a dead-letter group were not counted, or NULL.  The arguments are results of counting_dead.
+CREATE OR REPLACE FUNCTION ruststream_internal.uncounted_letters(has_unread boolean, unknown_id text)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF has_unread THEN
+		RETURN 'the dead-letter group has over 100000 rows: redrive or cancel some';
+	ELSIF unknown_id IS NULL THEN
+		RETURN NULL;
+	END IF;
+	RETURN CASE WHEN ruststream_internal.caller_is_member() THEN 'task ' || unknown_id ELSE 'a task' END
+		|| ' of the dead-letter group names no origin: '
+		|| 'first redrive each such task with its id and a group_name, or cancel it';
 END $$;
 
 /*
@@ -372,6 +402,7 @@ DECLARE
 	stuck_since pg_catalog.timestamptz;
 	stuck_task pg_catalog.text;
 	dead_task pg_catalog.text;
+	unknown_task pg_catalog.text;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
@@ -393,11 +424,11 @@ BEGIN
 		END IF;
 		SELECT format('SELECT c.*, d.* FROM (%s) AS d, (%s) AS c',
 				CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue, label)
-					ELSE 'SELECT NULL, NULL, false' END, ruststream_internal.counting(s, queue, label))
+					ELSE 'SELECT NULL, NULL, false, NULL' END, ruststream_internal.counting(s, queue, label))
 			INTO query FROM ruststream_internal.only(s.queue) AS label;
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
 		EXECUTE query INTO ready, waiting, since, unstarted, unstarted_id, stuck_since, stuck_task,
-			dead, dead_task, capped USING now;
+			dead, dead_task, capped, unknown_task USING now;
 		IF (ready OPERATOR(pg_catalog.+) waiting) OPERATOR(pg_catalog.>) 10000 THEN
 			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond, beyond_id USING now;
 		END IF;
@@ -409,15 +440,14 @@ BEGIN
 			stuck_id := stuck_task;
 			dead_id := dead_task;
 		END IF;
+		uncounted := coalesce(uncounted, ruststream_internal.uncounted_letters(capped, unknown_task));
 		since := least(since, beyond);
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
 		-- The queries read one more row than the limit, which shows that there are more.
 		capped := capped OR greatest(ready + waiting, dead) > 10000;
 		ready := least(ready, 10000);
 		waiting := least(waiting, 10000 - ready);
-		IF dead > 10000 THEN
-			dead := 10000;
-		END IF;
+		dead := CASE WHEN dead > 10000 THEN 10000 ELSE dead END;
 	END IF;
 	RAISE SQLSTATE 'RS000'; -- release the locks
 EXCEPTION
