@@ -27,6 +27,9 @@ ALTER TABLE fleeting SET UNLOGGED;
 CREATE FUNCTION ignore(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('fleeting', 'fleeting', 'ignore');
 SQL
+$primary->safe_psql($_, q{SELECT ruststream.subscribe('claimed', ruststream.create_queue('claimed'), NULL)})
+  for qw(postgres plain);
+$primary->safe_psql('plain', q{SELECT ruststream.subscribe('logged', ruststream.create_queue('logged'), 'ignore')});
 # This queue is large, and lacks the index of its dead tasks.  So only those are not counted.
 $primary->safe_psql('plain', <<'SQL');
 SELECT ruststream.subscribe('large', ruststream.create_queue('large'), 'ignore');
@@ -52,11 +55,14 @@ is( $standby->safe_psql(
 is( $standby->safe_psql($_, "SELECT state, ready, explanation FROM ruststream.status WHERE subscription = 'fleeting'"),
 	'standby||workers run on the primary; not counted: a standby cannot read an unlogged table',
 	"$_: an unlogged queue is not broken on a standby") for qw(postgres plain);
+is( $standby->safe_psql($_, "SELECT DISTINCT state FROM ruststream.status WHERE subscription IN ('claimed', 'logged')"),
+	'standby',
+	"$_: a queue with outside workers shows it too") for qw(postgres plain);
 like(
 	$standby->safe_psql('plain', "SELECT state, explanation FROM ruststream.status WHERE subscription = 'large'"),
 	qr/^behind\|.*not counted: dead tasks/,
 	'.. but another reason for not counting hides no backlog');
-$primary->safe_psql('postgres', "SELECT ruststream.unsubscribe('fleeting')");
+$primary->safe_psql('postgres', "SELECT ruststream.unsubscribe('fleeting'), ruststream.unsubscribe('claimed')");
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0', 'the views work on a standby');
 
 # wait_for also works on a standby.  It waits until the primary has handled the changes, and the
