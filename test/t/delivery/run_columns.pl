@@ -79,6 +79,19 @@ SQL
 	is(attempt(), 'failed||t', '.. but after its last attempt');
 	is(attempt(), "failed||t\nfailed||f", '.. and stays so during the next run');
 
+	# After a correction of the clock, a schedule returns to the time of a finished run.
+	my $return = q{UPDATE ruststream.schedule SET run_at = least(run_at, now()), due = now() WHERE id = 'twice';};
+	my $finals =
+	  q{SELECT count(*) FILTER (WHERE is_final), count(*) FROM ruststream.schedule_runs WHERE name = 'twice'};
+	sql(q{SELECT ruststream.schedule('twice', '0 0 29 2 *', command => 'SELECT 1 / 0', max_attempts => 2,
+		retry_delay => '1 h')});
+	sql("$return CALL ruststream.drain('twice');" x 2);
+	sql(q{UPDATE ruststream.schedule SET (run_at, due) = (SELECT max(run_at), 'infinity'::timestamptz
+		FROM ruststream.schedule_runs WHERE name = 'twice') WHERE id = 'twice'});
+	is(sql($finals), '1|1', "$edition: a run stays final if its time comes again");
+	sql("$return CALL ruststream.drain('twice')");
+	is(sql($finals), '1|2', '.. also during the second run');
+
 	sql('GRANT USAGE ON SCHEMA ruststream TO monitor; GRANT SELECT ON ruststream.schedule_runs TO monitor');
 	is(sql(runs_of('command1'), role => 'monitor'), 'succeeded||t', "$edition: only members of the owner see a count");
 
