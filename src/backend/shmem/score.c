@@ -9,7 +9,8 @@
  *
  * So an empty file exists while a score is RS_FAILING_SCORE or more.  Its name identifies the
  * counters, and its modification time says when the score got there.  It needs no fsync, because it
- * only matters once it is a minute old.
+ * only matters once it is a minute old.  After a resume during an outage, the score is lower but
+ *each failure counts.  The file then has one byte.
  *
  *-------------------------------------------------------------------------
  */
@@ -31,10 +32,20 @@
 /* The numbers are the database, the subscription and the role of RsCounters. */
 #define FILE_NAME "ruststream.failing.%u.%d.%u"
 
-static bool
-is_high(rs_health health)
+/* What a file says about a score. */
+typedef enum Mark
 {
-	return health.score >= RS_FAILING_SCORE;
+	MARK_NONE,
+	MARK_HIGH,
+	MARK_COUNTS_ALL
+} Mark;
+
+static Mark
+mark_of(rs_health health)
+{
+	if (health.score >= RS_FAILING_SCORE)
+		return MARK_HIGH;
+	return health.counts_all ? MARK_COUNTS_ALL : MARK_NONE;
 }
 
 rs_health
@@ -50,15 +61,17 @@ rs_score_read(RsCounters *counters)
 
 /* Create or remove a file.  A commit callback can get here, so only log an error. */
 static void
-set_file(const char *path, bool exists)
+set_file(const char *path, Mark mark)
 {
 	bool is_done;
 
-	if (exists)
+	if (mark != MARK_NONE)
 	{
 		int file = BasicOpenFile(path, O_WRONLY | O_CREAT | O_TRUNC);
 
-		is_done = file >= 0 && close(file) == 0;
+		is_done = file >= 0 && (mark == MARK_HIGH || ftruncate(file, 1) == 0);
+		if (file >= 0 && close(file) != 0)
+			is_done = false;
 	}
 	else
 		is_done = unlink(path) == 0 || errno == ENOENT;
@@ -72,15 +85,15 @@ static void
 save(RsCounters *counters)
 {
 	char path[MAXPGPATH];
-	bool was_high;
+	Mark saved;
 
 	snprintf(path, sizeof(path), DIRECTORY "/" FILE_NAME, counters->database,
 			 counters->subscription, counters->role);
 	do
 	{
-		was_high = is_high(rs_score_read(counters));
-		set_file(path, was_high);
-	} while (was_high != is_high(rs_score_read(counters)));
+		saved = mark_of(rs_score_read(counters));
+		set_file(path, saved);
+	} while (saved != mark_of(rs_score_read(counters)));
 }
 
 void
@@ -94,7 +107,7 @@ rs_score_add(RsCounters *counters, rs_health_event event, bool is_schedule)
 	before = counters->health;
 	after = counters->health = rs_health_after(before, event, is_schedule, now);
 	SpinLockRelease(&counters->health_mutex);
-	if (is_high(before) != is_high(after))
+	if (mark_of(before) != mark_of(after))
 		save(counters);
 }
 
@@ -109,7 +122,7 @@ rs_score_clear(RsCounters *counters, bool is_resume)
 	counters->health =
 		is_resume ? rs_health_after_resume(before, now) : (rs_health){.progress_at = now};
 	SpinLockRelease(&counters->health_mutex);
-	if (is_high(before))
+	if (mark_of(before) != MARK_NONE)
 		save(counters);
 }
 
@@ -137,7 +150,7 @@ rs_scores_load(RsCounters *all_counters)
 		snprintf(path, sizeof(path), DIRECTORY "/%s", entry->d_name);
 		if (is_outdated || count == RS_MAX_COUNTERS || stat(path, &file) != 0)
 		{
-			set_file(path, /* exists */ false);
+			set_file(path, MARK_NONE);
 			continue;
 		}
 		counters = &all_counters[count++];
@@ -145,10 +158,11 @@ rs_scores_load(RsCounters *all_counters)
 		counters->subscription = subscription;
 		counters->role = role;
 		counters->reset_at = GetCurrentTimestamp();
-		counters->health = (rs_health){.score = RS_FAILING_SCORE,
+		counters->health = (rs_health){.score = file.st_size == 0 ? RS_FAILING_SCORE : 0,
 									   .reached_at = time_t_to_timestamptz(file.st_mtime),
 									   .failed_at = time_t_to_timestamptz(file.st_mtime),
-									   .progress_at = counters->reset_at};
+									   .progress_at = counters->reset_at,
+									   .counts_all = file.st_size > 0};
 	}
 	FreeDir(directory);
 }

@@ -72,6 +72,16 @@ is(names("progress_at > '$before'"), 'drained outside worker', '.. and they are 
 $node->restart;
 is(names('is_failing'), 'batch nightly', 'a restart changes neither state');
 
+sql('UPDATE worker SET retry_after = now()');
+wait_for(
+	$node,
+	"SELECT failed = 3 FROM ruststream.stat_subscription WHERE subscription = 'worker'",
+	'the retries have failed');
+$node->stop('immediate');
+utime(time - 120, time - 120, files());
+$node->start;
+is(names('is_failing'), 'batch nightly worker', 'after a resume during an outage, retries count despite a restart');
+
 is( sql(add('polling', 1, 1) . "BEGIN;
 	SELECT FROM ruststream.claim('polling'), ruststream.settle('polling', id, ruststream.snooze('0'), lease);
 	SELECT attempt, retry_after >= now() + '100 ms' FROM polling WHERE payload = '1'; COMMIT"),
