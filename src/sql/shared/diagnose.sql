@@ -237,3 +237,36 @@ BEGIN
 		WHEN '1' THEN 'once without losing an attempt,'
 		ELSE parts[1] || ' times without losing an attempt, most recently' END || ' because ' || parts[2] || '.';
 END $$;
+
+/*
+ * Return the reason and the remedy if PostgreSQL refuses the writes of deliveries to a published queue, or else NULL.
+ * pg_publication_tables and pg_partition_tree can wait for locks, so read the catalogs.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.identity_problem(queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	deletes CONSTANT boolean := queue.processed_at_column IS NULL OR queue.retention = '0';
+	updates CONSTANT boolean := deletes IS NOT TRUE
+		OR coalesce(queue.attempt_column, queue.retry_after_column, queue.locked_until_column) IS NOT NULL;
+BEGIN
+	RETURN (
+		SELECT format('publication %I has table %2$s, which has no replica identity, so deliveries cannot change it: '
+			'add a primary key, or run ALTER TABLE %2$s REPLICA IDENTITY FULL', p.pubname, c.oid::regclass)
+		FROM pg_class AS c JOIN pg_publication AS p ON p.pubupdate AND updates OR p.pubdelete AND deletes
+		WHERE c.oid = ANY (ruststream_internal.tree(queue.relation)) AND (c.oid = queue.relation OR c.relispartition)
+			AND c.relkind = 'r' AND c.relpersistence = 'p' AND c.relreplident <> 'f'
+			AND NOT EXISTS (
+				SELECT FROM pg_index AS i
+				WHERE i.indrelid = c.oid AND i.indimmediate
+					AND CASE c.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END)
+			AND (p.puballtables OR EXISTS (
+				SELECT FROM pg_class AS a
+				WHERE a.oid = ANY (c.oid || ARRAY(SELECT pg_partition_ancestors(c.oid)::oid))
+					AND ((p.oid, a.oid) IN (SELECT r.prpubid, r.prrelid FROM pg_publication_rel AS r)
+						OR (p.oid, a.relnamespace) IN (
+							SELECT n.pnpubid, n.pnnspid FROM pg_publication_namespace AS n))))
+		ORDER BY c.oid, p.pubname LIMIT 1);
+END $$;

@@ -244,6 +244,44 @@ SQL
 	return;
 }
 
+sub test_overlapping_cancels
+{
+	my $other = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
+
+	make('emptied', 'lease');
+	add('emptied', 3);
+	settle('emptied', "failed('no')", 3);
+	pass_minutes(2);
+	$other->query_safe("BEGIN; SELECT ruststream.cancel('emptied', 1)");
+	sql("SELECT ruststream.cancel('emptied', id) FROM emptied WHERE id > 1");
+	shows('emptied', qr/^failing/, 'an open cancel ends no outage');
+	$other->query_safe('COMMIT');
+	$other->quit;
+	shows('emptied', qr/^ok\b/, 'overlapping cancels of all failed tasks do');
+	return;
+}
+
+sub test_publication
+{
+	my $publish = sub { $node->safe_psql($edition, "DROP PUBLICATION IF EXISTS copy; CREATE PUBLICATION copy $_[0]") };
+
+	make('sent', 'row_lock');
+	$publish->('FOR ALL TABLES');
+	shows('sent', qr/^ok\b/, 'a queue can be published');
+	sql('ALTER TABLE sent REPLICA IDENTITY NOTHING');
+	for my $tables ('ALL TABLES', 'TABLES IN SCHEMA public', 'TABLE sent')
+	{
+		$publish->("FOR $tables WITH (publish = 'insert, delete')");
+		shows('sent', qr/^ok\b/, "a publication for $tables without updates needs no replica identity");
+		$publish->("FOR $tables");
+		shows('sent', qr/^broken\|publication copy .* no replica identity/, '.. but one with updates does');
+	}
+	sql(status('sent', 'monitor') =~ /(ALTER TABLE .* FULL)/);
+	shows('sent', qr/^ok\b/, 'the remedy works');
+	$node->safe_psql($edition, 'DROP PUBLICATION copy');
+	return;
+}
+
 sub test_groups
 {
 	my $groups = "SELECT unsubscribed_groups FROM ruststream.stat_queue WHERE queue = 'job'::regclass;";
@@ -490,6 +528,8 @@ SQL
 	test_occasional_worker();
 	test_backfill();
 	test_resume();
+	test_overlapping_cancels();
+	test_publication();
 	test_groups();
 	test_failing_group();
 	test_remedy_for_behind();

@@ -636,6 +636,27 @@ BEGIN
 	RETURN NEXT;
 END $$;
 
+/*
+ * Return true if cancels have removed a subscription's last tasks since its last failure.  Such a cancel clears the
+ * score, but not if transactions overlap, because each then still sees the tasks that the others have cancelled.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.is_emptied(subscription_id integer)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	cancelled_at CONSTANT pg_catalog.timestamptz :=
+		to_timestamp(ruststream_internal.recall($1, 'cancelled')::double precision);
+BEGIN
+	IF cancelled_at IS NULL OR EXISTS (
+		SELECT FROM ruststream_internal.failure_history AS h WHERE h.subscription_id = $1 AND h.at > cancelled_at)
+	THEN
+		RETURN false;
+	END IF;
+	RETURN (SELECT d.ready + d.waiting = 0 FROM ruststream_internal.depth($1) AS d) IS TRUE;
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT subscription_id integer,
 	OUT workers integer,
@@ -669,7 +690,8 @@ SELECT s.id, 0 AS workers, n.ack + n.deliveries AS deliveries, n.ack, n.retry + 
 	n.discard, n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost,
 	NULL::bigint AS two_phase, NULL::double precision AS rate, ruststream_internal.shown_error(p.problem) AS broken,
 	NULL::text AS needed_setting, false AS lacks_slot, c.latest AS served_at,
-	ruststream_internal.is_failing(h, clock_timestamp()) AS is_failing,
+	CASE WHEN ruststream_internal.is_failing(h, clock_timestamp()) THEN NOT ruststream_internal.is_emptied(s.id)
+		ELSE false END AS is_failing,
 	greatest(h.completed_at, h.resumed_at, pg_postmaster_start_time()) AS progress_at, c.since AS stats_reset
 FROM ruststream_internal.subscription AS s
 	LEFT JOIN (
