@@ -6,7 +6,7 @@
  * status advises a call of redrive for the dead tasks that it counts.  So the rules here must be
  * those by which sql/shared/redrive.sql chooses the rows of one group.
  *
- * Twin: src/sql/plain/api/observe/status.sql
+ * Twin: src/sql/plain/api/observe/origins.sql
  *
  *-------------------------------------------------------------------------
  */
