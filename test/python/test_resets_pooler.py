@@ -1,8 +1,6 @@
 """Behind PgBouncer, the transactions that a task commits itself leave nothing."""
 
 from contextlib import ExitStack
-from functools import partial
-from itertools import cycle
 from typing import Any
 
 import psycopg
@@ -21,8 +19,7 @@ from test_resets import (
 from test_resets_django import RUNS, SETUP, configure, enqueue, watch_writes
 
 import pg_ruststream
-from pg_ruststream.database.adapters import Blocking, Given, command, run_blocking
-from pg_ruststream.database.poolers import Pooler
+from pg_ruststream.database.adapters import Blocking, Given, run_blocking
 
 __all__ = ["project", "seen"]  # fixtures
 
@@ -123,12 +120,13 @@ def test_the_statements_of_django(
         CREATE FUNCTION set_tenant() RETURNS text
             RETURN set_config('app.shop', 'acme', false);
         CREATE PROCEDURE commits() LANGUAGE plpgsql
-            AS $$ BEGIN INSERT INTO done VALUES (1); COMMIT; END $$
+            AS $$ BEGIN SET app.tenant = acme; COMMIT; END $$;
+        INSERT INTO done VALUES (1)
         """)
     define(project, pooler, url)
     tenant = show("app.tenant")
     scripts = [
-        ["VACUUM done", "CREATE INDEX CONCURRENTLY ON done (n)", "CALL commits()"],
+        ["VACUUM done", "CREATE INDEX CONCURRENTLY ON done (n)"],
         ["SELECT pg_advisory_xact_lock(7)", "SET LOCAL app.tenant = acme", tenant],
         ["BEGIN", *LITTER, "ROLLBACK", LOOK],
         ["BEGIN", "SET app.tenant = 'a''b'", "COMMIT", tenant, "RESET ALL", tenant],
@@ -137,12 +135,14 @@ def test_the_statements_of_django(
         [f"{LOCK}; INSERT INTO done VALUES (1)"],
         ["SET default_transaction_read_only = on", "INSERT INTO done VALUES (3)"],
         ["BEGIN; SET app.tenant = acme; COMMIT"],
+        ["CALL commits()"],
     ]
     enqueue(project, [("blocking", s) for s in scripts] + [("with_cursors", [])])
     project.work("--concurrency=1")
     assert seen() == ["", "", "a'b", "", "acme1", "acme2", "acme", "acme"]
     assert db.done() == [1]
-    lock, vacuum, duplicate, read_only, script = db.failures()
+    lock, vacuum, duplicate, read_only, script, call = db.failures()
+    assert "cannot commit" in call
     assert "session lock" in lock and "search_path" in vacuum and "unique" in duplicate
     assert "COMMIT or ROLLBACK separately" in script
     assert "read-only" in read_only
@@ -178,6 +178,11 @@ def psycopg_after_set(statements):
     body(["SET app.region = eu"])
     with connection.connection.transaction():
         body(statements)
+
+@task
+def hook_after_set(statements):
+    in_hook.func(statements)
+    body(["SET app.tenant = acme"])
 
 @task
 def after_hidden_write(statements):
@@ -368,49 +373,28 @@ def test_a_receiver_and_a_committed_write(
     assert (seen(), db.failures("sqlstate")) == (["eu"] * 2, ["22012"])
 
 
-def test_the_mode_of_poolers_behind_a_load_balancer(pooler: str) -> None:
-    """The pool of another database stands for a second pooler, which shares no session."""
-    urls = cycle([f"{pooler} dbname=postgres"] * 3 + [pooler])
-    with psycopg.connect(pooler, autocommit=True) as client:
-        balanced = Pooler(lambda: psycopg.connect(next(urls)))
-        ask = partial(command, client)
-        assert balanced.is_in_transaction_mode(ask, client.info.backend_pid)
-
-
-def test_the_mode_if_no_test_connection_reaches_the_pooler(pooler: str) -> None:
-    """The server sees the tested connection come from another address than the others."""
-    with psycopg.connect(pooler, autocommit=True) as client:
-
-        def ask(query: str) -> Any:
-            address = "pg_catalog.inet_client_addr()"
-            return command(client, query.replace(address, "'192.0.2.1'"))
-
-        balanced = Pooler(partial(psycopg.connect, pooler, dbname="postgres"))
-        assert balanced.is_in_transaction_mode(ask, client.info.backend_pid)
-
-
-def test_the_mode_of_a_pooler_that_lends_two_sessions_in_turn(pooler: str) -> None:
-    with psycopg.connect(pooler, dbname="pgbouncer", user="pgbouncer") as console:
-        assert not console.pgconn.exec_(b"SET server_round_robin = 1").error_message
-    with psycopg.connect(pooler) as first, psycopg.connect(pooler) as second:
-        first.execute("SELECT")
-        second.execute("SELECT")
-    with psycopg.connect(pooler, autocommit=True) as client:
-        in_turn = Pooler(partial(psycopg.connect, pooler))
-        ask = partial(command, client)
-        assert in_turn.is_in_transaction_mode(ask, client.info.backend_pid)
-
-
-def test_a_pooler_in_session_mode_allows_locks(
-    db: Any, url: str, pooler: str, project: Any, seen: Any
+@pytest.mark.parametrize("mode", ["", "session"])
+def test_only_declared_session_mode_allows_locks(
+    db: Any, url: str, pooler: str, project: Any, seen: Any, monkeypatch: Any, mode: str
 ) -> None:
+    """Behind a load balancer, many poolers in transaction mode can look like this one."""
     with psycopg.connect(pooler, dbname="pgbouncer", user="pgbouncer") as console:
         for setting in "pool_mode = 'session'", "default_pool_size = 20":
             assert not console.pgconn.exec_(f"SET {setting}".encode()).error_message
-    define(project, pooler, url)
-    enqueue(project, [("blocking", [LOCK, LOOK]), ("blocking", [LOOK])])
+    monkeypatch.setenv("RUSTSTREAM_POOL_MODE", mode)
+    define(project, pooler, url, BLOCKS)
+    calls = [("blocking", [LOCK, LOOK]), ("hook_after_set", [LOOK])]
+    enqueue(project, [*calls, ("blocking", [LOOK])])
     project.work("--concurrency=1")
-    assert (seen(), db.failures()) == (["lock", ""], [])
+    assert seen() == (["lock", "acme", ""] if mode else ["", ""])
+    assert db.failures("sqlstate") == ([] if mode else ["0A000"])
+    assert mode or "RUSTSTREAM_POOL_MODE=session" in project.log()
+
+
+def test_an_unknown_mode_is_refused(monkeypatch: Any) -> None:
+    monkeypatch.setenv("RUSTSTREAM_POOL_MODE", "sesion")
+    with pytest.raises(ValueError, match="must be session or transaction"):
+        pg_ruststream.Worker()
 
 
 @engines

@@ -1,73 +1,25 @@
-"""Find out whether a pooler passes a session to other clients between transactions.
+"""Decide whether a pooler may pass a session to other clients between transactions.
 
-A pooler in session mode invents the pid too, but its clients can keep session locks.
+No test can prove session mode, because a load balancer can lead each test connection to
+another pooler.  So only the user can declare it.
 """
 
-import selectors
-from collections.abc import Callable
-from contextlib import closing
-from typing import Any
+import os
 
-import psycopg
+_MODE = "RUSTSTREAM_POOL_MODE"
 
-_PID = "SELECT pg_catalog.pg_backend_pid()"
-_ADDRESS = "SELECT pg_catalog.concat(pg_catalog.inet_client_addr())"  # of the pooler
-_ROUNDS = 12
-_PATIENCE = 2  # seconds for each answer, because the pooler may be full
+#: Ends each refusal that a pooler in session mode would not need.
+SESSION_HINT = f"If the pooler has session mode, set {_MODE}=session."
 
 
-class Pooler:
-    """The way from one process to its database.  connect opens a further connection."""
-
-    def __init__(self, connect: Callable[[], Any]) -> None:
-        self.connect = connect
-        self.has_transaction_mode: bool | None = None
-
-    def is_in_transaction_mode(self, ask: Callable[[str], Any], known_pid: int) -> bool:
-        """Test a new connection.  ask runs a query there, and ends its transaction.
-
-        Return true if the test fails, because that is the safe answer.
-        """
-        if int(ask(_PID)) == known_pid:
-            return False
-        if self.has_transaction_mode is None:
-            try:
-                self.has_transaction_mode = not self.keeps_session(ask)
-            except psycopg.Error, TimeoutError:
-                return True
-        return self.has_transaction_mode
-
-    def keeps_session(self, ask: Callable[[str], Any]) -> bool:
-        """Return true if further connections suggest that ask keeps its session."""
-        addresses = set()
-        for _ in range(_ROUNDS):
-            with closing(self.connect()) as other:
-                # connect may bypass the pooler, and the test then proves nothing.
-                if int(_value(other.pgconn, _PID)) == other.info.backend_pid:
-                    return False
-                # A pool lends either the session that it got last, or each one in turn.
-                pid = int(ask(_PID))
-                if int(ask(_PID)) != pid or int(_value(other.pgconn, _PID)) == pid:
-                    return False
-                addresses.add(_value(other.pgconn, _ADDRESS))
-        # A load balancer may have led all those connections to other poolers.
-        return ask(_ADDRESS) in addresses
+def has_session_mode() -> bool:
+    """Return true if the user has declared session mode.  Refuse an unknown mode."""
+    mode = os.environ.get(_MODE) or "transaction"
+    if mode not in ("session", "transaction"):
+        raise ValueError(f"{_MODE} must be session or transaction, not {mode!r}")
+    return mode == "session"
 
 
-def _value(pgconn: Any, query: str) -> str:
-    """Return the result of a query.  Raise TimeoutError if no session is free."""
-    pgconn.send_query(query.encode())
-    results = []
-    with selectors.DefaultSelector() as selector:
-        selector.register(pgconn.socket, selectors.EVENT_READ)
-        while True:
-            while pgconn.is_busy():
-                if not selector.select(_PATIENCE):
-                    raise TimeoutError
-                pgconn.consume_input()
-            if (result := pgconn.get_result()) is None:
-                break
-            results.append(result)
-    if not results[0].ntuples:
-        raise psycopg.errors.error_from_result(results[0])
-    return str((results[0].get_value(0, 0) or b"").decode())
+def is_shared(server_pid: int, driver_pid: int) -> bool:
+    """Return true if a connection may lose its session.  A pooler invents the driver's pid."""
+    return server_pid != driver_pid and not has_session_mode()

@@ -25,6 +25,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
 from .adapters import sqlstate
+from .poolers import SESSION_HINT
 from .resets import Baseline
 
 _CUSTOM_NAMES = """SELECT pg_catalog.json_agg(pg_catalog.lower(name))::pg_catalog.text
@@ -71,7 +72,8 @@ BEGIN
         RAISE feature_not_supported USING
             MESSAGE = 'a session lock cannot outlast its transaction behind this pooler',
             DETAIL = 'The pooler passes the session to other clients after each commit.',
-            HINT = 'Make the task atomic, call begin() first, or use pg_advisory_xact_lock.';
+            HINT = 'Make the task atomic, call begin() first, or use pg_advisory_xact_lock. '
+                '{SESSION_HINT}';
     END IF;
 END $$"""
 
@@ -82,7 +84,7 @@ _READING = "ruststream_session.visit"
 _NO_RESET = "BEGIN; COMMIT"
 
 # The errors of a statement that cannot run, or cannot commit, in a transaction block.
-_NEEDS_NO_BLOCK = "25001", "2D000"
+_NEEDS_NO_BLOCK, _CANNOT_COMMIT = "25001", "2D000"
 
 _COMMENT = r"--[^\n]*+|/\*.*?\*/"
 _START = rf"(?:\s|{_COMMENT})*+"
@@ -121,6 +123,10 @@ _QUOTED_NAME = re.compile(r"'([\w$]+\.[\w$.]+)'")
 def _literal(value: str) -> str:
     """Quote a text, whatever standard_conforming_strings is."""
     return "E'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def _refusal(reason: str) -> RuntimeError:
+    return RuntimeError(f"behind this pooler, {reason}. {SESSION_HINT}")
 
 
 def _code(text: str) -> str:
@@ -205,9 +211,9 @@ class Visits:
             self.leave(commits=bool(_COMMIT.match(text)))
             return run()
         if ";" in text and _ENDS.search(_BODY.sub(" ", _QUOTED.sub(" ", text))):
-            raise RuntimeError(
-                "behind this pooler, a text with several statements cannot end a"
-                " transaction: execute COMMIT or ROLLBACK separately"
+            raise _refusal(
+                "a text with several statements cannot end a transaction:"
+                " execute COMMIT or ROLLBACK separately"
             )
         self.note_names(text, parameters)
         is_alone = begin is None and self.status() == TransactionStatus.IDLE
@@ -217,12 +223,17 @@ class Visits:
             with self.around(begin):
                 return run()
         except Exception as error:
-            if not is_alone or sqlstate(error) not in _NEEDS_NO_BLOCK:
+            if is_alone and sqlstate(error) == _CANNOT_COMMIT:
+                # Outside our block, the pooler would get the session before any reset.
+                raise _refusal(
+                    "CALL and DO cannot commit: use another alias or engine for that"
+                ) from error
+            if not is_alone or sqlstate(error) != _NEEDS_NO_BLOCK:
                 raise
             # Django sets the time zone on each connection, and the pooler carries it.
             if names := sorted(self.changed - {"timezone"}):
-                raise RuntimeError(
-                    f"behind this pooler, the task's {', '.join(names)} cannot reach"
+                raise _refusal(
+                    f"the task's {', '.join(names)} cannot reach"
                     " a statement outside a transaction: run that statement before"
                     " the SET, or on a direct connection"
                 ) from error
