@@ -1,5 +1,6 @@
 """A worker survives a rotated password.  test_children_django.py has Django's case."""
 
+import psycopg
 import pytest
 import test_children
 
@@ -27,6 +28,25 @@ def deliver(db):
         assert db.failures() == []
 
     return deliver
+
+
+@pytest.fixture
+def translated(db):
+    """Let the server write German, if it has translations.  PythonTest.pm sets LANGUAGE."""
+
+    def change(value):
+        def has_arrived():
+            with psycopg.connect(dbname="postgres") as new:
+                return new.execute("SHOW lc_messages").fetchall() == [(value,)]
+
+        with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+            admin.execute(f"ALTER SYSTEM SET lc_messages = '{value}'")
+            admin.execute("SELECT pg_reload_conf()")
+        db.until(has_arrived)
+
+    change("C.UTF-8")
+    yield
+    change("C")
 
 
 def test_the_password_file(url, work, rotating, deliver, tmp_path):
@@ -64,8 +84,13 @@ def test_a_new_child_gets_the_last_password(db, app, rotating, tmp_path):
     assert db.failures() == []
 
 
-@pytest.mark.parametrize("options", [[], ["--engine", "app:engine"]])
-def test_a_refused_password_closes_no_other_connection(db, app, rotating, options):
+@pytest.mark.parametrize("has_engine", [False, True])
+@pytest.mark.parametrize("is_english", [False, True])
+def test_a_refused_password_closes_no_other_connection(
+    db, app, rotating, request, has_engine, is_english
+):
+    if not is_english:
+        request.getfixturevalue("translated")
     app.define("""
         from sqlalchemy import create_engine
         url = "postgresql+psycopg://rotating:first@/python_extension"
@@ -78,7 +103,7 @@ def test_a_refused_password_closes_no_other_connection(db, app, rotating, option
         """)
     app.url += " user=rotating password=first options=-crole=app"
     app.enqueue("step", 1)
-    app.work("--concurrency", "2", *options)
+    app.work("--concurrency", "2", *["--engine", "app:engine"] * has_engine)
     [connected] = app.until_notes(1)
 
     rotating.change("second")
@@ -111,7 +136,7 @@ def test_the_event_of_an_engine(db, work, rotating, deliver):
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_the_event_of_an_async_engine(db, work, rotating, driver):
+def test_the_event_of_an_async_engine(db, translated, work, rotating, driver):
     from sqlalchemy import event
     from sqlalchemy.ext.asyncio import create_async_engine
 

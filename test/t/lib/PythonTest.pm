@@ -64,7 +64,10 @@ sub run_on_new_server
 	my $python = python_with(long_run() ? (@integrations, django_requirements()) : ());
 	# Without a slot for a WAL sender, no commit would wait for the absent standby of test_slow.py.
 	my $conf = "wal_level = replica\nmax_wal_senders = 1";
+	# Only with an lc_messages other than C, the server then translates its messages.
+	local $ENV{LANGUAGE} = 'de';
 	my $node = $has_views ? new_node('python_views', views => 1) : new_node('python', extension => 0, conf => $conf);
+	delete $ENV{LANGUAGE};
 	local $ENV{RUSTSTREAM_TEST_EXTENSION} = $has_views ? 'ruststream_derive' : 'ruststream';
 	local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
 

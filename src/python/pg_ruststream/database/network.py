@@ -26,7 +26,7 @@ CAN_CHECK_CLIENT = (
     "pg_catalog.version() OPERATOR(pg_catalog.!~*) 'windows|visual c|mingw|cygwin'"
 )
 
-_FULL_OR_STARTING = "53300", "57P03"
+_FULL, _STARTING, _WRONG_PASSWORD = "53300", "57P03", "28P01"
 
 # libpq gives a failed connection no SQLSTATE, and its ping cannot tell a wrong password
 # from a full server.  So only the text remains.  With a text that we do not know, as in
@@ -36,7 +36,8 @@ _LASTING = re.compile(
     "|not permitted to log in|permission denied for database|no such (database|user)"
     r"|invalid \S+ value|certificate verify failed|server does not support SSL"
 )
-_WRONG_PASSWORD = re.compile("authentication failed|no password supplied")
+_ABOUT_PASSWORD = re.compile("authentication failed|no password supplied")
+_ABOUT_SLOTS = re.compile("too many|connection slots|no more connections")
 
 
 def is_outage(error: BaseException | None) -> bool:
@@ -51,19 +52,25 @@ def may_connect_later(error: Exception) -> bool:
 
     The worker has connected before, so a refused password is probably being rotated.
     """
-    if isinstance(error, OSError) or sqlstate(error) in _FULL_OR_STARTING:
+    if sqlstate(error) in (_FULL, _STARTING, _WRONG_PASSWORD):
         return True
-    return is_outage(error) or is_wrong_password(error)
+    if isinstance(error, OSError) or is_outage(error):
+        return True
+    return bool(_ABOUT_PASSWORD.search(str(error)))
 
 
-def is_wrong_password(error: Exception) -> bool:
-    """Return true if a connection has failed for a wrong or missing password."""
-    return bool(_WRONG_PASSWORD.search(str(error)))
+def may_be_wrong_password(error: psycopg.Error) -> bool:
+    """Return true if the server has asked for a password before it refused a connection."""
+    failed = error.pgconn
+    return bool(failed and (failed.needs_password or failed.used_password))
 
 
-def may_be_full(error: Exception) -> bool:
-    """Return false if a connection was refused for a reason that no free slot would fix."""
-    return not _LASTING.search(f"{error} {error.__cause__}")
+def is_full(error: Exception) -> bool | None:
+    """Return whether a free slot would fix a refusal, or None if its text is unknown."""
+    text = f"{error} {error.__cause__}"
+    if _LASTING.search(text):
+        return False
+    return True if _ABOUT_SLOTS.search(text) else None
 
 
 def check_client_statement(backend_pid: int) -> str:
