@@ -6,8 +6,9 @@ Each case does something, and then its task fails.  A task's second attempt succ
 import asyncio
 import os
 import signal
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -107,6 +108,24 @@ def in_thread_pool():
         pool.submit(lambda: (query(INSERT), connection.close())).result()
 
 
+def in_thread():
+    thread = threading.Thread(target=lambda: (query(INSERT), connection.close()))
+    thread.start()
+    thread.join()
+
+
+def in_interpreter():
+    with InterpreterPoolExecutor(1) as pool:
+        if pool.submit(abs, -1).exception():
+            raise pg_ruststream.Discard("the call has failed")
+
+
+def iterate(function):
+    """Use the cursor of QuerySet.iterator."""
+    with connection.chunked_cursor() as cursor:
+        cursor.execute(f"SELECT {function}()").fetchall()
+
+
 def read_through_function():
     with connection.cursor() as cursor:
         cursor.execute("SELECT reader(%s), '%%;' -- a comment", [7])
@@ -152,6 +171,8 @@ WRITES = {
     "quoted function": run('SELECT * FROM public."writer" ()'),
     "callproc": lambda: connection.cursor().callproc("writer"),
     "composed": lambda: driver().execute(sql.SQL("SELECT writer()")),
+    "template": lambda: driver().execute(t"{sql.SQL(INSERT):q}"),
+    "iterator": lambda: iterate("writer"),
     "do": run(f"DO $$BEGIN {INSERT}; END$$"),
     "several statements": run(f"SELECT 1; {INSERT}; SELECT 2"),
     "ddl": run("COMMENT ON TABLE done IS 'done'"),
@@ -261,6 +282,8 @@ CASES = {
     **OTHER_TIMEOUTS,
     "asyncio.run": lambda: asyncio.run(Done.objects.acreate(n=1)),
     "thread pool": in_thread_pool,
+    "thread": in_thread,
+    "interpreter": in_interpreter,
     "crash": lambda: (query(INSERT), os.kill(os.getpid(), signal.SIGKILL)),
     "snooze": once(raising(Snooze(0))),
     "shutdown": once(lambda: (query(INSERT), sleep())),

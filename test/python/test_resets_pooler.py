@@ -71,6 +71,8 @@ def with_cursors(statements):
         with cursor.copy(f"COPY (SELECT {{tenant}}) TO STDOUT") as copy:
             [row] = copy.rows()
         cursor.execute("INSERT INTO seen VALUES (%s)", row)
+    connection.connection.execute(t"SET app.size = {{5:l}}")
+    body(["INSERT INTO seen VALUES (current_setting('app.size'))"])
     with connection.chunked_cursor() as cursor:
         cursor.execute(f"SELECT {{tenant}}")
         connection.cursor().execute("INSERT INTO seen VALUES (%s)", cursor.fetchone())
@@ -139,7 +141,7 @@ def test_the_statements_of_django(
     ]
     enqueue(project, [("blocking", s) for s in scripts] + [("with_cursors", [])])
     project.work("--concurrency=1")
-    assert seen() == ["", "", "a'b", "", "acme1", "acme2", "acme", "acme"]
+    assert seen() == ["", "", "a'b", "", "acme1", "acme2", "acme", "5", "acme"]
     assert db.done() == [1]
     lock, vacuum, duplicate, read_only, script, call = db.failures()
     assert "cannot commit" in call

@@ -11,6 +11,8 @@ from typing import Any
 
 import psycopg
 
+from .adapters import text_of
+
 # A name follows SET, or is quoted as for set_config.  A needless name does no harm.
 _NAME = re.compile(
     r"""(?:\bSET\s+(?:SESSION\s+|LOCAL\s+)?|')([\w"$.]+)""", re.IGNORECASE
@@ -24,12 +26,10 @@ class Recorder:
         self.names: set[str] | None = names
         self.undoing = ExitStack()
 
-    def note(self, query: Any, parameters: Any = None) -> None:
+    def note(self, query: Any, parameters: Any, connection: Any = None) -> None:
         if self.names is None:
             return
-        if isinstance(query, psycopg.sql.Composable):
-            query = query.as_string(None)
-        text = f"{query} {parameters!r}"
+        text = f"{text_of(query, connection)} {parameters!r}"
         if "set" in text.lower():
             self.names.update(name.replace('"', "") for name in _NAME.findall(text))
 
@@ -42,7 +42,7 @@ class Recorder:
         """Return a subclass of a cursor that passes its statements to this object."""
 
         def execute(cursor: Any, query: Any, *rest: Any, **options: Any) -> Any:
-            self.note(query, (rest, options))
+            self.note(query, (rest, options), getattr(cursor, "connection", None))
             return base.execute(cursor, query, *rest, **options)  # type: ignore[attr-defined]
 
         return _subclass(base, execute=execute)

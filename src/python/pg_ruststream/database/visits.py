@@ -22,7 +22,6 @@ from functools import partial
 from typing import Any
 
 from psycopg.pq import TransactionStatus
-from psycopg.sql import Composable
 
 from .adapters import sqlstate
 from .poolers import SESSION_HINT
@@ -191,20 +190,15 @@ class Visits:
     def execute(
         self,
         run: Callable[[], Any],
-        query: Any,
+        text: str,
         parameters: Any,
         begin: Callable[..., Any] | None,
     ) -> Any:
-        """Return the result of run, which executes a query.
+        """Return the result of run, which executes a text.
 
         begin runs statements after the driver's BEGIN, and returns the first value of the
         last one.  It is None in autocommit mode.
         """
-        if isinstance(query, Composable):
-            query = query.as_string(None)
-        text = (
-            query.decode(errors="replace") if isinstance(query, bytes) else str(query)
-        )
         if self.is_paused:
             return run()
         if _COMMIT.match(text) or _ROLLBACK.match(text):

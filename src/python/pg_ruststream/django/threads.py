@@ -8,7 +8,7 @@ for which task a call runs, so we extend that method.
 
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, InterpreterPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -21,11 +21,12 @@ from ..api import hooks
 from ..execution import attempts
 from . import cleanup
 from .pool import Pool
-from .writes.watch import call_under, current_watch
+from .writes.watch import call_under, current_watch, note_start
 
 _guests: ContextVar["_Guests | None"] = ContextVar("a task's wrappers", default=None)
 
 _submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+_start = threading.Thread.start
 
 # The pool of this process's worker.
 _pool: Pool | None = None
@@ -97,10 +98,18 @@ def _submit_as_guest(
     executor: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any
 ) -> Future[Any]:
     """Replace ThreadPoolExecutor.submit."""
-    if guests := _guests.get():
+    guests = _guests.get()
+    # Another interpreter has its own wrappers, and cannot receive ours.
+    if guests and not isinstance(executor, InterpreterPoolExecutor):
         watched = partial(call_under, current_watch(), function)
         return _submit(executor, guests.call, watched, *args, **kwargs)
     return _submit(executor, function, *args, **kwargs)
+
+
+def _start_watched(thread: threading.Thread) -> None:
+    """Replace Thread.start."""
+    note_start(thread)
+    _start(thread)
 
 
 def register(pool: Pool) -> None:
@@ -108,6 +117,7 @@ def register(pool: Pool) -> None:
     global _pool
     _pool = pool
     setattr(ThreadPoolExecutor, "submit", _submit_as_guest)  # noqa: B010 (for mypy)
+    setattr(threading.Thread, "start", _start_watched)  # noqa: B010 (likewise)
     if _on_loop not in hooks.registered:
         hooks.registered.insert(0, _on_loop)
 

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 from psycopg.pq import PipelineStatus, TransactionStatus
 
-from ..database.adapters import execute
+from ..database.adapters import execute, text_of
 from ..database.visits import Visits
 
 
@@ -31,7 +31,9 @@ def attach(connection: Any, visits: Visits) -> None:
     class Cursor(connection.cursor_factory):  # type: ignore[misc, unused-ignore]
         def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
             run = partial(super().execute, query, params, **options)
-            return visits.execute(run, query, params, begin()) if is_direct() else run()
+            if not is_direct():
+                return run()
+            return visits.execute(run, text_of(query, connection), params, begin())
 
         def executemany(self, *arguments: Any, **options: Any) -> None:
             with around():

@@ -1,7 +1,7 @@
 """Pass the statements and commits of Django's connections to the running task's watch.
 
 On PostgreSQL, we extend psycopg's cursor, which also sees COPY and the statements that
-bypass Django.  Other databases get an execute wrapper.
+bypass Django.  Other databases, and cursors on the server, get an execute wrapper.
 
 The status of a SELECT does not say whether a function or a CTE has written.  So such a
 statement gets a probe as a second statement of the same query.  The probe runs in the
@@ -13,7 +13,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
-from string.templatelib import Template
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
@@ -26,7 +25,7 @@ from psycopg.sql import Composable
 
 from ...api import definitions, tasks
 from ...database import callers
-from ...database.adapters import execute
+from ...database.adapters import execute, text_of
 from ...execution import attempts
 from .statements import Kind, Statement, classify
 from .watch import Effect, Session, Watched, current_watch, session_of, watching
@@ -111,15 +110,16 @@ def _note_call(connection: Any, statement: str, values: Any) -> None:
 
 def _prepare(connection: Any, **kwargs: Any) -> None:
     """Make a connected DatabaseWrapper report to the watch.  This can be repeated."""
-    inner = connection.connection
+    inner, observe = connection.connection, _execute
     if isinstance(inner, psycopg.Connection):
+        observe = _declare
         _wrappers[inner] = ref(connection)
         if not issubclass(inner.cursor_factory, _Cursor):
             factory: Any = inner.cursor_factory  # mypy takes this class for unhashable
             inner.cursor_factory = _extended(factory)
-    elif _execute not in connection.execute_wrappers:
+    if observe not in connection.execute_wrappers:
         # An open execute_wrapper pops the last one.
-        connection.execute_wrappers.insert(0, _execute)
+        connection.execute_wrappers.insert(0, observe)
     # Django has no hook for a rollback, and an earlier hook of on_commit can skip ours.
     if "_commit" not in vars(connection):
         connection._commit = partial(_commit, ref(connection))
@@ -158,6 +158,19 @@ def _execute(run: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
         return result
 
 
+def _declare(run: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
+    """Watch the query of QuerySet.iterator, whose cursor on the server takes no probe."""
+    cursor = context["cursor"].cursor
+    if isinstance(cursor, psycopg.ServerCursor):
+        if session := _find(cursor.connection):
+            statement = classify(text_of(sql, cursor.connection))
+            session.may_have_id |= statement.locks_rows
+            if statement.functions and _calls_volatile(session, statement):
+                with session.writing():
+                    return run(sql, params, many, context)
+    return run(sql, params, many, context)
+
+
 def _find(inner: Any) -> Session | None:
     """Return the session for a connection of psycopg, if it needs watching."""
     reference = _wrappers.get(inner) if current_watch() else None
@@ -165,15 +178,6 @@ def _find(inner: Any) -> Session | None:
     # During a reset, a wrapper has no attributes.
     is_current = getattr(wrapper, "connection", None) is inner
     return session_of(wrapper) if is_current and not inner.closed else None
-
-
-def _text(query: Any, inner: Any) -> str:
-    """Return the text of a query of psycopg."""
-    if isinstance(query, bytes):
-        return query.decode(inner.info.encoding, "replace")
-    if isinstance(query, Composable):
-        return query.as_string(inner)
-    return " ".join(query.strings) if isinstance(query, Template) else query
 
 
 def _calls_volatile(session: Session, statement: Statement) -> bool:
@@ -192,7 +196,7 @@ class _Cursor(psycopg.Cursor[Any]):
         session = _find(self.connection)
         if session is None:
             return super().execute(query, params, **options)
-        text = _text(query, self.connection)
+        text = text_of(query, self.connection)
         statement = classify(text)
         is_unclear = statement.kind is Kind.UNCLEAR and not session.has_pending
         if is_unclear and self._takes_probe(query, params, options):
@@ -244,7 +248,7 @@ class _Cursor(psycopg.Cursor[Any]):
         session = _find(self.connection)
         if session is None:
             return nullcontext()
-        statement = classify(_text(query, self.connection))
+        statement = classify(text_of(query, self.connection))
         return self._watching(session, statement, has_count)
 
     @contextmanager

@@ -9,9 +9,10 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import psycopg
 from psycopg.pq import TransactionStatus
@@ -188,11 +189,14 @@ class Session:
         return nullcontext()
 
 
-_watch: ContextVar[Watch | None] = ContextVar("the watch of writes", default=None)
+_watch: ContextVar[Watch | None] = ContextVar("the watch of writes")
 
 # A task in the main thread has the process to itself.  So it also owns the threads that
 # lack its context variables, as a plain Thread does.
 _of_main_thread: list[Watch] = []
+
+# The watch of the task that has started each thread.
+_of_starter: WeakKeyDictionary[threading.Thread, Watch] = WeakKeyDictionary()
 
 
 @contextmanager
@@ -218,13 +222,21 @@ def watching(attempt: Watched, in_test: list[Any], is_alone: bool) -> Iterator[N
 
 def current_watch() -> Watch | None:
     """Return the running task's watch, or None if its statements need no watching."""
-    watch = _watch.get()
-    if watch is None and current.get() is None:
+    if _watch in copy_context() or current.get():
+        watch = _watch.get(None)
+    else:
         watch = next(iter(_of_main_thread[:]), None)
+        watch = watch or _of_starter.get(threading.current_thread())
     # A process that the task has forked cannot report to the worker.
     if watch is None or watch.is_over or watch.pid != os.getpid():
         return None
     return watch
+
+
+def note_start(thread: threading.Thread) -> None:
+    """Let a new thread write for the running task, even without its context variables."""
+    if watch := current_watch():
+        _of_starter[thread] = watch
 
 
 def call_under(
