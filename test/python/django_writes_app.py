@@ -9,7 +9,7 @@ import signal
 import threading
 import time
 from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from asgiref.sync import sync_to_async
@@ -118,6 +118,15 @@ def in_interpreter():
     with InterpreterPoolExecutor(1) as pool:
         if pool.submit(abs, -1).exception():
             raise pg_ruststream.Discard("the call has failed")
+
+
+def of_other_vendor():
+    """A server such as CockroachDB uses psycopg, but lacks the functions of the probe."""
+    other, text = connection.copy(), "SELECT current_query()"
+    other.vendor = "cockroachdb"
+    with closing(other):
+        if other.cursor().execute(text).fetchall() != [(text,)]:
+            raise pg_ruststream.Discard("the query has changed")
 
 
 def iterate(function):
@@ -284,6 +293,7 @@ CASES = {
     "thread pool": in_thread_pool,
     "thread": in_thread,
     "interpreter": in_interpreter,
+    "other vendor": of_other_vendor,
     "crash": lambda: (query(INSERT), os.kill(os.getpid(), signal.SIGKILL)),
     "snooze": once(raising(Snooze(0))),
     "shutdown": once(lambda: (query(INSERT), sleep())),

@@ -79,7 +79,7 @@ def test_only_a_committed_write_ends_the_retries(db, project):
         for function in blocking, awaiting:
             enqueue_cases(function, WRITES | WRITES_WITH_COMMIT, READS | READS_WITH_COMMIT)
         enqueue_cases(blocking, ["asyncio.run", "thread pool"], ["crash"])
-        enqueue_cases(awaiting, ["thread"], ["interpreter"])
+        enqueue_cases(awaiting, ["thread"], ["interpreter", "other vendor"])
         enqueue_cases(with_limit, [], ["create"])
         enqueue_cases(with_transaction, ["other database"], ["create", "function"])
         enqueue_cases(with_context, ["create"], ["read"])

@@ -253,3 +253,36 @@ def test_a_write_in_an_executor_ends_the_retries(
     enqueue(project, [("in_executor", [LOOK, "SELECT 1 / 0"])])
     project.work("--threads")
     assert (seen(), db.failures("sqlstate")) == ([""], ["22012"])
+
+
+INSTRUMENTED = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+calls = []
+
+def instrument(owner, name):
+    original = getattr(owner, name)
+
+    def method(*arguments):
+        calls.append(name)
+        return original(*arguments)
+
+    setattr(owner, name, method)
+
+instrument(threading.Thread, "start")
+instrument(ThreadPoolExecutor, "submit")
+
+def body(n):
+    calls.clear()
+    ThreadPoolExecutor(1).submit(int).result()
+    query(f"INSERT INTO seen VALUES ('{' '.join(calls)}')")
+"""
+
+
+def test_the_instrumentation_of_threads_stays(project: Any, seen: Any) -> None:
+    """Sentry and OpenTelemetry extend these methods, maybe after our import."""
+    project.define(INSTRUMENTED)
+    project.shell("blocking.enqueue(1)")
+    project.work("--concurrency=1")
+    assert seen() == ["submit start"]

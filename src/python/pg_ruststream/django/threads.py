@@ -3,7 +3,8 @@
 Django keeps a wrapper per thread, with its connection and the tenant of django-tenants.
 The threads of a ThreadPoolExecutor outlive a task.  They run sync_to_async,
 asyncio.to_thread and the calls of the application's own executors.  Only submit knows
-for which task a call runs, so we extend that method.
+for which task a call runs, so we extend that method.  We also extend Thread.start, which
+knows for which task a plain thread writes.
 """
 
 import threading
@@ -25,6 +26,7 @@ from .writes.watch import call_under, current_watch, note_start
 
 _guests: ContextVar["_Guests | None"] = ContextVar("a task's wrappers", default=None)
 
+# The methods that register has replaced.
 _submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 _start = threading.Thread.start
 
@@ -114,10 +116,13 @@ def _start_watched(thread: threading.Thread) -> None:
 
 def register(pool: Pool) -> None:
     """Prepare the process for a worker."""
-    global _pool
+    global _pool, _submit, _start
+    if _pool is None:
+        # Read them again, because a tracer may have extended them since our import.
+        _submit, _start = ThreadPoolExecutor.submit, threading.Thread.start
+        setattr(ThreadPoolExecutor, "submit", _submit_as_guest)  # noqa: B010 (for mypy)
+        setattr(threading.Thread, "start", _start_watched)  # noqa: B010 (likewise)
     _pool = pool
-    setattr(ThreadPoolExecutor, "submit", _submit_as_guest)  # noqa: B010 (for mypy)
-    setattr(threading.Thread, "start", _start_watched)  # noqa: B010 (likewise)
     if _on_loop not in hooks.registered:
         hooks.registered.insert(0, _on_loop)
 

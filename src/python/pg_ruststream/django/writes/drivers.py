@@ -111,7 +111,8 @@ def _note_call(connection: Any, statement: str, values: Any) -> None:
 def _prepare(connection: Any, **kwargs: Any) -> None:
     """Make a connected DatabaseWrapper report to the watch.  This can be repeated."""
     inner, observe = connection.connection, _execute
-    if isinstance(inner, psycopg.Connection):
+    # Other servers that speak with psycopg may lack the functions of our probes.
+    if isinstance(inner, psycopg.Connection) and connection.vendor == "postgresql":
         observe = _declare
         _wrappers[inner] = ref(connection)
         if not issubclass(inner.cursor_factory, _Cursor):
