@@ -421,24 +421,37 @@ BEGIN
 END $$;
 
 /*
- * Name the other roles that may read or write a table that create_queue has just created.  They are in the primary
- * message, because many clients show nothing else.
+ * Review the default privileges of a table that create_queue has just created.  Providers such as Supabase serve the
+ * schema public over HTTP, through roles that cannot log in.  So revoke the privileges of such roles there, and name
+ * the roles that remain.  They are in the primary message, because many clients show nothing else.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.report_default_grants(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.review_default_grants(queue regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	is_served boolean;
 	roles pg_catalog.text;
 BEGIN
-	SELECT string_agg(DISTINCT r.name COLLATE "C", ', ' ORDER BY r.name COLLATE "C") INTO roles
-	FROM pg_class AS c, aclexplode(c.relacl) AS g, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') AS r (name)
-	WHERE c.oid = queue AND g.grantee <> c.relowner
-		AND g.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'TRIGGER');
-	IF roles IS NOT NULL THEN
-		RAISE NOTICE 'default privileges let these roles read or write queue %: %', queue, roles USING
-			DETAIL = 'A reader sees all payloads, and a writer can forge or remove tasks.',
-			HINT = format('Run REVOKE ALL ON %s FROM %s, unless they need that access.', queue, roles);
-	END IF;
+	FOR is_served, roles IN
+		SELECT c.relnamespace IS NOT DISTINCT FROM to_regnamespace('public') AND a.rolcanlogin IS NOT TRUE,
+			string_agg(DISTINCT r.name COLLATE "C", ', ' ORDER BY r.name COLLATE "C")
+		FROM pg_class AS c, aclexplode(c.relacl) AS g LEFT JOIN pg_roles AS a ON a.oid = g.grantee,
+			coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') AS r (name)
+		WHERE c.oid = queue AND g.grantee <> c.relowner
+			AND g.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'TRIGGER')
+		GROUP BY 1 ORDER BY 1
+	LOOP
+		IF is_served THEN
+			EXECUTE format('REVOKE ALL ON %s, %s FROM %s', queue, pg_get_serial_sequence(queue::text, 'id'), roles);
+			RAISE NOTICE 'revoked the default privileges of these roles on queue %: %', queue, roles USING
+				DETAIL = 'Some providers let anybody use the schema public through roles that cannot log in.',
+				HINT = format('If a role must publish, run GRANT INSERT, SELECT (id) ON %s TO that role.', queue);
+		ELSE
+			RAISE NOTICE 'default privileges let these roles read or write queue %: %', queue, roles USING
+				DETAIL = 'A reader sees all payloads, and a writer can forge or remove tasks.',
+				HINT = format('Run REVOKE ALL ON %s FROM %s, unless they need that access.', queue, roles);
+		END IF;
+	END LOOP;
 END $$;
