@@ -68,7 +68,7 @@ for my $view (qw(ruststream.status ruststream_internal.visible_subscription))
 	local $ENV{PGOPTIONS} = '-c quote_all_identifiers=on';
 	gives(0, qr/already current/, 'install');
 	sql($QUIET, "DROP VIEW $view CASCADE");
-	gives(0, qr/\Arestored the lost views/, 'install');
+	gives(0, qr/\Arestored the lost objects/, 'install');
 	is(sql('SELECT ready FROM ruststream.status'), 1, "status works after the loss of $view");
 }
 for my $lost (
@@ -373,6 +373,9 @@ gives(0, qr/already current/, 'install');
 set_build('1000 abc');
 gives(0, qr/already current/, 'install');
 set_build($build);
+sql('DROP FUNCTION ruststream_internal.left');
+gives(0, qr/\Arestored the lost objects/, 'install');
+gives(0, qr/already current/, 'install');
 
 # Each time slice warns of the broken subscription.
 sql('DROP FUNCTION handle CASCADE');

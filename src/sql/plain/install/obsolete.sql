@@ -24,10 +24,7 @@ EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.public_objects() 
 			WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects)
 		ORDER BY 1)));
 
-/*
- * Keep the names and kinds of our tables and views too, so that the next run notices a lost one.  The command line and
- * Python read this object from the function's text, because its owner could make a call do anything.
- */
+-- Keep the names and kinds of our tables and views too, so that the next run and the installers notice a lost one.
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.relations() RETURNS jsonb '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
 	format('SELECT %L::pg_catalog.jsonb', (
@@ -35,9 +32,18 @@ EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.relations() RETUR
 		WHERE c.relkind IN ('r', 'v')
 			AND (c.relnamespace = internal OR c.oid::regclass::text = ANY (public_objects)))));
 
--- The installers read this function in the same way.  end.sql explains its value.
+-- end.sql explains this value, and has the query by which the installers read these functions.
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L', format('SELECT %L::pg_catalog.text', build));
+
+-- List the routines that this run has written.  Those of subscriptions are generated again when they are missing.
+EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.routines() RETURNS text[] '
+	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
+	format('SELECT %L::pg_catalog.text[]', ARRAY(
+		SELECT concat(p.pronamespace::regnamespace, '.', p.proname) COLLATE "C" FROM pg_proc AS p
+		WHERE p.pronamespace = ANY (schemas) AND (p.ctid <> ALL (old_routines) OR p.oid <> ALL (old_objects))
+			AND p.proname !~ '^([a-z]+_[0-9]+|install|routines)$'
+		ORDER BY 1)));
 
 SELECT p.oid::regprocedure INTO namesake FROM pg_proc AS p
 WHERE p.pronamespace = 'ruststream'::regnamespace
