@@ -276,7 +276,7 @@ BEGIN
 		THEN
 			PERFORM ruststream_internal.request_refresh(gone.id, 'a table that it followed was dropped');
 		ELSIF ruststream_internal.forget_subscription(gone.id) THEN
-			RAISE NOTICE 'subscription "%" was deleted with its last source', gone.name;
+			PERFORM ruststream_internal.report_deleted(gone.name, 'its last source');
 		END IF;
 	END LOOP;
 END $$;

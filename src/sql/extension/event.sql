@@ -2,6 +2,21 @@
  * The event triggers that follow the DDL of users.  privileges.sql and schemas.sql have those that protect us.
  */
 
+-- Report a deleted subscription.  A restore with --clean hides notices.  We recognize it by one of its settings.
+CREATE OR REPLACE FUNCTION ruststream_internal.report_deleted(subscription text, dropped text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF current_setting('check_function_bodies')::boolean THEN
+		RAISE NOTICE 'subscription "%" was deleted with %', subscription, dropped;
+	ELSE
+		RAISE WARNING 'subscription "%" was deleted with %', subscription, dropped
+			USING HINT = 'If you are restoring only some schemas or tables, repeat your definitions afterwards.';
+	END IF;
+END $$;
+
 -- Delete subscriptions and their failures, because an object that they need was dropped.
 CREATE OR REPLACE FUNCTION ruststream_internal.delete_subscriptions(ids integer[], dropped text)
 RETURNS void
@@ -16,7 +31,7 @@ BEGIN
 		WITH d AS (DELETE FROM ruststream_internal.subscription AS s WHERE s.id = ANY (ids) RETURNING s.*)
 		SELECT d.name FROM d ORDER BY d.id
 	LOOP
-		RAISE NOTICE 'subscription "%" was deleted with %', deleted, dropped;
+		PERFORM ruststream_internal.report_deleted(deleted, dropped);
 	END LOOP;
 END $$;
 

@@ -5,6 +5,8 @@
  * its database.  Either would fail a COPY into our tables, and so lose the rows of all roles.  So a dump has only the
  * table "dumped".  Each queue and each subscription is one of its rows, which a trigger stores if possible.
  *
+ * The restore finds a table by its name.  So each row has the table's columns, by which we notice an unrelated table.
+ *
  * ruststream_derive has such a table too, for its own subscriptions.  A restore can load the two in any order.
  *
  * The owner of the database may read the tables (end.sql).  They must not have row-level security, because pg_dump
@@ -14,18 +16,20 @@
 -- pg_dump appends this text to its SELECT, which may read only system views.
 SELECT pg_extension_config_dump('ruststream_internal.dumped', $filter$
 	WHERE false
-	UNION ALL (SELECT o.rows FROM (
-		SELECT 1, q.relation::bigint, jsonb_build_object('queue', ARRAY[q], 'checks_cascade', true)
+	UNION ALL (SELECT o.rows || jsonb_build_object('columns', ARRAY(
+		SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = o.queue AND a.attnum > 0 AND NOT a.attisdropped))
+	FROM (
+		SELECT 1, q.relation::bigint, q.relation, jsonb_build_object('queue', ARRAY[q], 'checks_cascade', true)
 		FROM ruststream_internal.queue AS q
 		UNION ALL
-		SELECT 2, u.id, jsonb_build_object(
+		SELECT 2, u.id, u.queue, jsonb_build_object(
 			'subscription', ARRAY[to_jsonb(u) || jsonb_build_object(
 				'owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = u.owner),
 				'handler_owner', (SELECT r.rolname FROM pg_roles AS r, pg_control_system() AS c
 					WHERE r.oid = u.handler_owner AND c.system_identifier = u.system_identifier))],
 			'schedule', ARRAY(SELECT r FROM ruststream.schedule AS r WHERE r.name = u.name))
 		FROM ruststream_internal.subscription AS u WHERE u.kind IN ('queue', 'schedule')
-	) AS o (step, id, rows) ORDER BY o.step, o.id) $filter$);
+	) AS o (step, id, queue, rows) ORDER BY o.step, o.id) $filter$);
 SELECT pg_extension_config_dump('ruststream_internal.subscription_id', '');
 
 /*
@@ -60,6 +64,8 @@ AS $$
 DECLARE
 	subscription pg_catalog.jsonb := ruststream_internal.localize(rows -> 'subscription' -> 0);
 	relation pg_catalog.text;
+	queue pg_catalog.regclass;
+	missing pg_catalog.text;
 BEGIN
 	-- An earlier version has deleted finished rows without asking for consent.  See may_cascade.
 	IF NOT rows ? 'checks_cascade' AND rows #>> '{queue, 0, cascade}' = 'false'
@@ -74,6 +80,13 @@ BEGIN
 			CASE relation WHEN 'schedule' THEN 'ruststream' ELSE 'ruststream_internal' END, relation)
 		USING CASE relation WHEN 'subscription' THEN jsonb_build_array(subscription) ELSE rows -> relation END;
 	END LOOP;
+	queue := coalesce(rows #>> '{queue, 0, relation}', subscription ->> 'queue');
+	SELECT c.name INTO missing FROM jsonb_array_elements_text(rows -> 'columns') AS c (name)
+	WHERE NOT EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = queue AND a.attname = c.name::name);
+	IF FOUND THEN
+		RAISE undefined_column USING
+			MESSAGE = format('table %s is not the dumped one, which had a column %I', queue, missing);
+	END IF;
 	IF NOT subscription ? 'shares_rows' THEN
 		PERFORM ruststream_internal.mark_shared_rows();
 	END IF;

@@ -129,7 +129,8 @@ END $$;
  * resume(name) accepts a subscription that REASSIGN OWNED has paused.
  *
  * Skip a derived table from a dump, and warn.  The restore has found that table by name, so it may be an unrelated one,
- * whose rows a run would delete.  A template and pg_upgrade keep the OID of the table.
+ * whose rows a run would delete.  A template and pg_upgrade keep the OID of the table.  The plain edition also skips a
+ * queue that looks unrelated, which the extension does not restore at all.
  */
 CREATE OR REPLACE FUNCTION ruststream.resume()
 RETURNS void
@@ -137,23 +138,32 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	is_plain boolean := to_regclass('ruststream_internal.spare') IS NOT NULL;
 	s pg_catalog.record;
+	confirmation pg_catalog.text;
 BEGIN
-	-- Only the plain edition has this table.
-	IF to_regclass('ruststream_internal.spare') IS NOT NULL THEN
+	IF is_plain THEN
 		PERFORM ruststream_internal.restore_spares();
 	END IF;
-	FOR s IN SELECT v.name, v.address, v.paused, v.target, v.is_restored AND c.relkind <> 'm' AS needs_confirmation
+	FOR s IN SELECT v.name, v.address, v.paused, v.target, v.is_restored AND c.relkind <> 'm' AS needs_confirmation,
+			v.id, v.queue
 		FROM ruststream_internal.visible_subscription AS v LEFT JOIN pg_class AS c ON c.oid = v.target
 		WHERE v.copied AND v.is_member AND NOT v.is_reassigned ORDER BY v.id
 	LOOP
+		confirmation := format('Check that it is the right table, then run SELECT ruststream.resume(%L)%s.',
+			s.name, CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END);
 		IF s.needs_confirmation THEN
 			RAISE WARNING 'derived table % was not resumed', s.target
-				USING ERRCODE = 'object_not_in_prerequisite_state',
-					DETAIL = 'The restore has found the table only by its name, and a worker would replace its rows.',
-					HINT = format('Check that it is the right table, then run SELECT ruststream.resume(%L)%s.',
-						s.name, CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END);
+				USING ERRCODE = 'object_not_in_prerequisite_state', HINT = confirmation,
+					DETAIL = 'The restore has found the table only by its name, and a worker would replace its rows.';
 			CONTINUE;
+		ELSIF is_plain THEN
+			IF ruststream_internal.has_doubtful_table(s.id) THEN
+				RAISE WARNING 'subscription "%" was not resumed: table % may not be the dumped one', s.name, s.queue
+					USING ERRCODE = 'object_not_in_prerequisite_state', HINT = confirmation,
+						DETAIL = 'The queue had other names or columns at its last delivery.';
+				CONTINUE;
+			END IF;
 		END IF;
 		BEGIN
 			PERFORM ruststream.resume(s.address);

@@ -72,7 +72,8 @@ sub restore
 	return $messages;
 }
 
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE ROLE "A reader"; CREATE ROLE anon');
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE ROLE "A reader"; CREATE ROLE anon');
 $node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app") foreach qw(extension plain);
 $node->safe_psql('extension', 'CREATE EXTENSION ruststream');
 $session = $node->open_session('plain', 'app');
@@ -170,6 +171,32 @@ SQL
 		"$edition: the others keep their tables, handlers, settings and pauses");
 	is(deliver('jobs') . ' ' . deliver('rows'), 'public.handle d.take', "$edition: they deliver");
 	is(messages_of('SELECT ruststream.resume()'), '', "$edition: the warnings come once");
+
+	# The restore finds an unrelated table with a queue's name.  Its columns and indexes would do for a queue.
+	$node->safe_psql('postgres', "CREATE DATABASE ${edition}_occupied OWNER app");
+	$session = $node->open_session("${edition}_occupied", 'app');
+	run('CREATE TABLE invoice (id int PRIMARY KEY, payload jsonb)', q{INSERT INTO invoice VALUES (1, '100')});
+	$session = $node->open_session($edition, 'app');
+	my $attach =
+	  q{SELECT ruststream.attach_queue('invoice', 'id', payload_column => 'payload', delete_finished => true)};
+	run('CREATE TABLE invoice (id int PRIMARY KEY, payload jsonb, recipient text)',
+		$attach, q{SELECT ruststream.subscribe('invoice', 'invoice', 'handle')});
+	$node->run_log([ 'sh', '-c', "pg_dump $edition | psql -Xq ${edition}_occupied" ], '2>', \$messages);
+	$session = $node->open_session("${edition}_occupied", 'app');
+	like(
+		$messages . messages_of('SELECT ruststream.resume()'),
+		qr/WARNING: +subscription "invoice" was not res.* the dumped one/,
+		"$edition: a restore does not adopt an unrelated table");
+	is(sql(q{CALL ruststream.work('0 s')}, 'TABLE invoice'), '1|100', "$edition: that table keeps its rows");
+	is(deliver('jobs'), 'public.handle', "$edition: the other queues deliver");
+
+	$session = $node->open_session($edition, 'app');
+	$node->run_log([ 'sh', '-c', "pg_dump --clean -t invoice $edition | psql -Xq $edition" ], '2>', \$messages);
+	like(
+		$messages . sql(q{SELECT state FROM ruststream.status WHERE subscription = 'invoice'}),
+		$edition eq 'plain' ? qr/\Abroken\z/ : qr/WARNING: +subscription "invoice" was deleted/,
+		"$edition: restoring one table with --clean does not lose its subscription in silence");
+	run($attach);
 
 	restore("${edition}_schema", "${edition}_table", '-T jobs');
 	$node->safe_psql("${edition}_table", 'ALTER TABLE d.rows OWNER TO stranger');

@@ -22,7 +22,10 @@ AS $$
 SELECT pg_catalog.concat('subscription ', s.id);
 $$;
 
--- Return the names of a table's schema, the table and its primary key.  The key keeps its name if the table is renamed.
+/*
+ * Return the names of a table's schema, the table, its primary key or NULL, and its columns.  The key keeps its name
+ * if the table is renamed.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.table_names(relation regclass)
 RETURNS name[]
 LANGUAGE plpgsql STABLE
@@ -30,7 +33,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN ruststream_internal.schema_and_name(relation)
-		|| ARRAY(SELECT k.conname FROM pg_constraint AS k WHERE k.conrelid = relation AND k.contype = 'p');
+		|| (SELECT k.conname FROM pg_constraint AS k WHERE k.conrelid = relation AND k.contype = 'p')
+		|| ARRAY(SELECT a.attname FROM pg_attribute AS a
+			WHERE a.attrelid = relation AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum);
 END $$;
 
 /*
@@ -50,6 +55,24 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
 WHERE n.nspname = names[1] AND c.relkind IN ('r', 'p')
 	AND CASE WHEN names[3] IS NULL THEN c.relname = names[2] ELSE k.conname = names[3] END
 	AND pg_has_role(c.relowner, ruststream_internal.owner(), 'MEMBER');
+$$;
+
+/*
+ * Return true if a restore may have given a subscription an unrelated table.  It finds a table by its name, or by its
+ * former OID if it was dropped before the dump.  A spare misses the migrations since the last delivery, so this is only
+ * a suspicion.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.has_doubtful_table(subscription_id integer)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT EXISTS (
+	SELECT FROM ruststream_internal.subscription AS s
+		JOIN ruststream_internal.spare AS p ON p.key = ruststream_internal.spare_key(s),
+		ruststream_internal.table_names(s.queue) AS t (names)
+	WHERE s.id = subscription_id AND s.kind = 'queue' AND s.catalog <> s.tableoid
+		AND NOT (p.names[2:3] && t.names[2:3] AND p.names[4:] <@ t.names[4:]));
 $$;
 
 -- Keep the spare of a row current.  The trigger's argument is the name of our table.
@@ -133,6 +156,8 @@ BEGIN
 			EXECUTE format('INSERT INTO ruststream_internal.%1$I '
 				'SELECT * FROM jsonb_populate_record(NULL::ruststream_internal.%1$I, $1) ON CONFLICT DO NOTHING', kind)
 			USING lost.fields || jsonb_build_object('relation', relation, 'queue', relation);
+			-- The trigger has stored the names of the table that we have found, but resume() needs the dumped ones.
+			UPDATE ruststream_internal.spare AS p SET names = lost.names WHERE p.key = lost.key;
 			-- If the dump comes from an earlier version, the upgrade has not seen this queue.
 			IF kind = 'queue' THEN
 				PERFORM ruststream_internal.try_reopening_command(ruststream_internal.queue_of(relation));

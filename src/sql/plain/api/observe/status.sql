@@ -27,9 +27,13 @@ SELECT s.id, s.name, s.kind, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.worke
 	false AS is_restored -- this edition cannot tell a restore from another copy
 FROM ruststream_internal.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
 -- Hide a subscription that sweep() will delete, because its queue was dropped.
--- With Citus, it stays: see keeps_orphans().
+-- With Citus, it stays: see keeps_orphans().  It also stays if the table has a successor, as after pg_restore --clean,
+-- because nothing else would show that the successor's tasks are not delivered.
 WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
 	OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
+	OR EXISTS (SELECT FROM ruststream_internal.queue AS q, pg_class AS c, pg_namespace AS o
+		WHERE q.relation = s.queue AND c.relname = q.attached_as[2] AND c.relkind IN ('r', 'p')
+			AND o.oid = c.relnamespace AND o.nspname = q.attached_as[1] OFFSET 0)
 OFFSET 0;
 
 -- Return the reason why a subscription cannot deliver, and the hint of that error.  Read no table of a user.
