@@ -85,6 +85,15 @@ is( sql(q{SELECT ruststream.subscribe('paused', ruststream.create_queue('paused'
 	5000,
 	'a paused queue limits the rest, because it may be resumed');
 
+my $listener = $node->open_session('postgres');
+$listener->do('SET client_min_messages = error; LISTEN ruststream');
+for my $call (q{resume('paused')}, q{subscribe('new', ruststream.create_queue('new'), 'handle')})
+{
+	$listener->do("SELECT ruststream.$call");
+	ok($listener->pg_notifies, "$call wakes resting workers");
+}
+$listener->disconnect;
+
 my $of_schedule = q{SELECT poll_interval_ms FROM ruststream_internal.due_handlers(%s) WHERE name = 'yearly';};
 fresh(q{'handle'}, q{'row_lock'});
 sql(q{SELECT ruststream.schedule('yearly', '8760 h', 'tick'); CALL ruststream.drain('yearly');},
