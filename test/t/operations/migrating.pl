@@ -191,7 +191,8 @@ SQL
 	is(deliver('jobs'), 'public.handle', "$edition: the other queues deliver");
 
 	$session = $node->open_session($edition, 'app');
-	$node->run_log([ 'sh', '-c', "pg_dump --clean -t invoice $edition | psql -Xq $edition" ], '2>', \$messages);
+	$node->run_log([ qw(pg_dump --clean -t invoice), $edition ], '>', \my $dump);
+	$messages = ($node->psql($edition, $dump))[2];
 	like(
 		$messages . sql(q{SELECT state FROM ruststream.status WHERE subscription = 'invoice'}),
 		$edition eq 'plain' ? qr/\Abroken\z/ : qr/WARNING: +subscription "invoice" was deleted/,

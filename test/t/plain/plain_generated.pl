@@ -198,6 +198,17 @@ SQL
 deliver('hidden');
 is($sql->($result), $third_is_dead, 'a row whose ack a policy refuses starts once');
 
+is($sql->(<<'SQL'), 'completed', 'a delivery generates the functions that a tool has dropped');
+CREATE FUNCTION accept(jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT FROM ruststream.subscribe('tidied', ruststream.create_queue('tidied'), 'accept');
+SELECT format('DROP FUNCTION %s', p.oid::regprocedure) FROM pg_proc AS p, ruststream_internal.subscription AS s
+WHERE s.name = 'tidied' AND p.pronamespace = 'ruststream_internal'::regnamespace
+	AND p.proname ~ ('^[a-z]+_' || s.id || '$') \gexec
+INSERT INTO tidied (payload) VALUES ('1');
+CALL ruststream.drain('tidied');
+SELECT outcome FROM tidied;
+SQL
+
 is( $sql->(
 		q{BEGIN; SELECT FROM ruststream.publish('row_lock', '{}', headers => '{"a": "b"}');
 		SELECT string_agg(funcname, ' ' ORDER BY funcname) FROM pg_stat_xact_user_functions; COMMIT}),

@@ -36,7 +36,7 @@ EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.relations() RETUR
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L', format('SELECT %L::pg_catalog.text', build));
 
--- List the routines that this run has written.  Those of subscriptions are generated again when they are missing.
+-- List the routines that this run has written.  open() notices if those of a subscription are missing.
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.routines() RETURNS text[] '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
 	format('SELECT %L::pg_catalog.text[]', ARRAY(
