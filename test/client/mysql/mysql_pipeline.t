@@ -166,7 +166,7 @@ sub skipping
 		$server,
 		change => sub {
 			my $matches = $_[0] =~ /^query $pattern/ || ($is_prepared && $_[0] =~ /^execute/);
-			$is_prepared = $_[0] =~ /^prepare $pattern/;
+			$is_prepared = $_[0] =~ /^prepare $pattern/ || ($is_prepared && $matches);
 			return $matches && $count-- > 0 ? 'DO 0' : undef;
 		});
 }
@@ -205,7 +205,10 @@ for my $queue ([qw(row_lock 0 DELETE 64)], [qw(row_lock 0 DELETE 0)], [qw(lease 
 		'2 0', "$form, room for $room warnings: an ack that fails with RESIGNAL commits nothing");
 }
 
-for my $case ([ 1, '2', 'is ended by a second try' ], [ 2, '1,2', 'twice does not run after the newest one' ])
+# The driver itself repeats such a statement once on MariaDB.
+my $TRIES = $server->is_mariadb ? 2 : 1;
+for my $case ([ $TRIES, '2', 'is ended by a further try' ],
+	[ 2 * $TRIES, '1,2', 'each time does not run after the newest one' ])
 {
 	my ($count, $effects, $name) = @$case;
 	my $proxy = skipping(qr/DELETE FROM \S*jobs/, $count);
@@ -220,9 +223,26 @@ for my $case ([ 1, '2', 'is ended by a second try' ], [ 2, '1,2', 'twice does no
 }
 
 {
-	my $proxy = skipping(qr/DELETE FROM ruststream_subscription/, 1);
+	my $proxy = skipping(qr/DELETE FROM ruststream_subscription/, $TRIES);
 
 	like((run('unsubscribe', $proxy->url, 's'))[2], qr/has not deleted/, 'unsubscribe fails if its row silently stays');
+}
+
+if ($server->is_mariadb)
+{
+	for my $case ([ pause => 1 ], [ resume => 0 ])
+	{
+		my ($command, $paused) = @$case;
+		my $proxy = skipping(qr/UPDATE ruststream_subscription SET paused/, 1);
+
+		must($command, $proxy->url, 's');
+		is(sql('SELECT paused FROM ruststream_subscription'), $paused, "$command repeats an UPDATE that was skipped");
+	}
+	my $proxy = skipping(qr/UPDATE \S*jobs\S* SET `locked_until`/, 1);
+
+	make_queue(qw(lease 1h));
+	publish(1);
+	like((run('work', $proxy->url, '--drain'))[2], qr/delivered 1, of which 0 failed/, '.. and so does a claim');
 }
 
 # Kill queries, sessions and workers as fast as possible, and keep the workers supplied with tasks.
