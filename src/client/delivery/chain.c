@@ -91,8 +91,8 @@ note_undone_join(const rs_row *row, const rs_chain *chain)
 	rs_notice(&worker->handle->notices,
 			  "subscription \"%s\": row %s was rolled back and starts again, because the server "
 			  "could not ack it in the handler's request. The handler may have set an outcome, "
-			  "changed its session or finished its own row. This worker now takes two round trips "
-			  "per task.",
+			  "changed its session, hidden the queue by a temporary table or finished its own row. "
+			  "This worker now takes two round trips per task.",
 			  worker->name, row->delivery.id);
 }
 

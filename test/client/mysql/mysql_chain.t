@@ -260,6 +260,32 @@ subtest "a trigger's temporary table is no write that has stayed" => sub {
 	is(starts($proxy) . ' ' . odd_task(), '1 1 discarded 1 0 0', 'a discard is no failure');
 };
 
+subtest "a trigger's temporary table takes no ack" => sub {
+	my $copy = 'CREATE TEMPORARY TABLE jobs (PRIMARY KEY (id)) SELECT * FROM twin';
+
+	for my $case (
+		[ 'a copy of the queue', $copy, '1 1' ],
+		[ 'an empty copy', "$copy LIMIT 0", '1 1' ],
+		[ 'claims use the primary key', $copy, $server->is_mariadb ? '0 1' : '1 1', qw(--id id --delete-finished) ])
+	{
+		my ($name, $work, $starts, @attach) = @$case;
+
+		# The condition ends the loop of a worker that misses the queue.
+		backlog("IF (SELECT COUNT(*) FROM effect) < 50 THEN $work; END IF");
+		sql('CREATE TABLE twin SELECT * FROM jobs');
+		if (@attach)
+		{
+			must('unsubscribe', $url, 's');
+			sql('DROP TABLE jobs; CREATE TABLE jobs (id INT PRIMARY KEY) SELECT id FROM twin');
+			must('attach', $url, 'jobs', @attach);
+			subscribe($EFFECT);
+		}
+		my ($proxy, $worker) = start_watched();
+		like((finish($worker))[2], qr/of which 0 failed/, "$name: no task fails");
+		is(starts($proxy) . ' ' . sql('SELECT COUNT(*) FROM effect'), "$starts $TASKS", '.. and each commits once');
+	}
+};
+
 subtest "the ack is strict, even if the server's sql_mode is not" => sub {
 	backlog('DO 0');
 	sql(    "ALTER TABLE jobs ADD name VARCHAR(9) DEFAULT '', ADD label VARCHAR(9) AS (CONCAT(name, outcome)) STORED;"

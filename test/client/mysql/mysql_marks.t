@@ -153,7 +153,10 @@ for my $form (sort keys %FORM)
 		}
 		sql(    "DELIMITER //\nDROP FUNCTION IF EXISTS hides//\nCREATE FUNCTION hides (task BIGINT) RETURNS INT BEGIN"
 			  . " CREATE TEMPORARY TABLE jobs (id INT); $PAY; RETURN 0; END//");
-		for my $case (['DO hides(:id)'], [ $CALL, qw(--transactional off) ])
+		for my $case (
+			['DO hides(:id)'],
+			['UPDATE other SET n = hides(:id) WHERE id = 1'],
+			[ $CALL, qw(--transactional off) ])
 		{
 			prepare($form, "$hide; $PAY");
 			subscribe(@$case);
@@ -325,8 +328,7 @@ subtest 'a handler of plain writes needs no mark' => sub {
 	subscribe("$EFFECT; SET \@ruststream_outcome = IF(:id > 0, 'ack', 'retry')");
 	must('work', $proxy->url, '--drain');
 	is(left(), '01', 'the task runs');
-	is(scalar(grep { /(INTO|DELETE mark FROM) ruststream_mark|SHOW CREATE TABLE/ } $proxy->take),
-		0, '.. without a further statement');
+	is(scalar(grep { /(INTO|DELETE mark FROM) ruststream_mark/ } $proxy->take), 0, '.. without a further statement');
 };
 
 done_testing();

@@ -16,7 +16,7 @@
  *	  shows a level that a later statement restores, unless a proxy drops these reports.
  *
  * A report has only the last value.  So we cannot see a level that one statement, such as a CALL,
- * both sets and restores.
+ * both sets and restores.  That level has no effect, as in any open transaction of the server.
  *
  *-------------------------------------------------------------------------
  */

@@ -16,6 +16,10 @@
  * each table that the server has opened for the statement, so it does not depend on the task.  If a
  * migration outdates the report, the server's warnings make the attempt a recorded failure.
  *
+ * A trigger or a function can create a temporary table that hides the queue, and takes the ack.
+ * The check before the commit then fails (RS_OP_CLAIMABLE_IN_QUEUE).  The task starts again with a
+ * request of its own, after which we drop that table (mark.c).
+ *
  * The session keeps the settings of its reset, which are those that a handler must find.  So this
  * needs a server whose defaults also suit the ack and the claim.
  *
@@ -58,6 +62,14 @@ is_one_write(const rs_mysql_session *session, const char *text)
 	return rs_is_empty_sql(RS_DIALECT_MYSQL, text);
 }
 
+/* Return true if the server can tell the queue from a temporary table with its name. */
+static bool
+is_recognizable(const rs_mysql_session *session, const rs_table *table)
+{
+	return !session->is_mariadb ||
+		   (table->claim_index != NULL && strcmp(table->claim_index, table->id_index) != 0);
+}
+
 bool
 rs_mysql_begin_joinable_chain(rs_session *base, rs_plan *plan)
 {
@@ -66,7 +78,8 @@ rs_mysql_begin_joinable_chain(rs_session *base, rs_plan *plan)
 	if (!rs_mysql_begin_chain(base, plan))
 		return false;
 	if (!session->has_usual_defaults || session->has_own_collation ||
-		!is_one_write(session, plan->subscription.handler))
+		!is_one_write(session, plan->subscription.handler) ||
+		!is_recognizable(session, &plan->table))
 		return true;
 	session->chain.is_one_write = true;
 	(void) snprintf(session->chain.interrupt_lock, sizeof(session->chain.interrupt_lock),
@@ -159,6 +172,15 @@ fail_as_unjoinable(rs_session *base)
 	return rs_fail_as(base, RS_TRANSIENT);
 }
 
+/* Return true if the ack has changed no row, or its check has met a temporary table. */
+static bool
+has_missed_row(const rs_mysql_session *session)
+{
+	if (session->chain.is_withheld)
+		return !session->chain.has_acked;
+	return session->code == ER_CANT_REOPEN_TABLE || session->code == ER_KEY_DOES_NOT_EXISTS;
+}
+
 /*
  * Lock the row again after the request has rolled back, and set the savepoint that a failed
  * delivery expects.  Keep the session's error, unless the connection is lost.
@@ -188,10 +210,8 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 	const rs_binding *with = base->chain->with;
-	bool verifies = rs_mysql_verifies_ack(with);
 	const char *ack = render_ack(base, arena);
-	const char *claimable =
-		verifies ? rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE) : NULL;
+	const char *claimable = rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE_IN_QUEUE);
 	rs_rows warnings = {.arena = arena};
 	rs_mysql_command commands[RS_MYSQL_MAX_COMMANDS] = {
 		[JOINED_HANDLER] = {statement, .read = read_joined},
@@ -201,12 +221,14 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 	};
 
 	*has_run = true;
-	if (ack == NULL || (verifies && claimable == NULL))
+	if (ack == NULL || claimable == NULL)
 		return fail_as_unjoinable(base);
 	/* Omit the savepoint.  After a failure, the request rolls back the whole transaction. */
 	assert(session->deferred_count == 1);
 	session->deferred_count = 0;
 	base->chain->is_joined = true;
+	/* The request resets the session, which drops all temporary tables. */
+	session->may_be_hidden = false;
 	*has_run = rs_mysql_send_chain(base, arena, commands, JOINED_ACK, ack, claimable) > 0;
 	if (base->chain->is_committed)
 		return true;
@@ -216,7 +238,7 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 	take_row_back(base);
 	if (!*has_run || session->is_lost)
 		return false;
-	if (session->chain.is_withheld && !session->chain.has_acked)
+	if (has_missed_row(session))
 		return fail_as_unjoinable(base);
 	session->chain.ack_error = *base->error;
 	session->is_intact = true;
