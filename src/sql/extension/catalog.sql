@@ -73,7 +73,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream_internal.lock_for_delete(old.id);
-	DELETE FROM ruststream.schedule AS r WHERE r.name = old.name;
+	PERFORM ruststream_internal.delete_schedule_rows(old.name);
 	RETURN old;
 END $$;
 

@@ -75,6 +75,9 @@ BEGIN
 	END IF;
 	FOREACH relation IN ARRAY tables LOOP
 		CONTINUE WHEN rows -> relation -> 0 IS NULL;
+		IF relation = 'schedule' THEN -- see delete_schedule_rows
+			DELETE FROM ruststream.schedule AS r WHERE r.name = subscription ->> 'name';
+		END IF;
 		EXECUTE format('INSERT INTO %1$I.%2$I '
 			'SELECT * FROM jsonb_populate_recordset(NULL::%1$I.%2$I, $1)',
 			CASE relation WHEN 'schedule' THEN 'ruststream' ELSE 'ruststream_internal' END, relation)

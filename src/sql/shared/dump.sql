@@ -90,7 +90,7 @@ FROM ruststream_internal.subscription AS s
 				|| jsonb_build_object('dead_letter', s.dead_letter_group)) AS v
 			JOIN ruststream_internal.options() AS o ON o.name = v.key,
 			coalesce(o.for_schedules, o.default_value) AS initial) AS a (of_subscribe, of_schedule, after_schedule)
-	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL
+	LEFT JOIN ruststream.schedule AS r ON s.kind = 'schedule' AND r.name = s.name AND r.schedule IS NOT NULL
 	LEFT JOIN follower AS x ON x.subscription_id = s.id
 OFFSET 0;
 

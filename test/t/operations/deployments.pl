@@ -480,19 +480,43 @@ SQL
 	{
 		my ($kind, $times, $start) = @$case;
 
-		rows("SELECT ruststream.schedule('slow', $times, 'store_slowly'), $start");
+		rows("TRUNCATE rate; SELECT ruststream.schedule('slow', $times, 'store_slowly'), $start");
 		wait_until($node, "SELECT bool_or(due <= now()) FROM ruststream.schedule WHERE name = 'slow'", 't', $database);
 		$application->do('SELECT pg_advisory_lock(1)');
 		start_blocked($open, "CALL ruststream.drain('slow', 1)");
-		rows('BEGIN');
-		like(
-			messages("SELECT ruststream.unschedule('slow')"),
-			qr/\AWARNING: +a run of schedule "slow" cannot commit/,
-			"unschedule in a transaction warns of $kind run");
-		rows('COMMIT');
+		rows("BEGIN; SELECT ruststream.unschedule('slow')");
+		start_blocked($deployment, 'ALTER TABLE rate ALTER note TYPE text');
 		$application->do('SELECT pg_advisory_unlock(1)');
+		$deployment->pg_result;
+		is(rows('SELECT count(*) FROM rate'), 1, "a migration that calls unschedule first keeps $kind run");
+		rows('COMMIT');
 		$open->pg_result;
+		is( rows(
+				q{SELECT name FROM ruststream.schedules WHERE name = 'slow'
+				UNION ALL SELECT queue::text FROM ruststream.stat_queue WHERE 'slow' = ANY (unsubscribed_groups)}),
+			'',
+			'.. and deletes the schedule');
 	}
+
+	rows("SELECT ruststream.schedule('slow', '\@yearly', 'store_slowly')");
+	is( rows(
+			q{SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year',
+				(SELECT count(*) FROM ruststream.schedule_runs AS r WHERE r.name = s.name)
+			FROM ruststream.schedules AS s WHERE name = 'slow'}),
+		't|0',
+		'a new schedule inherits nothing from the deleted one');
+
+	rows("SELECT ruststream.run_now('slow')");
+	$application->do('SELECT pg_advisory_lock(1)');
+	start_blocked($open, "CALL ruststream.drain('slow', 1)");
+	rows("BEGIN; SELECT ruststream.unschedule('slow')");
+	like(
+		messages("SELECT ruststream.schedule('slow', '\@yearly', 'store_slowly')"),
+		qr/\AWARNING: +a run of deleted schedule "slow" cannot commit/,
+		'a transaction that replaces a running schedule gets a warning');
+	rows("SELECT ruststream.unschedule('slow'); COMMIT");
+	$application->do('SELECT pg_advisory_unlock(1)');
+	$open->pg_result;
 	return;
 }
 
