@@ -322,14 +322,40 @@ my @stopped = (worker_of(32), heartbeat_of('clerk'));
 ok(kill('STOP', $stopped[0]) && stop_while_idle($node, $stopped[1]), 'the worker and the heartbeat are stopped');
 $gate->quit;
 wait_for_empty($node, 'jobs', 'the other worker takes the row and delivers it');
+my $losses = "SELECT lease_lost FROM ruststream.stat_subscription WHERE subscription = 'jobs'";
+my $earlier_losses = $node->safe_psql('postgres', $losses);
 is(kill('CONT', @stopped), 2, 'the worker and the heartbeat continue');
-wait_for(
-	$node,
-	"SELECT count(*) = 1 FROM ruststream.failure WHERE id = '32' AND message LIKE '%lease was lost%'",
-	'the first worker has lost the lease');
+wait_for($node, "SELECT ($losses) > $earlier_losses", 'the first worker has lost the lease');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 32 AND pid <> ' . $stopped[0]),
 	'1', 'the effect is that of the other worker');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 32'), '1', 'the row has one effect');
+
+# A lease expires, and another session is claiming from the row's key when the worker settles.
+$gate = $node->background_psql('postgres');
+$gate->query_safe('SELECT pg_advisory_lock(33)');
+$node->safe_psql('postgres', <<'SQL');
+SET SESSION AUTHORIZATION clerk;
+CREATE FUNCTION pass(payload jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(33)';
+SELECT ruststream.subscribe('keyed', ruststream.create_queue('keyed', 'lease', partition_key => true, retention => '0'),
+	'pass', workers => 1, lease => '1 s', poll_interval => '100 ms', retry_delay => '0', transactional => false);
+SELECT ruststream.publish('keyed', '{}', partition_key => 'a');
+SQL
+in_work('keyed', '1', 'a row with a key is running');
+my $stopped = heartbeat_of('clerk');
+ok(stop_while_idle($node, $stopped), 'the heartbeat is stopped');
+wait_until($node, 'SELECT locked_until <= clock_timestamp() FROM keyed');
+$gate->query_safe(q{SELECT pg_advisory_lock(hashtextextended('public.keyed:key:a', 0)), pg_advisory_unlock(33)});
+wait_for(
+	$node,
+	"SELECT lease_lost > 0 FROM ruststream.stat_subscription WHERE subscription = 'keyed'",
+	'the worker has lost that lease');
+kill 'CONT', $stopped;
+$gate->quit;
+wait_for_empty($node, 'keyed', 'the row is delivered again');
+is( $node->safe_psql('postgres', "SELECT message FROM ruststream.failure WHERE subscription = 'keyed' AND attempt = 1"),
+	'the lease expired before the task was settled',
+	'the attempt has one failure');
+$node->safe_psql('postgres', 'DROP TABLE keyed');
 
 # ------------------------------------------------------------------- privileges
 

@@ -33,12 +33,9 @@ written_at(const RsDelivery *delivery)
 			   GetCurrentTimestamp());
 }
 
-/*
- * Return true if the attempt has failed since its lease was last written, or if a claim has found
- * that lease expired.  Older failures with the same attempt are from before a redrive.
- */
-static bool
-has_recorded_end(const RsDelivery *delivery)
+/* Older failures with the same attempt are from before a redrive. */
+bool
+rs_has_recorded_end(const RsDelivery *delivery)
 {
 	const RsSubscription *subscription = delivery->engine->subscription;
 	Oid types[] = {INT4OID, TEXTOID, INT8OID, TIMESTAMPTZOID, TIMESTAMPTZOID};
@@ -87,7 +84,7 @@ rs_may_have_cleared_lease(const RsDelivery *delivery)
 	/* Without attempts, only a live token shows that no other claim can have had the row. */
 	if (queue->attnum[RS_ROLE_ATTEMPT] == 0 && delivery->lease.token <= GetCurrentTimestamp())
 		return false;
-	return !has_recorded_end(delivery);
+	return !rs_has_recorded_end(delivery);
 }
 
 ErrorData *

@@ -79,6 +79,12 @@ extern int64 rs_execute_with_note(const RsDelivery *delivery, RsValues *values);
 /* Return true if the newest failure of the delivery's task has the delivery's attempt. */
 extern bool rs_is_newest_failure(const RsDelivery *delivery);
 
+/*
+ * Return true if the attempt has failed since its lease was last written, or if a claim has found
+ * that lease expired.
+ */
+extern bool rs_has_recorded_end(const RsDelivery *delivery);
+
 /* Return false if the delivery has lost its lease for a known other reason. */
 extern bool rs_may_have_cleared_lease(const RsDelivery *delivery);
 

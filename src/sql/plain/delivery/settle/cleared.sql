@@ -27,11 +27,11 @@ BEGIN
 END $$;
 
 /*
- * Return false if the end of a delivery's attempt is known: it has failed since its lease was last written, or a claim
- * has found that lease expired.  Older failures with the same attempt are from before a redrive.
+ * Return true if a delivery's attempt has failed since its lease was last written, or a claim has found that lease
+ * expired.  Older failures with the same attempt are from before a redrive.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.may_have_cleared_lease(
-	s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.has_recorded_end(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -39,13 +39,24 @@ AS $$
 DECLARE
 	written_at pg_catalog.timestamptz := ruststream_internal.lease_written_at(s, d);
 BEGIN
+	RETURN EXISTS (SELECT FROM ruststream_internal.failure_history AS f
+		WHERE f.subscription_id = s.id AND f.row_id = d.id
+			AND (f.attempt = d.attempt AND f.at >= written_at OR f.worker IS NULL AND f.at >= d.lease));
+END $$;
+
+-- Return false if a delivery has lost its lease for a known other reason.
+CREATE OR REPLACE FUNCTION ruststream_internal.may_have_cleared_lease(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
 	-- Without attempts, only a live token shows that no other claim can have had the row.
 	IF queue.attempt_column IS NULL AND d.lease <= clock_timestamp() THEN
 		RETURN false;
 	END IF;
-	RETURN NOT EXISTS (SELECT FROM ruststream_internal.failure_history AS f
-		WHERE f.subscription_id = s.id AND f.row_id = d.id
-			AND (f.attempt = d.attempt AND f.at >= written_at OR f.worker IS NULL AND f.at >= d.lease));
+	RETURN NOT ruststream_internal.has_recorded_end(s, d);
 END $$;
 
 -- Put a delivery's token back and return true, if only the lease of its row has changed, and is no longer live.
