@@ -102,6 +102,15 @@ SQL
 	sql(q{SELECT ruststream.unsubscribe('refund'), ruststream.unsubscribe('mail');
 		SELECT ruststream.subscribe('all', 'bare', NULL, group_name => '*', on_error => 'retry', shares_rows => true)});
 	like($redrive->(''), $refusal, 'a subscription to all groups is a reader too');
+
+	sql(<<'SQL');
+ALTER TABLE bare ADD headers jsonb DEFAULT '[]';
+SELECT ruststream.attach_queue('bare', 'id', group_column => 'kind', attempt_column => 'attempt',
+	processed_at_column => 'done', fifo => true, headers_column => 'headers');
+SQL
+	like($redrive->($_), qr/NOTICE: +tasks without a known origin stay/, 'redrive reports the rows that it skips')
+	  for '', q{, group_name => 'charge'};
+	is($redrive->(q{, group_name => 'mail'}), '', '.. unless the call names another group');
 	return;
 }
 

@@ -54,17 +54,22 @@ BEGIN
 		ruststream_internal.key_is_free(queue), ids IS NOT NULL, is_retry);
 	IF NOT needs_origins THEN
 		statements[1] := NULL;
+		statements[4] := NULL;
 	END IF;
 	PERFORM set_config('ruststream_session.reopen', 'on', true); -- see shared/reopening.sql
 	PERFORM set_config('search_path', path, true);
-	FOR i IN 1 .. 3 LOOP
+	FOR i IN 1 .. 4 LOOP
 		CONTINUE WHEN statements[i] IS NULL;
 		EXECUTE statements[i] USING now;
 		GET DIAGNOSTICS changed = ROW_COUNT;
-		IF i OPERATOR(pg_catalog.=) 1 AND changed OPERATOR(pg_catalog.>) 0 THEN
+		CONTINUE WHEN changed OPERATOR(pg_catalog.=) 0;
+		IF i OPERATOR(pg_catalog.=) 1 THEN
 			PERFORM ruststream_internal.refuse_unknown_origin(relation);
+		ELSIF i OPERATOR(pg_catalog.=) 4 THEN
+			PERFORM ruststream_internal.report_unknown_origin(relation);
+		ELSE
+			done := done OPERATOR(pg_catalog.+) changed;
 		END IF;
-		done := done OPERATOR(pg_catalog.+) changed;
 	END LOOP;
 	PERFORM pg_catalog.set_config('ruststream_session.reopen', callers_value, true);
 	RETURN done;
