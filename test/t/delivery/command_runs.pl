@@ -194,6 +194,8 @@ foreach my $runner ('worker', 'drain')
 
 	is(result(start($runner, 'RESET ROLE; RESET SESSION AUTHORIZATION; TABLE secret', $apart)),
 		'failed 42501', "$runner: the owner stays the owner");
+	is(result(start($runner, 'VACUUM item, secret', $apart)),
+		'failed 42501', "$runner: VACUUM fails if it would skip a table");
 	# Recent minor releases skip a portal that is starting.  Older ones stop at our pin.
 	like(
 		result(start($runner, 'SELECT FROM parted WHERE n = prunes()', $apart)),
