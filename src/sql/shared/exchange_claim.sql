@@ -233,7 +233,7 @@ BEGIN
 			PERFORM ruststream_internal.apply_reports(path, subscription, max_attempts, jsonb_build_array(
 				jsonb_build_object('id', claimed[place] ->> 'id', 'lease', claimed[place] ->> 'lease',
 					'action', 'dead_letter', 'sqlstate', '55R01',
-					'reason', 'attempt is above max_attempts: a worker crashed, or the task was moved')));
+					'reason', 'attempt is above max_attempts: a worker crashed, or the task was moved or reopened')));
 		ELSIF place > verdict.kept THEN
 			PERFORM ruststream_internal.write_report(path, subscription, 'unstarted', claimed[place]::jsonb);
 		ELSE

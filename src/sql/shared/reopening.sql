@@ -51,8 +51,8 @@ BEGIN
 		MESSAGE = format('this update would run a finished task of table %s again', TG_RELID::regclass),
 		DETAIL = format('It sets column %I to NULL, as an ORM does that saves an object that it has loaded earlier.',
 			TG_ARGV[0]),
-		HINT = concat('Save only the changed columns. To repeat the task, ',
-			CASE WHEN has_due THEN format('also set %I to clock_timestamp(), or ', TG_ARGV[1]) END,
+		HINT = concat('Save only the changed columns. To repeat the task, reset any attempt column. Also ',
+			CASE WHEN has_due THEN format('set %I to clock_timestamp(), or ', TG_ARGV[1]) END,
 			'run SET LOCAL ruststream_session.reopen = on in the same transaction.',
 			CASE WHEN to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
 				THEN ' For a distributed table, first run SET LOCAL citus.propagate_set_commands = local.' END);
