@@ -6,6 +6,7 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.sql import SQL
 from test_children_django import project
 from test_resets import (
     LITTER,
@@ -286,6 +287,25 @@ def test_a_lock_precedes_the_snapshot_of_an_engine(
         task.enqueue(db.connection)
         db.until(WAITS_FOR_TABLE)
     assert (seen(), db.failures()) == (["1"], [])
+
+
+@pytest.mark.parametrize("stack", ["Session-psycopg"], indirect=True)
+def test_an_engine_takes_each_query_of_psycopg(
+    db: Any, pooler: str, stack: Any, work: Any, seen: Any
+) -> None:
+    engine = behind(pooler, stack)
+
+    @pg_ruststream.task(max_attempts=1)
+    def own() -> None:
+        for query in SQL("SET app.a = {}").format(1), b"SET app.b = 2":
+            with engine.begin() as connection:
+                connection.exec_driver_sql(query)
+        with engine.begin() as connection:
+            connection.exec_driver_sql(show("app.a", "app.b"))
+
+    work(engine)
+    own.enqueue(db.connection)
+    assert (seen(), db.failures()) == (["1 2"], [])
 
 
 def test_a_quoted_text_names_no_setting(
