@@ -297,11 +297,11 @@ def test_an_engine_takes_each_query_of_psycopg(
 
     @pg_ruststream.task(max_attempts=1)
     def own() -> None:
-        for query in SQL("SET app.a = {}").format(1), b"SET app.b = 2":
-            with engine.begin() as connection:
-                connection.exec_driver_sql(query)
-        with engine.begin() as connection:
-            connection.exec_driver_sql(show("app.a", "app.b"))
+        settings = SQL("SET app.a = {}").format(1), b"SET app.b = 2"
+        with engine.connect() as connection:
+            for query in *settings, show("app.a", "app.b"):
+                with connection.begin():
+                    connection.exec_driver_sql(query)
 
     work(engine)
     own.enqueue(db.connection)
