@@ -11,6 +11,7 @@
  *	unique.c		proves that columns identify the rows of the view
  *	key.c			infers the key
  *	callees.c		finds the functions that the text of a function may call
+ *	text_search.c	finds the configurations and dictionaries of text search that it uses
  *	fingerprint.c	notices DDL that can make the target differ from the view
  *	sources.c		the sources, their mappings and their columns
  *	side.c			the view and the target as statements read them
@@ -197,6 +198,17 @@ extern char *rs_key_argument(List *key);
  * text of the view's functions.
  */
 extern List *rs_find_callees(const RsView *view, Oid target);
+
+/* ----------------------------------------------------------- text_search.c */
+
+typedef struct RsTextSearch
+{
+	List *mappings;     /* of Form_pg_ts_config_map */
+	List *dictionaries; /* their OIDs, including those of the mappings */
+} RsTextSearch;
+
+/* Return what a view and these functions may use for text search, in a fixed order. */
+extern RsTextSearch rs_find_text_search(const RsView *view, const List *functions);
 
 /* ----------------------------------------------------------- fingerprint.c */
 

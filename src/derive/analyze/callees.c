@@ -271,7 +271,10 @@ search_function(const Call *call, List **calls)
 	search.schemas = schemas_of(search.path, search.role);
 	source = TextDatumGetCString(SysCacheGetAttr(PROCOID, tuple, Anum_pg_proc_prosrc, &isnull));
 	while (*source != '\0')
+	{
+		CHECK_FOR_INTERRUPTS();
 		source = search_token(&search, NULL, source);
+	}
 }
 
 /* Set the search path and the role to those of a target's runs, if it has a subscription. */

@@ -24,6 +24,7 @@
 #include "catalog/pg_enum.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_proc.h"
+#include "catalog/pg_ts_config_map.h"
 #include "common/hashfn.h"
 #include "regex/regex.h"
 #include "utils/builtins.h"
@@ -43,6 +44,14 @@ static void
 mix_text(uint64 *hash, const char *text)
 {
 	mix(hash, hash_bytes_extended((const unsigned char *) text, strlen(text), 0));
+}
+
+/* Add the version of a catalog's row.  Its TID distinguishes the versions of one transaction. */
+static void
+mix_version(uint64 *hash, HeapTuple tuple)
+{
+	mix(hash, HeapTupleHeaderGetRawXmin(tuple->t_data));
+	mix(hash, hash_bytes((unsigned char *) &tuple->t_self, sizeof(ItemPointerData)));
 }
 
 static void
@@ -102,6 +111,23 @@ mix_function(uint64 *hash, Oid function)
 			hash_bytes((unsigned char *) GETSTRUCT(tuple), tuple->t_len - tuple->t_data->t_hoff));
 }
 
+static void
+mix_text_search(uint64 *hash, RsTextSearch search)
+{
+	ListCell *cell;
+
+	foreach (cell, search.mappings)
+		mix(hash, hash_bytes(lfirst(cell), sizeof(FormData_pg_ts_config_map)));
+	foreach (cell, search.dictionaries)
+	{
+		HeapTuple tuple = SearchSysCacheCopy1(TSDICTOID, ObjectIdGetDatum(lfirst_oid(cell)));
+
+		/* An ALTER that changes nothing is the usual way to load an edited file of words. */
+		if (tuple != NULL)
+			mix_version(hash, tuple);
+	}
+}
+
 /* Renaming the label of an enum changes its text without a write.  Other types have no labels. */
 static void
 mix_labels(uint64 *hash, Oid type)
@@ -121,10 +147,7 @@ mix_labels(uint64 *hash, Oid type)
 	mix(hash, sum);
 }
 
-/*
- * Add the version of a materialized view's row in pg_class, which both forms of REFRESH update.
- * Its TID distinguishes the versions of one transaction.
- */
+/* Add the version of a materialized view's row in pg_class, which both forms of REFRESH update. */
 static void
 mix_last_refresh(uint64 *hash, Oid relid)
 {
@@ -132,8 +155,7 @@ mix_last_refresh(uint64 *hash, Oid relid)
 
 	if (tuple == NULL || ((Form_pg_class) GETSTRUCT(tuple))->relkind != RELKIND_MATVIEW)
 		return;
-	mix(hash, HeapTupleHeaderGetRawXmin(tuple->t_data));
-	mix(hash, hash_bytes((unsigned char *) &tuple->t_self, sizeof(ItemPointerData)));
+	mix_version(hash, tuple);
 }
 
 /* Add a table of the view.  Return the types of the columns that the view reads. */
@@ -214,6 +236,7 @@ mix_target(uint64 *hash, Oid view, Oid target)
 int64
 rs_derived_fingerprint(const RsView *view, Oid target, const List *key)
 {
+	List *callees = rs_find_callees(view, target);
 	List *column_types = NIL;
 	uint64 hash = 0;
 	ListCell *cell;
@@ -226,12 +249,13 @@ rs_derived_fingerprint(const RsView *view, Oid target, const List *key)
 		if (lfirst_oid(cell) >= FirstNormalObjectId)
 			mix_function(&hash, lfirst_oid(cell));
 	}
-	foreach (cell, rs_find_callees(view, target))
+	foreach (cell, callees)
 	{
 		/* A text can also reach a new function of the same name, and no tree shows its OID. */
 		mix(&hash, lfirst_oid(cell));
 		mix_function(&hash, lfirst_oid(cell));
 	}
+	mix_text_search(&hash, rs_find_text_search(view, list_concat(callees, view->functions)));
 	foreach (cell, view->tables)
 		column_types = list_concat(column_types, mix_source(&hash, view, lfirst_oid(cell)));
 	foreach (cell, view->types)

@@ -95,6 +95,30 @@ CALL define('unused()', '0');
 CALL define('"rs_Callees ""other""".vat()', '0');
 SELECT ruststream.run_pending('prices');
 
+-- A view follows its text search configurations and their dictionaries, however it reaches them.
+CREATE TEXT SEARCH DICTIONARY stem (TEMPLATE = snowball, LANGUAGE = english);
+CREATE TEXT SEARCH CONFIGURATION own (COPY = simple);
+CREATE TABLE page (id int PRIMARY KEY, language regconfig, body text);
+INSERT INTO page VALUES (1, 'own', 'the stones');
+CREATE FUNCTION in_text(text) RETURNS tsvector IMMUTABLE LANGUAGE sql AS $$SELECT to_tsvector('own', $1)$$;
+CREATE FUNCTION in_tree(text) RETURNS tsvector IMMUTABLE RETURN to_tsvector('own', $1);
+CREATE MATERIALIZED VIEW by_constant AS SELECT id, to_tsvector('own', body) FROM page;
+CREATE MATERIALIZED VIEW by_column AS SELECT id, to_tsvector(language, body) FROM page;
+CREATE MATERIALIZED VIEW by_text AS SELECT id, in_text(body) FROM page;
+CREATE MATERIALIZED VIEW by_tree AS SELECT id, in_tree(body) FROM page;
+SELECT count(ruststream.derive('by_' || way, workers => 0)) FROM unnest('{constant,column,text,tree}'::text[]) AS way;
+CREATE VIEW all_ways AS TABLE by_constant UNION TABLE by_column UNION TABLE by_text UNION TABLE by_tree;
+SELECT FROM ruststream.run_pending();
+ALTER TEXT SEARCH CONFIGURATION own ALTER MAPPING FOR asciiword WITH stem;
+SELECT FROM ruststream.run_pending();
+TABLE all_ways;
+ALTER TEXT SEARCH DICTIONARY stem (STOPWORDS = english);
+SELECT FROM ruststream.run_pending();
+TABLE all_ways;
+-- Another configuration causes no refresh if the view's is a constant.
+CREATE TEXT SEARCH CONFIGURATION other (COPY = simple);
+SELECT ruststream.run_pending('by_constant'), ruststream.run_pending('by_tree');
+
 RESET SESSION AUTHORIZATION;
 DROP OWNED BY regress_callees CASCADE;
 DROP ROLE regress_callees;
