@@ -10,6 +10,8 @@
  * rows have been loaded.  So the dump has only the name of such a target, and leaves out such sources.  matview.sql
  * finds both.
  *
+ * A DROP with an old snapshot can leave rows for a target or a view that is gone.  Their OIDs would fail the restore.
+ *
  * A jsonb value has at most 256 MB, and a larger one would fail the dump of the whole database.  So a row has the short
  * waiting keys of one page, or a single long key.  Work with more than 128 MB becomes a null, which restore_work turns
  * into a loss.  Even with all its escapes, the text of a row then stays below the limit of 1 GB.
@@ -25,7 +27,8 @@ SELECT pg_extension_config_dump('ruststream_internal.dumped_view', $filter$
 				'handler_owner', (SELECT r.rolname FROM pg_roles AS r, pg_control_system() AS c
 					WHERE r.oid = u.handler_owner AND c.system_identifier = u.system_identifier))],
 			'derived', ARRAY(SELECT to_jsonb(d) || CASE WHEN d.target = d.view
-				THEN jsonb_build_object('target', NULL, 'view', NULL, 'dumped_name', d.target::text) ELSE '{}' END
+				THEN jsonb_build_object('target', NULL, 'view', NULL, 'dumped_name', d.target::text)
+				WHEN NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.view) THEN '{"view": null}' ELSE '{}' END
 				WHERE d.subscription_id IS NOT NULL),
 			'view_owner', (SELECT pg_get_userbyid(c.relowner) FROM pg_class AS c WHERE c.oid = d.view),
 			'source', ARRAY(SELECT s FROM ruststream_internal.source AS s JOIN pg_class AS c ON c.oid = s.relation
@@ -33,6 +36,7 @@ SELECT pg_extension_config_dump('ruststream_internal.dumped_view', $filter$
 		FROM ruststream_internal.subscription AS u
 			LEFT JOIN ruststream_internal.derived AS d ON d.subscription_id = u.id
 		WHERE u.kind IN ('change', 'view')
+			AND (d.target IS NULL OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target))
 		UNION ALL
 		SELECT 2, u.id, jsonb_build_object('work_of', jsonb_build_object('id', u.id, 'name', u.name), w.name, w.rows)
 		FROM ruststream_internal.subscription AS u JOIN (
