@@ -86,7 +86,9 @@ sub migration
 	my $option = pick('deltas => false', 'deltas => true', 'consistent => true');
 	my @stop = $queries{$target} && rand 3 < 1 ? "SELECT ruststream.unsubscribe('$target')" : ();
 
+	# Without its subscription, the table is an ordinary one, so derive would refuse to delete its other keys.
 	return $target, $query, @stop, "CREATE OR REPLACE VIEW wanted AS $query",
+	  ('DELETE FROM copy WHERE k NOT IN (SELECT k FROM wanted)') x @stop,
 	  "SELECT ruststream.derive('copy', 'wanted', $option)"
 	  if $target eq 'copy';
 	return $target, $query, @stop, 'DROP MATERIALIZED VIEW IF EXISTS stored CASCADE',
