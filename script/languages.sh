@@ -2,7 +2,9 @@
 # shellcheck shell=bash
 
 declare -A VERSION_OF=([python]=$(<"$TOP/.python-version") [go]=1.27 [node]=26 [java]=25)
-declare -A NAME_OF=([python]=Python [go]=Go [node]=Node.js [java]=Java)
+# dbt has no build for that Python yet, so its Python counts as a further language.
+VERSION_OF[dbt]=$(<"$TOP/src/derive/dbt/.python-version")
+declare -A NAME_OF=([python]=Python [dbt]=Python [go]=Go [node]=Node.js [java]=Java)
 
 # This directory keeps the programs from conda-forge, and the roots of test/matrix.
 if [ "$(id -u)" -eq 0 ]; then
@@ -16,9 +18,11 @@ fi
 has_language() {
 	local found run=(as_server env -C /)
 	case $1 in
-	python)
-		found=$("${run[@]}" "${RUSTSTREAM_PYTHON:-python${VERSION_OF[python]}}" -c \
-			'import ensurepip, os, sys; print(os.path.realpath(sys.executable))') && export RUSTSTREAM_PYTHON=$found
+	python | dbt)
+		local variable=RUSTSTREAM_PYTHON
+		[ "$1" = python ] || variable=RUSTSTREAM_DBT_PYTHON
+		found=$("${run[@]}" "${!variable:-python${VERSION_OF[$1]}}" -c \
+			'import ensurepip, os, sys; print(os.path.realpath(sys.executable))') && export "$variable=$found"
 		return
 		;;
 	go) found=$("${run[@]}" go env GOVERSION) ;;
@@ -32,7 +36,7 @@ has_language() {
 language_from_conda() {
 	local version=${VERSION_OF[$1]} prefix=$CACHE/conda-$1-${VERSION_OF[$1]} specs programs program
 	case $1 in
-	python) specs=("python=$version") programs=("python$version") ;;
+	python | dbt) specs=("python=$version") programs=("python$version") ;;
 	go) specs=("go-nocgo=$version") programs=(go gofmt) ;;
 	node) specs=("nodejs=$version") programs=(node npm npx) ;;
 	java) specs=("openjdk=$version" maven) programs=(java javac mvn) ;;
@@ -62,7 +66,7 @@ find_language() {
 language_hint() {
 	local programs
 	case $1 in
-	python) programs=python${VERSION_OF[python]} ;;
+	python | dbt) programs=python${VERSION_OF[$1]} ;;
 	go) programs=go ;;
 	node) programs='node and npm' ;;
 	java) programs='javac and mvn' ;;

@@ -7,7 +7,6 @@ use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
-use PythonTest;
 use RuststreamSql;
 use RuststreamTest;
 use Test::More;
@@ -17,9 +16,18 @@ my ($packages, $by_day, $staging) = $section =~ /^```\w+\n(.*?)^```$/msg;
 my $package = source_dir() . '/src/derive/dbt';
 my $node = new_node('dbt', preload => 'views');
 my $project = PostgreSQL::Test::Utils::tempdir();
-my $python = python_with('dbt-core>=1.11,<1.12', 'dbt-postgres>=1.11,<1.12');
+my $environment = PostgreSQL::Test::Utils::tempdir();
+my $python = "$environment/bin/python";
+
+# dbt needs an older Python than the shared environment has.  Without a wheel, its parser would download from GitHub.
+system_or_bail($ENV{RUSTSTREAM_DBT_PYTHON}, qw(-m venv), $environment);
+system_or_bail($python,
+	qw(-m pip install --quiet --no-cache-dir --no-compile --only-binary dbt-core-experimental-parser),
+	'dbt-core>=1.12,<2', 'dbt-postgres>=1.11,<2');
 
 # Import dbt only once, because that takes seconds.  Each line of input is a command, which gets its own process.
+# Such a process leaves its semaphores to a helper, whose warning could land inside the line with the exit status.
+local $ENV{PYTHONWARNINGS} = 'ignore:resource_tracker';
 my ($input, $output) = ('', '');
 my $runner = IPC::Run::start(
 	[ $python, '-uc', <<'PYTHON' ], '<', \$input, '>&', \$output, init => sub { chdir $project or die $! });
