@@ -59,8 +59,8 @@ guard_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 	int64 before = 0;
 
 	/* A subcommand is checked as a part of its command, and CALL and DO by their statements. */
-	if (entrance == NULL || context == PROCESS_UTILITY_SUBCOMMAND || IsA(command, CallStmt) ||
-		IsA(command, DoStmt))
+	if (entrance == NULL || (context == PROCESS_UTILITY_SUBCOMMAND && !rs_is_hidden_ddl(command)) ||
+		IsA(command, CallStmt) || IsA(command, DoStmt))
 	{
 		rs_utility_continue(call);
 		return;

@@ -7,6 +7,7 @@
  * analyze/partials.h explains their structure.
  *
  *	create.c		creates the hidden relations
+ *	hidden_ddl.c	runs their DDL without event triggers
  *	access.c		keeps readers, writers and REFRESH away from them
  *	bound.c			keeps the values of the clock for which they are right
  *	aggregate.c		aggregates the rows of a block, or their changes
@@ -26,6 +27,11 @@
 extern bool rs_partials_fit(const RsDerived *derived);
 /* Unless they fit, replace all hidden relations by empty ones, which a run then fills. */
 extern void rs_partials_create(RsDerived *derived);
+
+/* ------------------------------------------------------------ hidden_ddl.c */
+
+/* Return true if a command only passes for a subcommand, and is no part of another one. */
+extern bool rs_is_hidden_ddl(const Node *command);
 
 /* ---------------------------------------------------------------- access.c */
 

@@ -8,9 +8,13 @@
  * only when a query runs.  So nothing may have to wait until a partial aggregate is dropped.  We find a partial
  * aggregate by the name of its first index, and retire it by renaming its indexes, which conflicts with no lock that
  * such a role can hold.
- *
- * Any owner of a view can cause this DDL, which runs as a superuser.  So it must not fire the users' event triggers.
  */
+
+-- Run a command without event triggers.  Use this for all DDL of this file: delta/hidden_ddl.c says why.
+CREATE OR REPLACE FUNCTION ruststream_internal.hidden_ddl(command text)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_hidden_ddl';
 
 -- Create an empty partial aggregate.  Each of its first "groups" columns begins an index, which has the others too.
 CREATE OR REPLACE FUNCTION ruststream_internal.create_partial(name text, types regtype[], collations oid[],
@@ -20,7 +24,6 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET default_tablespace = ''
 SET client_min_messages = warning
-SET session_replication_role = replica
 AS $$
 DECLARE
 	partial pg_catalog.text := format('ruststream_internal.%I', name);
@@ -31,31 +34,33 @@ BEGIN
 		EXIT WHEN to_regclass(partial) IS NULL;
 		partial := format('ruststream_internal.%I', name || '_v' || n);
 	END LOOP;
-	EXECUTE format('CREATE MATERIALIZED VIEW %s USING heap AS SELECT %s WHERE false', partial, (
+	PERFORM ruststream_internal.hidden_ddl(
+		format('CREATE MATERIALIZED VIEW %s USING heap AS SELECT %s WHERE false', partial, (
 		SELECT string_agg(concat('NULL::', format_type(c.type, -1),
 			' COLLATE ' || nullif(c.collation_id, 0)::regcollation,
 			CASE WHEN c.n <= groups THEN ' AS g' ELSE ' AS c' END, c.n), ', ' ORDER BY c.n)
-		FROM unnest(types, collations) WITH ORDINALITY AS c (type, collation_id, n)));
+		FROM unnest(types, collations) WITH ORDINALITY AS c (type, collation_id, n))));
 	FOR head IN 1..groups LOOP
 		CONTINUE WHEN head > 1 AND types[head] = 'boolean'::regtype;
 		-- A value of variable length may not fit into an index.  See src/derive/query/hashed.c.
-		EXECUTE format('CREATE INDEX %I ON %s (%s)', name || '_' || head, partial, (
+		PERFORM ruststream_internal.hidden_ddl(format('CREATE INDEX %I ON %s (%s)', name || '_' || head, partial, (
 			SELECT string_agg(format(CASE WHEN t.typlen < 0 THEN 'hash_array(ARRAY[g%s])' ELSE 'g%s' END, n),
 				', ' ORDER BY n < head, n)
-			FROM generate_series(1, groups) AS n JOIN pg_type AS t ON t.oid = types[n]));
+			FROM generate_series(1, groups) AS n JOIN pg_type AS t ON t.oid = types[n])));
 	END LOOP;
 	IF hides_values THEN
-		EXECUTE format('ALTER MATERIALIZED VIEW %s %s', partial, (
+		PERFORM ruststream_internal.hidden_ddl(format('ALTER MATERIALIZED VIEW %s %s', partial, (
 			SELECT string_agg(format('ALTER %I SET STATISTICS 0', a.attname), ', ')
-			FROM pg_attribute AS a WHERE a.attrelid = partial::regclass AND a.attnum > 0));
+			FROM pg_attribute AS a WHERE a.attrelid = partial::regclass AND a.attnum > 0)));
 	END IF;
 	-- Default privileges must not expose it.
 	FOR grantee IN SELECT DISTINCT coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC')
 		FROM pg_class AS c, aclexplode(c.relacl) AS a WHERE c.oid = partial::regclass AND a.grantee <> c.relowner
 	LOOP
-		EXECUTE format('REVOKE ALL ON %s FROM %s', partial, grantee);
+		PERFORM ruststream_internal.hidden_ddl(format('REVOKE ALL ON %s FROM %s', partial, grantee));
 	END LOOP;
-	EXECUTE format('ALTER EXTENSION ruststream_derive ADD MATERIALIZED VIEW %s', partial);
+	PERFORM ruststream_internal.hidden_ddl(
+		format('ALTER EXTENSION ruststream_derive ADD MATERIALIZED VIEW %s', partial));
 END $$;
 
 -- Return true if each session has our library.  Errors: the library is missing, or comes from another build.
@@ -144,10 +149,23 @@ RETURNS void
 LANGUAGE plpgsql
 SET lock_timeout = 0 -- restores the caller's value at the end
 AS $$
+DECLARE
+	known pg_catalog.oid[] := ARRAY(SELECT c.oid FROM pg_class AS c WHERE c.oid IN (
+		SELECT q.relation::oid FROM ruststream_internal.queue AS q
+		UNION ALL SELECT s.relation FROM ruststream_internal.source AS s
+		UNION ALL SELECT unnest(ARRAY[d.target, d.view]) FROM ruststream_internal.derived AS d));
+	dropped pg_catalog.oid[];
 BEGIN
 	PERFORM set_config('lock_timeout', patience, true);
-	EXECUTE format('ALTER EXTENSION ruststream_derive DROP MATERIALIZED VIEW %s', partial);
-	EXECUTE format('DROP MATERIALIZED VIEW %s CASCADE', partial);
+	PERFORM ruststream_internal.hidden_ddl(
+		format('ALTER EXTENSION ruststream_derive DROP MATERIALIZED VIEW %s', partial));
+	PERFORM ruststream_internal.hidden_ddl(format('DROP MATERIALIZED VIEW %s CASCADE', partial));
+	-- Do the work of our own event triggers, because the dependents can be targets, sources and queues.
+	dropped := ARRAY(SELECT k FROM unnest(known) AS k WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = k));
+	IF dropped <> '{}' THEN
+		PERFORM ruststream_internal.forget_queues(dropped);
+		PERFORM ruststream_internal.forget_sources();
+	END IF;
 EXCEPTION
 	WHEN OTHERS THEN
 		-- The next call of drop_partials tries again.
@@ -161,7 +179,6 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET client_min_messages = warning
-SET session_replication_role = replica
 AS $$
 DECLARE
 	index pg_catalog.regclass;
@@ -174,7 +191,7 @@ BEGIN
 		FOR head IN 1..current_setting('max_index_keys')::integer LOOP
 			index := to_regclass(format('ruststream_internal.partial_%s_%s_%s', subscription_id, n, head));
 			CONTINUE WHEN index IS NULL;
-			EXECUTE format('ALTER INDEX %s RENAME TO retired_%s', index, index::oid);
+			PERFORM ruststream_internal.hidden_ddl(format('ALTER INDEX %s RENAME TO retired_%s', index, index::oid));
 			retired := retired || index::oid;
 		END LOOP;
 	END LOOP;

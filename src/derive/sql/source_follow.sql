@@ -241,9 +241,6 @@ BEGIN
 				USING HINT = 'If you create it again, repeat the call of ruststream.derive with all its arguments.';
 		END IF;
 	END LOOP;
-	-- An earlier DROP has missed a subscription if that was newer than its snapshot.
-	PERFORM ruststream_internal.forget_subscription(d.subscription_id) FROM ruststream_internal.derived AS d
-	WHERE d.target IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target);
 END $$;
 
 /*
@@ -258,6 +255,9 @@ AS $$
 DECLARE
 	gone pg_catalog.record;
 BEGIN
+	-- forget_targets misses a subscription that is newer than the snapshot, and the dependents of a partial aggregate.
+	PERFORM ruststream_internal.forget_subscription(d.subscription_id) FROM ruststream_internal.derived AS d
+	WHERE d.target IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target);
 	FOR gone IN SELECT d.subscription_id, d.view FROM ruststream_internal.derived AS d
 		WHERE d.view IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS v WHERE v.oid = d.view) ORDER BY 1
 	LOOP

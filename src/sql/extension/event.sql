@@ -35,6 +35,22 @@ BEGIN
 	END LOOP;
 END $$;
 
+-- Delete the queues of dropped tables, and their subscriptions.
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_queues(dropped oid[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM ruststream_internal.queue AS q
+		WHERE q.relation = ANY (dropped) AND NOT ruststream_internal.is_from_coordinator(q.relation))
+	THEN
+		PERFORM ruststream_internal.delete_subscriptions(array_agg(s.id), 'its queue')
+		FROM ruststream_internal.subscription AS s WHERE s.queue = ANY (dropped);
+		DELETE FROM ruststream_internal.queue AS q WHERE q.relation = ANY (dropped);
+	END IF;
+END $$;
+
 /*
  * When a table is dropped, delete its queue and subscriptions.  When ruststream_derive is dropped, delete its
  * subscriptions, because its own event triggers no longer exist.
@@ -66,13 +82,7 @@ BEGIN
 	ELSIF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
 		PERFORM ruststream_internal.refuse_replacement(TG_EVENT);
 	END IF;
-	IF EXISTS (SELECT FROM ruststream_internal.queue AS q
-		WHERE q.relation = ANY (dropped) AND NOT ruststream_internal.is_from_coordinator(q.relation))
-	THEN
-		PERFORM ruststream_internal.delete_subscriptions(array_agg(s.id), 'its queue')
-		FROM ruststream_internal.subscription AS s WHERE s.queue = ANY (dropped);
-		DELETE FROM ruststream_internal.queue AS q WHERE q.relation = ANY (dropped);
-	END IF;
+	PERFORM ruststream_internal.forget_queues(dropped);
 END $$;
 
 CREATE EVENT TRIGGER ruststream_forget_dropped ON sql_drop

@@ -285,14 +285,19 @@ ask($root, <<'SQL');
 CREATE TABLE audit (role name);
 GRANT ALL ON audit TO app;
 CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.audit VALUES (current_user); END';
-CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()
+CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit();
+CREATE EVENT TRIGGER audit_start ON ddl_command_start EXECUTE FUNCTION audit();
+CREATE EVENT TRIGGER audit_drop ON sql_drop EXECUTE FUNCTION audit();
+ALTER EVENT TRIGGER audit ENABLE ALWAYS;
+ALTER EVENT TRIGGER audit_start ENABLE REPLICA;
+ALTER EVENT TRIGGER audit_drop ENABLE ALWAYS
 SQL
 ask($owner, $_)
   for "SELECT ruststream.derive('takings')", "SELECT ruststream.derive('takings', deltas => true)",
   "SELECT ruststream.unsubscribe('takings')", 'DROP TABLE receipt CASCADE', 'DROP MATERIALIZED VIEW stored';
 is(ask($owner, 'SELECT DISTINCT role FROM audit'),
 	'app', 'deltas: an owner cannot make an event trigger run as a superuser');
-ask($root, 'DROP EVENT TRIGGER audit');
+ask($root, 'DROP EVENT TRIGGER audit, audit_start, audit_drop');
 
 ask($root, <<'SQL');
 CREATE SCHEMA closed;
@@ -392,5 +397,21 @@ SQL
 fresh_rows('slow_plan');
 cmp_ok(ask($app, 'SELECT last_value FROM plans'),
 	'<', 200, 'ranges do not shrink to single rows if each has a fixed cost');
+
+# The snapshot of this DROP does not show the subscription, so its rows stay.
+ask($root, $_) for 'CREATE DATABASE missed', 'CREATE DATABASE missed_copy';
+my ($dropping, $deriving) = map { $node->open_session('missed', $superuser) } 1, 2;
+ask($dropping, <<'SQL', 'BEGIN ISOLATION LEVEL REPEATABLE READ', 'SELECT 1');
+CREATE EXTENSION ruststream_derive CASCADE;
+CREATE TABLE item (id int PRIMARY KEY);
+CREATE MATERIALIZED VIEW gone AS TABLE item;
+CREATE MATERIALIZED VIEW kept AS TABLE item;
+SQL
+ask($deriving, q{SELECT ruststream.derive('gone', workers => 0), ruststream.derive('kept', workers => 0)});
+ask($dropping, 'DROP MATERIALIZED VIEW gone', 'COMMIT');
+system_or_bail('pg_dump', '-Fc', '-f', "$directory/missed", $node->connstr('missed'));
+$node->run_log([ 'pg_restore', '-d', 'missed_copy', "$directory/missed" ]);
+is($node->safe_psql('missed_copy', q{SELECT subscription FROM ruststream.status WHERE state = 'copied'}),
+	'kept', 'a dropped target that we have missed does not fail the restore of the others');
 
 done_testing();

@@ -82,16 +82,13 @@ $writers[0]->do($_) for 'BEGIN', $write, q{PREPARE TRANSACTION 'long'};
 ask('UPDATE sale SET amount = amount + 1', $drain);
 is(partials() . ask($differences), '0', 'runs continue without deltas beside a writer that may never end');
 
-ask_admin(<<'SQL');
-CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no DDL today'; END $$;
-CREATE EVENT TRIGGER forbid ON ddl_command_end WHEN TAG IN ('CREATE INDEX') EXECUTE FUNCTION forbid();
-ALTER EVENT TRIGGER forbid ENABLE ALWAYS;
-SQL
+ask_admin('ALTER FUNCTION ruststream_internal.hidden_ddl RENAME TO no_ddl');
 ask(q{COMMIT PREPARED 'long'}, ('UPDATE sale SET amount = amount + 1', $drain) x 3);
 is(partials() . ask($differences), '0', 'runs also continue if the switch fails');
-is(scalar(() = slurp_file($node->logfile) =~ /WARNING: .*to deltas: no DDL today/g), 1,
-	'they do not repeat it at once');
-ask_admin('DROP FUNCTION forbid CASCADE; UPDATE ruststream_internal.progress SET fill_at = DEFAULT');
+is(scalar(() = slurp_file($node->logfile) =~ /WARNING: .*to deltas: function .*hidden_ddl/g),
+	1, 'they do not repeat it at once');
+ask_admin('ALTER FUNCTION ruststream_internal.no_ddl RENAME TO hidden_ddl');
+ask_admin('UPDATE ruststream_internal.progress SET fill_at = DEFAULT');
 
 ask('UPDATE sale SET amount = amount + 1', $drain);
 is(partials() . ask($differences), '1', 'afterwards, a slow run switches to deltas');

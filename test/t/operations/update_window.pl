@@ -74,6 +74,7 @@ rs_sql_delivery() ruststream.delivery
 rs_sql_derived_fingerprint(integer) bigint
 rs_sql_drop_trigger(regclass, oid) void
 rs_sql_flush_changes() void
+rs_sql_hidden_ddl(text) void
 rs_sql_is_here(oid, oid, bigint) boolean
 rs_sql_is_preloaded() boolean
 rs_sql_lock_tree(regclass, text, integer) void

@@ -69,6 +69,7 @@ SQL
 for my $call (
 	q{create_trigger('other', 'a', 'a', false, false)},
 	q{drop_trigger('other', max(oid)) FROM pg_trigger},
+	q{hidden_ddl('DROP TABLE other')},
 	q{lock_tree('other', 'AccessExclusiveLock', NULL)},
 	map { "$_(1)" } qw(check_view derived_fingerprint reset_failures stop_runs wake_runs))
 {

@@ -192,10 +192,16 @@ sub totals_with
 		$drain, q{SELECT * FROM totals WHERE store = 'secret 1'});
 }
 
-ask($guest, pin('first', $partial));
+ask($guest, pin('first', $partial), <<"SQL");
+CREATE TABLE pinned (id int PRIMARY KEY, r $partial);
+CREATE MATERIALIZED VIEW pinned_view AS SELECT id, count(r) FROM pinned GROUP BY 1;
+SELECT ruststream.derive('pinned_view', workers => 0);
+SQL
 is(totals_with('sum(amount)'),
 	'secret 1|5|5', "a view can be replaced although a guest's objects depend on its partial aggregates");
 is(ask($root, $partials), $partial, 'the old ones are gone');
+is(ask($guest, q{SELECT count(*) FROM ruststream.subscriptions WHERE name = 'pinned_view' OR name ~ '^#'}),
+	0, 'so is the subscription of a target that depended on them');
 
 ask($guest, 'BEGIN', 'LOCK own, lasting', pin('second', $partial));
 is(totals_with('sum(amount), max(amount)'), 'secret 1|6|6|1', 'it can be replaced while the guest keeps them locked');
