@@ -62,6 +62,10 @@ like(
 	$standby->safe_psql('plain', "SELECT state, explanation FROM ruststream.status WHERE subscription = 'large'"),
 	qr/^behind\|.*not counted: dead tasks/,
 	'.. but another reason for not counting hides no backlog');
+like(
+	($standby->psql('plain', 'SELECT ruststream_internal.recover_before_claim()'))[2],
+	qr/cannot execute ruststream.drain\(\) in a read-only transaction/,
+	'a standby does not take the prepared transactions of Citus for lost ones');
 $primary->safe_psql('postgres', "SELECT ruststream.unsubscribe('fleeting'), ruststream.unsubscribe('claimed')");
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0', 'the views work on a standby');
 

@@ -79,7 +79,7 @@ END $$;
 
 /*
  * Finish the lost transactions once after each start of the server.  Call this before a claim, if Citus is installed.
- * Errors: 55000 one of them remains, so tasks must wait for the recovery of Citus.
+ * Errors: 55000 one of them remains, so tasks must wait for the recovery of Citus; 25006 this is a standby.
  *
  * The memo "prepared" has the Unix times of that start, and of the next try if a node has not answered.
  */
@@ -99,6 +99,8 @@ BEGIN
 	IF checked[1] = started AND (checked[2] IS NULL OR now < checked[2]) THEN
 		RETURN;
 	END IF;
+	-- A standby sees neither the locks nor the newest records of its primary, so it would roll back live transactions.
+	PERFORM ruststream_internal.refuse_read_only('drain');
 	result := ruststream_internal.finish_lost_prepared();
 	IF result.remaining IS NOT NULL THEN
 		RAISE object_not_in_prerequisite_state USING
