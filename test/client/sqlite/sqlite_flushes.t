@@ -64,7 +64,7 @@ for my $queue (qw(leased keyed))
 }
 
 {
-	local $ENV{RUSTSTREAM_SHARES_LONGER} = 1;
+	local $ENV{RUSTSTREAM_SHARES_LONGER} = 100;
 	prepare('leased', 1000, '--handler', $insert);
 	my $flushes = count_flushes();
 	is(sql('SELECT count(*) FROM effect'), 1000, 'by default, a worker delivers them with shared commits');

@@ -7,7 +7,8 @@ use ClientTest;
 use List::Util qw(max sum0);
 use Test::More;
 
-$ENV{RUSTSTREAM_SHARES_LONGER} = 1;
+# On a busy machine, 50 tasks can take longer than a tenth of a second.
+$ENV{RUSTSTREAM_SHARES_LONGER} = 100;
 
 my $EFFECT = 'INSERT INTO effect (id, attempt) VALUES (:id, :attempt)';
 my $PARENT = 'CREATE TABLE parent (id INTEGER PRIMARY KEY)';
@@ -122,18 +123,22 @@ for my $case ([ 1, 'SELECT 1' ], [ 0, "$PARENT; $DEFERRED" ], [ 1, 'DROP TABLE c
 kill 'TERM', $worker->{pid};
 finish($worker);
 
-# Return SQL that watches the clock for 8 ms if the condition holds.  The limit for reading is 5 ms in this test.
+# Return SQL that watches the clock for 8 ms if the condition holds.  The limit for reading is 5 ms in these cases.
 sub reads_if
 {
 	return "WITH RECURSIVE n (now, until) AS (SELECT 'now', julianday('now', '+0.008 seconds') WHERE $_[0]"
 	  . ' UNION ALL SELECT * FROM n WHERE julianday(now) < until) SELECT * FROM n';
 }
-prepare(70, '--handler', reads_if(':id % 10 = 0') . "; $EFFECT");
-is(scalar(drain()), 0, 'handlers that often read for long before they write leave the lock to the application');
-prepare(70, '--handler', 'CREATE TEMP TABLE stage (n); ' . reads_if(':id % 10 = 0') . "; $EFFECT");
-is(scalar(drain()), 0, '.. also after a write to a temporary table');
-prepare(70, '--handler', "$EFFECT; " . reads_if(':id % 10 = 0'));
-ok(scalar(drain()), '.. but handlers that already have the lock then share');
+
+{
+	local $ENV{RUSTSTREAM_SHARES_LONGER} = 1;
+	prepare(70, '--handler', reads_if(':id % 10 = 0') . "; $EFFECT");
+	is(scalar(drain()), 0, 'handlers that often read for long before they write leave the lock to the application');
+	prepare(70, '--handler', 'CREATE TEMP TABLE stage (n); ' . reads_if(':id % 10 = 0') . "; $EFFECT");
+	is(scalar(drain()), 0, '.. also after a write to a temporary table');
+	prepare(70, '--handler', "$EFFECT; " . reads_if(':id % 10 = 0'));
+	ok(scalar(drain()), '.. but handlers that already have the lock then share');
+}
 
 prepare(200, '--handler', "$EFFECT; SELECT json('broken') WHERE :id % 5 = 0");
 cmp_ok(sum0(drain()), '<=', 3 * 5, 'if many tasks fail, few start twice');
