@@ -52,10 +52,14 @@ sub api
 	return $answer;
 }
 
+# On a busy machine, a list can reach its time limit.
 sub tasks
 {
 	my ($name, %choice) = @_;
-	return @{ api('tasks', name => $name, choice => JSON::PP->new->ascii->encode(\%choice))->{tasks} };
+	my $choice = JSON::PP->new->ascii->encode(\%choice);
+	my $answer;
+	eventually { !($answer = api('tasks', name => $name, choice => $choice))->{timed_out} };
+	return @{ $answer->{tasks} };
 }
 
 sub page_lists
@@ -205,13 +209,7 @@ SQL
 		[ '"last" 6', '{"text" 200', '[0.0000 200', '[[[[[[[ 200', '[100000 200', '"first" 7' ],
 		'the console lists huge payloads clipped, among the others');
 	is(length((tasks('job', id => '2'))[0]{payload}), 20_000, "a task's page shows more");
-	# On a busy machine, a search can reach its time limit.
-	becomes(
-		sub {
-			join ' ', map { $_->{id} } tasks('job', text => 'first');
-		},
-		1,
-		'a search gets past them');
+	is_deeply([ map { $_->{id} } tasks('job', text => 'first') ], [1], 'a search gets past them');
 	is_deeply(
 		[ map { substr($_->{payload}, 0, 42) } tasks('whole', state => 'ready') ],
 		[ '{"id":1,"document":[1' . '0' x 21, '{"id":2,"document":{"a": 1},"note":null}' ],

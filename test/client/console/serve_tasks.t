@@ -39,10 +39,19 @@ sub ask
 	return decode_json($http->get("${place}api/$question?" . $http->www_form_urlencode(\%parameters))->{content});
 }
 
-sub list
+sub list_once
 {
 	my ($name, %choice) = @_;
 	return ask('tasks', name => $name, choice => JSON::PP->new->encode(\%choice));
+}
+
+# On a busy machine, a list can reach its time limit.
+sub list
+{
+	my (@choice) = @_;
+	my $answer;
+	eventually { !($answer = list_once(@choice))->{timed_out} };
+	return $answer;
 }
 
 sub listed
@@ -305,14 +314,14 @@ sub check_limits
 	$sql->("INSERT INTO large (id, payload) SELECT i, CASE WHEN i = 1 THEN 'oldest' ELSE $payload END "
 		  . numbers(100_000));
 	my $start = time;
-	my $all = list('large', text => 'oldest');
+	my $all = list_once('large', text => 'oldest');
 	note sprintf '%.2f s', time - $start;
 	# A busy machine may reach the time limit.
 	ok($all->{timed_out} || @{ $all->{tasks} } == 1 && !$all->{capped}, 'a search reads 100,000 rows');
 	$sql->("INSERT INTO large (id, payload) VALUES (100001, 'newest')");
 	for my $choice ([ text => 'oldest' ], [ state => 'completed' ], [ state => 'running' ])
 	{
-		my $answer = list('large', @$choice);
+		my $answer = list_once('large', @$choice);
 		ok($answer->{timed_out} || $answer->{capped}, "a list says that it has skipped rows: @$choice");
 	}
 	ok(!list('large', text => 'jürgen')->{capped}, '.. but a full page does not');
@@ -328,7 +337,7 @@ sub check_limits
 		  . ' VIRTUAL');
 	must('attach', $url, qw(slow --id id --payload payload --attempt attempt --lock-key {id} --delete-finished));
 	must('subscribe', $url, qw(slow slow --handler), 'SELECT 1');
-	my $partial = list('slow', text => 'match');
+	my $partial = list_once('slow', text => 'match');
 	ok($partial->{timed_out}, 'a search says that it has reached its time limit');
 	is(scalar @{ $partial->{tasks} }, 1, '.. and has the match among the newest tasks');
 	is(listed('slow', id => '3000'), 3000, '.. and the next one works');
