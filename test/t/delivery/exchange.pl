@@ -221,15 +221,15 @@ sub test_isolation
 		'refused lost', "$edition: a cleared lease is a failure, unless an earlier try may have cleared it");
 	is(failures(), '1#1:55R01', "$edition: that failure is recorded");
 
-	foreach my $case ([ '55P03', 'RAISE lock_not_available', 0 ], [ '57014', 'PERFORM pg_sleep(1000)', '500 ms' ])
+	# A cancel acts as a statement_timeout does, but cannot hit the ack.
+	my $cancel = 'PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(1000)';
+	foreach my $case ([ '55P03', 'RAISE lock_not_available' ], [ '57014', $cancel ])
 	{
-		my ($code, $statement, $timeout) = @$case;
+		my ($code, $statement) = @$case;
 		new_queue(2);
 		@task = claim(1);
 		on_update('new.id = 2', $statement);
-		$db->do("SET statement_timeout = '$timeout'");
 		$round = round([ report($task[0], 'ack') ], 1);
-		$db->do('RESET statement_timeout');
 		is( join(' ', statuses($round), $round->{error}{sqlstate}, claimed($round), outcomes()),
 			"done $code  completed open",
 			"$edition: a claim that fails with $code undoes no ack");
@@ -443,9 +443,10 @@ sub test_crashes
 
 sub test_atomic
 {
+	my $timeout = 0;
 	my $commit = sub {
 		my @tasks = @_;
-		$db->do('BEGIN; INSERT INTO effect VALUES (1)');
+		$db->do("BEGIN; INSERT INTO effect VALUES (1); SET LOCAL statement_timeout = $timeout");
 		my $error = error_of(
 			q{SELECT ruststream.exchange('jobs', ?, atomic => true)},
 			$json->encode([ map { report($_, 'ack') } @tasks ]));
@@ -461,9 +462,9 @@ sub test_atomic
 	is($commit->($task[4]), '55R01 0 open open open cancelled', "$edition: and its own transaction");
 	$other->do('BEGIN; SELECT FROM jobs WHERE id = 2 FOR UPDATE');
 	is($commit->(@task[ 1, 2 ]), '55P03 0 open open open cancelled', "$edition: a shared commit waits for no lock");
-	$db->do(q{SET statement_timeout = '200 ms'});
+	$timeout = 200;
 	like($commit->($task[2]), qr/^57014 /, "$edition: a single ack waits for it");
-	$db->do('RESET statement_timeout');
+	$timeout = 0;
 	$other->do('ROLLBACK');
 	is($commit->(@task[ 1, 2 ]), '1 completed completed open cancelled', "$edition: acks share a commit with writes");
 	is($commit->($task[3]), '2 completed completed completed cancelled', "$edition: so does a single ack");
