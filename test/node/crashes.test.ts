@@ -72,7 +72,8 @@ testEditions("crashes of the process", async (t, pool) => {
     await t.test("tasks of a backlog, which are claimed ahead, lose at most one attempt", async (t) => {
         const payloads = numbers(150).map((n) => (n === 60 || n === 61 ? CRASHES : n === 62 ? { waits: 1 } : {}));
         const job = await create(3, payloads);
-        await supervise(t, pool, [job], (starts) => starts.length >= 63);
+        // An earlier task may have waited for too long, and then starts only after these.
+        await supervise(t, pool, [job], (starts) => [61, 62, 63].every((id) => starts.includes(`${job.name} ${id}`)));
 
         const others = numbers(150).filter((n) => payloads[n] !== CRASHES);
         const found = await outcomes(pool, job);

@@ -24,6 +24,14 @@ export function newLogger() {
     return { lines, info: add, warn: add, error: add, has: (text) => lines.some((line) => line.includes(text)) };
 }
 
+/** Change the speed of the workers' clock, until the test ends or the returned function is called. */
+export function scaleClock(t, factor) {
+    const now = performance.now.bind(performance);
+    const since = now();
+    const { mock } = t.mock.method(performance, "now", () => since + factor * (now() - since));
+    return () => mock.restore();
+}
+
 /** Start a worker that stops after the test. */
 export async function start(t, pool, jobs, options = {}) {
     const logger = newLogger();

@@ -5,9 +5,11 @@ import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { apply, DeadLetter, Discard, Retry, runDueTasks, Snooze } from "../../src/node/src/index.ts";
 import { asSuperuser, column, newPool, testEditions, until } from "./harness.ts";
-import { countTrips, newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
+import { countTrips, newJob, newLogger, numbers, outcomes, scaleClock, start } from "./worker-tools.ts";
 
 const WRITE = "INSERT INTO effect (n) VALUES ($1)";
+// With a clock of this speed, a worker often renews the default lease.  A short lease could expire on a busy machine.
+const QUICK_RENEWALS = 30;
 const aborted = (task) => once(task.signal, "abort").then(() => task.signal.reason);
 
 testEditions("the worker", async (t, pool, edition) => {
@@ -17,6 +19,12 @@ testEditions("the worker", async (t, pool, edition) => {
     const { database } = pool.options;
     const effects = () => column(pool, "SELECT n FROM effect ORDER BY n");
     const run = (jobs, options = {}) => runDueTasks({ pool, jobs, logger: newLogger(), ...options });
+    /** Wait until the job's only unfinished task has had several leases. */
+    function untilRenewed({ table }) {
+        const query = `SELECT locked_until::text FROM ${table} WHERE outcome IS NULL`;
+        const leases = new Set();
+        return until(async () => leases.add(...(await column(pool, query))).size > 3);
+    }
     t.beforeEach(() => pool.query("DELETE FROM effect"));
 
     await t.test("a task has its fields, and middleware surrounds it", async () => {
@@ -156,8 +164,11 @@ testEditions("the worker", async (t, pool, edition) => {
                 )
             )[0];
         t.after(release.resolve);
+        // Otherwise a busy machine could make all tasks slow, or end their wait before the test has seen it.
+        const resumeClock = scaleClock(t, 0);
         await start(t, pool, [job]);
         await until(async () => (await leased()) > 2);
+        resumeClock();
         await until(async () => hanging === 2 && (await leased()) === 2);
         release.resolve();
         await until(async () => (await outcomes(pool, job)).every((each) => each === "completed 1"));
@@ -387,10 +398,11 @@ testEditions("the worker", async (t, pool, edition) => {
         );
     });
 
-    await t.test("a blocked deferred write keeps its lease, and does not stop the others", async () => {
+    await t.test("a blocked deferred write keeps its lease, and does not stop the others", async (t) => {
+        scaleClock(t, QUICK_RENEWALS);
         const job = await newJob(
             pool,
-            { lease: 1000 },
+            {},
             ({ payload, defer }) => {
                 if (payload === 1) defer("SELECT pg_advisory_xact_lock(7)");
                 defer(WRITE, [payload]);
@@ -400,7 +412,9 @@ testEditions("the worker", async (t, pool, edition) => {
         const blocker = await pool.connect();
         await blocker.query("SELECT pg_advisory_lock(7)");
         const running = run([job]);
-        await until(async () => (await effects()).length === 2).finally(() => blocker.release(true));
+        await until(async () => (await effects()).length === 2)
+            .then(() => untilRenewed(job))
+            .finally(() => blocker.release(true));
         assert.deepEqual(await running, { completed: 3, failures: [] });
     });
 
@@ -428,9 +442,10 @@ testEditions("the worker", async (t, pool, edition) => {
     });
 
     await t.test("a task with a transaction keeps its lease during a blocked deferred write", async (t) => {
+        scaleClock(t, QUICK_RENEWALS);
         const job = await newJob(
             pool,
-            { lease: 1000 },
+            {},
             async ({ transaction, defer }) => {
                 await (await transaction()).query(WRITE, [1]);
                 defer(WRITE, [2]);
@@ -441,10 +456,7 @@ testEditions("the worker", async (t, pool, edition) => {
         const blocker = await pool.connect();
         await blocker.query("SELECT pg_advisory_lock(7)");
         await start(t, pool, [job]);
-        const leases = new Set();
-        await until(
-            async () => leases.add(...(await column(pool, `SELECT locked_until::text FROM ${job.table}`))).size > 3,
-        ).finally(() => blocker.release(true));
+        await untilRenewed(job).finally(() => blocker.release(true));
         await until(async () => (await effects()).length > 0);
         assert.deepEqual([await effects(), await outcomes(pool, job)], [[1, 2], ["completed 1"]]);
     });
