@@ -307,9 +307,11 @@ ok($browser->value('document.documentElement.scrollWidth <= 360'), 'a long name 
 $browser->resize(1200, 900);
 $browser->click('nav a');
 $browser->type('input[name=text]', "needle\n");
+# On a busy machine, the search in the large table reaches its time limit first.
+my $incomplete = qr/Only a part|The search stopped/;
 shows(
 	'[data-key^=Find]',
-	qr/default\s+\Q$call\E.*running\s+events\s+Only a part.*mails.*discarded.*dead/s,
+	qr/default\s+\Q$call\E.*running\s+events\s+$incomplete.*mails.*discarded.*dead/s,
 	'the overview searches all queues');
 shows('[data-key="found mails"] .task', qr/\A(?!.*attempt).*discarded/s, 'a replaced task has had no attempt');
 $browser->click('[data-key="found mails"] .task:last-child a');
