@@ -422,8 +422,9 @@ END $$;
 
 /*
  * Review the default privileges of a table that create_queue has just created.  Providers such as Supabase serve the
- * schema public over HTTP, through roles that cannot log in.  So revoke the privileges of such roles there, and name
- * the roles that remain.  They are in the primary message, because many clients show nothing else.
+ * schema public over HTTP.  Their gateway logs in with NOINHERIT, and switches to the role of each request.  So revoke
+ * the privileges of such roles there, but leave ordinary group roles alone.  Name the roles that remain in the primary
+ * message, because many clients show nothing else.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.review_default_grants(queue regclass)
 RETURNS void
@@ -435,9 +436,11 @@ DECLARE
 	roles pg_catalog.text;
 BEGIN
 	FOR is_served, roles IN
-		SELECT c.relnamespace IS NOT DISTINCT FROM to_regnamespace('public') AND a.rolcanlogin IS NOT TRUE,
+		SELECT c.relnamespace IS NOT DISTINCT FROM to_regnamespace('public') AND EXISTS (
+				SELECT FROM pg_auth_members AS m JOIN pg_roles AS gateway ON gateway.oid = m.member
+				WHERE m.roleid = g.grantee AND gateway.rolcanlogin AND NOT gateway.rolinherit),
 			string_agg(DISTINCT r.name COLLATE "C", ', ' ORDER BY r.name COLLATE "C")
-		FROM pg_class AS c, aclexplode(c.relacl) AS g LEFT JOIN pg_roles AS a ON a.oid = g.grantee,
+		FROM pg_class AS c, aclexplode(c.relacl) AS g,
 			coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') AS r (name)
 		WHERE c.oid = queue AND g.grantee <> c.relowner
 			AND g.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'TRIGGER')
@@ -446,7 +449,7 @@ BEGIN
 		IF is_served THEN
 			EXECUTE format('REVOKE ALL ON %s, %s FROM %s', queue, pg_get_serial_sequence(queue::text, 'id'), roles);
 			RAISE NOTICE 'revoked the default privileges of these roles on queue %: %', queue, roles USING
-				DETAIL = 'Some providers let anybody use the schema public through roles that cannot log in.',
+				DETAIL = 'A login with NOINHERIT can switch to them, as a provider''s HTTP gateway does.',
 				HINT = format('If a role must publish, run GRANT INSERT, SELECT (id) ON %s TO that role.', queue);
 		ELSE
 			RAISE NOTICE 'default privileges let these roles read or write queue %: %', queue, roles USING

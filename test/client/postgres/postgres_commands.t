@@ -142,7 +142,7 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	sql('ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO PUBLIC');
 	{
 		local $ENV{PGOPTIONS} = '-c client_min_messages=notice';
-		gives(0, qr/default privileges .* queue \w+.exposed: PUBLIC/, qw(create-queue exposed));
+		gives(0, qr/read or write queue \w+.exposed: PUBLIC/, qw(create-queue exposed));
 	}
 	sql('ALTER DEFAULT PRIVILEGES REVOKE INSERT ON TABLES FROM PUBLIC', 'DROP TABLE exposed');
 	gives(4, qr/must not exceed 32 columns/, qw(create-queue wide --form advisory_lock --lock-key), '{id}' x 33);

@@ -72,8 +72,8 @@ sub restore
 	return $messages;
 }
 
-$node->safe_psql('postgres',
-	'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE ROLE "A reader"; CREATE ROLE anon');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE ROLE "A reader"');
+$node->safe_psql('postgres', 'CREATE ROLE anon; CREATE ROLE gateway LOGIN NOINHERIT IN ROLE anon; CREATE ROLE team');
 $node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app") foreach qw(extension plain);
 $node->safe_psql('extension', 'CREATE EXTENSION ruststream');
 $session = $node->open_session('plain', 'app');
@@ -99,18 +99,18 @@ SQL
 	is(sql($notice =~ /Run (.*), unless/, q{SELECT has_table_privilege('A reader', 'open.mail', 'SELECT, INSERT')}),
 		'f', "$edition: the hint closes the queue");
 
-	run(map { "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON $_ TO anon, stranger" } qw(TABLES SEQUENCES));
+	run(map { "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON $_ TO anon, team" } qw(TABLES SEQUENCES));
 	like(
 		messages_of(q{SELECT ruststream.create_queue('served')}),
-		qr/write queue public.served: stranger\n.*revoked .* public.served: anon\n/s,
-		"$edition: in public, only roles that can log in keep their default privileges");
+		qr/write queue public.served: team\n.*revoked .* public.served: anon\n/s,
+		"$edition: in public, only the roles of a gateway lose their default privileges");
 	my $access = q{SELECT has_table_privilege('anon', 'served', 'SELECT, INSERT, DELETE'),
-		has_sequence_privilege('anon', 'served_id_seq', 'UPDATE'), has_table_privilege('stranger', 'served', 'INSERT')};
+		has_sequence_privilege('anon', 'served_id_seq', 'UPDATE'), has_table_privilege('team', 'served', 'INSERT')};
 	is(sql($access), 'f|f|t', "$edition: so a provider's anonymous role cannot use the queue");
 	is(sql('GRANT INSERT ON served TO anon', q{SELECT ruststream.create_queue('served')}, $access),
 		't|f|t', "$edition: a repeated call keeps a deliberate grant");
 	run('DROP TABLE served',
-		map { "ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON $_ FROM anon, stranger" } qw(TABLES SEQUENCES));
+		map { "ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON $_ FROM anon, team" } qw(TABLES SEQUENCES));
 
 	# --------------------------------------------------------- dropped handlers
 
