@@ -33,15 +33,21 @@ add_to_hash(uint64_t hash, const char *text)
 }
 
 /*
- * Return the key of a task's mark.  An id can repeat, so "time" is that of a schedule's run, or the
- * task's published_at, or "".  Stored marks depend on this function.
+ * Return the key of a task's mark.  The runs of a schedule share their id, so "run" is the time of
+ * the run, or "" for another task.  Stored marks depend on this function.
  */
 int64_t
-rs_mark_hash(const char *queue, const char *id, const char *time)
+rs_mark_hash(const char *queue, const char *id, const char *run)
 {
 	uint64_t hash = add_to_hash(UINT64_C(0xcbf29ce484222325), queue);
 
-	return (int64_t) (add_to_hash(add_to_hash(hash, id), time) >> 1);
+	return (int64_t) (add_to_hash(add_to_hash(hash, id), run) >> 1);
+}
+
+static bool
+find_marks(rs_session *session, rs_rows *marks, const char *query, rs_value value)
+{
+	return session->driver->mark == NULL || rs_query(session, marks, query, &value, 1);
 }
 
 /* Delete one mark.  Without the hint, the server could scan the table, which is nearly empty. */
@@ -56,7 +62,7 @@ delete_all(rs_session *session, const char *query, rs_value value)
 {
 	rs_arena arena = {0};
 	rs_rows marks = {.arena = &arena};
-	bool done = session->driver->mark == NULL || rs_query(session, &marks, query, &value, 1);
+	bool done = find_marks(session, &marks, query, value);
 
 	for (int i = 0; done && i < marks.count; i++)
 		done = delete_found(session, marks.row[i]);
@@ -136,9 +142,11 @@ rs_sweep_marks(rs_session *session, const char *queue, const char *id)
 	rs_rows marks = {.arena = &plan.arena};
 	bool has_marks;
 
-	if (session->driver->mark != NULL)
-		(void) rs_query(session, &marks, FIND_MARKS "queue = ? AND id = COALESCE(?, id)",
-						RS_VALUES(rs_text(queue), rs_text(id)));
+	if (id != NULL)
+		(void) find_marks(session, &marks, FIND_MARKS "hash = ?",
+						  rs_integer(rs_mark_hash(queue, id, "")));
+	else
+		(void) find_marks(session, &marks, FIND_MARKS "queue = ?", rs_text(queue));
 	has_marks = marks.count > 0;
 	/* A schedule's marks go when one of its runs finishes. */
 	if (has_marks && strcmp(queue, rs_schedule_queue.table) != 0)

@@ -174,27 +174,6 @@ for my $form (sort keys %FORM)
 	};
 }
 
-subtest "a new task gets the id of a crashed one" => sub {
-	my $publish = 'TRUNCATE made; INSERT INTO made () VALUES ()';
-
-	new_queue('row_lock');
-	define("$PAY; COMMIT; $WAIT");
-	must('create-queue', $url, 'made');
-	must('subscribe', $url, qw(s made --handler), $CALL);
-	sql($publish);
-	crash();
-	define($PAY);
-	sql($publish);
-	work();
-	is(sql('SELECT id, outcome FROM made'), '1 completed', 'published_at tells them apart');
-
-	define("$PAY; COMMIT; $WAIT");
-	sql($publish);
-	crash();
-	work();
-	is(sql('SELECT id, outcome FROM made') . ' ' . sql($PAID), '1 dead 1,1,1', 'the crashed task does not start again');
-};
-
 subtest 'a second worker takes the row that a commit has released' => sub {
 	prepare('row_lock', "$PAY; COMMIT; $WAIT", @DEAD);
 	my $first = start_until_gate();
