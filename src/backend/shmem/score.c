@@ -10,7 +10,7 @@
  * So an empty file exists while a score is RS_FAILING_SCORE or more.  Its name identifies the
  * counters, and its modification time says when the score got there.  It needs no fsync, because it
  * only matters once it is a minute old.  After a resume during an outage, the score is lower but
- *each failure counts.  The file then has one byte.
+ * each failure counts.  The file then has one byte.
  *
  *-------------------------------------------------------------------------
  */
