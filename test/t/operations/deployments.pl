@@ -517,6 +517,19 @@ SQL
 	rows("SELECT ruststream.unschedule('slow'); COMMIT");
 	$application->do('SELECT pg_advisory_unlock(1)');
 	$open->pg_result;
+
+	for my $name (qw(once twice))
+	{
+		rows("CREATE FUNCTION $name() RETURNS void LANGUAGE sql AS 'SELECT ruststream.unschedule(''$name'')'");
+		rows("SELECT ruststream.schedule('$name', '\@yearly', '$name'), ruststream.run_now('$name')");
+		rows("CALL ruststream.drain('$name', 1)");
+	}
+	is($node->safe_psql($database, "SELECT DISTINCT name FROM ruststream.schedule WHERE name IN ('once', 'twice')"),
+		'twice', 'the rows of schedules that delete themselves do not pile up');
+	rows('BEGIN');
+	is(messages("SELECT ruststream.schedule('twice', '\@yearly', 'store_slowly')"),
+		'', '.. and a new schedule gets no warning about a finished run');
+	rows("SELECT ruststream.unschedule('twice'); COMMIT");
 	return;
 }
 
