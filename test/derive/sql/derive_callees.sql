@@ -29,7 +29,8 @@ END $$;
 
 CALL define('vat()', '19');
 CALL define('price(net numeric)', 'net + VAT ()');
-CREATE MATERIALIZED VIEW prices AS SELECT id, price(net) FROM item;
+-- From version 17 on, PostgreSQL would fill it without our search path.
+CREATE MATERIALIZED VIEW prices AS SELECT id, price(net) FROM item WITH NO DATA;
 SELECT ruststream.derive('prices', workers => 0);
 SELECT outcome();
 CALL define('vat()', '21');
@@ -104,7 +105,7 @@ CREATE FUNCTION in_text(text) RETURNS tsvector IMMUTABLE LANGUAGE sql AS $$SELEC
 CREATE FUNCTION in_tree(text) RETURNS tsvector IMMUTABLE RETURN to_tsvector('own', $1);
 CREATE MATERIALIZED VIEW by_constant AS SELECT id, to_tsvector('own', body) FROM page;
 CREATE MATERIALIZED VIEW by_column AS SELECT id, to_tsvector(language, body) FROM page;
-CREATE MATERIALIZED VIEW by_text AS SELECT id, in_text(body) FROM page;
+CREATE MATERIALIZED VIEW by_text AS SELECT id, in_text(body) FROM page WITH NO DATA;
 CREATE MATERIALIZED VIEW by_tree AS SELECT id, in_tree(body) FROM page;
 SELECT count(ruststream.derive('by_' || way, workers => 0)) FROM unnest('{constant,column,text,tree}'::text[]) AS way;
 CREATE VIEW all_ways AS TABLE by_constant UNION TABLE by_column UNION TABLE by_text UNION TABLE by_tree;
