@@ -6,6 +6,7 @@
  * table "dumped".  Each queue and each subscription is one of its rows, which a trigger stores if possible.
  *
  * The restore finds a table by its name.  So each row has the table's columns, by which we notice an unrelated table.
+ * A schedule has none, because a later version may change the columns of our own table.
  *
  * ruststream_derive has such a table too, for its own subscriptions.  A restore can load the two in any order.
  *
@@ -22,7 +23,7 @@ SELECT pg_extension_config_dump('ruststream_internal.dumped', $filter$
 		SELECT 1, q.relation::bigint, q.relation, jsonb_build_object('queue', ARRAY[q], 'checks_cascade', true)
 		FROM ruststream_internal.queue AS q
 		UNION ALL
-		SELECT 2, u.id, u.queue, jsonb_build_object(
+		SELECT 2, u.id, CASE u.kind WHEN 'queue' THEN u.queue END, jsonb_build_object(
 			'subscription', ARRAY[to_jsonb(u) || jsonb_build_object(
 				'owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = u.owner),
 				'handler_owner', (SELECT r.rolname FROM pg_roles AS r, pg_control_system() AS c
