@@ -82,7 +82,8 @@ for my $form (sort keys %forms)
 }
 
 make_queue(", dead_letter => ''dead'', max_attempts => 1");
-sql('INSERT INTO jobs (tenant, priority) SELECT 1 + i % 2, -i FROM generate_series(1, 20) AS i');
+# Use one due time.  Otherwise a claim that begins during this statement can take only some of the tasks for due.
+sql('INSERT INTO jobs (tenant, priority, retry_after) SELECT 1 + i % 2, -i, now() FROM generate_series(1, 20) AS i');
 wait_until_empty($node, 'jobs');
 is( sql('SELECT bool_and(id < before) FROM (SELECT id, lag(id) OVER (PARTITION BY tenant ORDER BY number) AS before FROM done) AS d'
 	),

@@ -146,8 +146,10 @@ for my $name (sort keys %reached)
 	while ($reached{$name} =~ /^(\t*)EXCEPTION\s+WHEN (.*?)^\1END\b/gms)
 	{
 		my ($indent, $arms) = ($1, $2);
+		# A function raises RS000 itself, to roll a block back.
 		push @silent, $name
-		  if grep { !/\bRAISE\b(?! DEBUG| INFO| NOTICE)|\.log_error\(/ } split /^$indent\tWHEN /m, $arms;
+		  if grep { !/^SQLSTATE 'RS000' THEN|\bRAISE\b(?! DEBUG| INFO| NOTICE)|\.log_error\(/ }
+		  split /^$indent\tWHEN /m, $arms;
 	}
 }
 is("@silent", '', 'event triggers and their functions log or raise each error that they catch');
