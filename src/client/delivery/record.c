@@ -7,6 +7,17 @@
  */
 #include "client/delivery/delivery.h"
 
+/* Return a hash of the row's id and attempt. */
+uint64_t
+rs_hash_of_attempt(const rs_row *row)
+{
+	uint64_t hash = (uint64_t) row->attempt;
+
+	for (const char *at = row->delivery.id; *at != '\0'; at++)
+		hash = hash * 1000003 + (unsigned char) *at;
+	return hash;
+}
+
 /* Mark a row as failed, and return the error for the caller to set. */
 rs_error *
 rs_error_of(rs_row *row)
