@@ -39,12 +39,15 @@ on_each_engine
 			'foreign key',
 			'a deferred key refuses the commit');
 	}
-	# MySQL has no time limit for a DELETE.
 	elsif ($sql->('SELECT VERSION()') =~ /MariaDB/)
 	{
 		prunes_around("$trigger DO SLEEP(IF(OLD.id = 15, 3600, 0)); SET GLOBAL max_statement_time = 1",
 			'max_statement_time', 'a DELETE times out');
 		$sql->('SET GLOBAL max_statement_time = 0');
+	}
+	else
+	{
+		plan skip_all => 'MySQL has no time limit for a DELETE';
 	}
 };
 

@@ -313,9 +313,10 @@ subtest sqlite => sub {
 			schema => \&sqlite_schema,
 			empty => $empty,
 			restore => sub {
-				my $dump = output_of('sqlite3', $file, '.dump');
+				output_of('sqlite3', $file, ".once $file.dump", '.dump');
 				$empty->();
-				sql($dump);
+				# A newer shell accepts its own dump only if no other statement precedes it.
+				output_of('sqlite3', '-bail', $file, ".read $file.dump");
 			},
 			interrupt => sub {
 				my $before = sql('SELECT sql FROM sqlite_schema');
