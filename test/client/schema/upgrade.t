@@ -286,7 +286,12 @@ sub keeps_deliveries_per_commit
 		new_database();
 		must('subscribe', url(), qw(a leased --deliveries-per-commit 7 --handler), 'SELECT 1');
 		must('subscribe', url(), qw(b keyed --deliveries-per-commit 1 --handler), 'SELECT 1');
-		sql(    "UPDATE ruststream_version SET version = $version; $differences PRAGMA writable_schema = on;"
+		output_of(
+			'sqlite3',
+			'-bail',
+			url() =~ s/^sqlite://r,
+			'.dbconfig defensive off',
+			"UPDATE ruststream_version SET version = $version; $differences PRAGMA writable_schema = on;"
 			  . " UPDATE sqlite_schema SET sql = replace(sql, 'deliveries_per_commit INTEGER', '$column')");
 		must('install', url());
 		is(sql("$values; PRAGMA integrity_check"), "7,1\nok", "version $version, $column: the values stay");
