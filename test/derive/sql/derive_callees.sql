@@ -11,7 +11,6 @@ SET search_path = rs_callees;
 \pset tuples_only on
 
 CREATE TABLE item (id int PRIMARY KEY, net numeric(9, 2));
-INSERT INTO item VALUES (1, 100);
 
 -- Define a function that returns an expression.
 CREATE PROCEDURE define(signature text, expression text, options text DEFAULT '') LANGUAGE plpgsql AS $$
@@ -29,8 +28,9 @@ END $$;
 
 CALL define('vat()', '19');
 CALL define('price(net numeric)', 'net + VAT ()');
--- From version 17 on, PostgreSQL would fill it without our search path.
-CREATE MATERIALIZED VIEW prices AS SELECT id, price(net) FROM item WITH NO DATA;
+CREATE MATERIALIZED VIEW prices AS SELECT id, price(net) FROM item;
+-- The row comes second, because PostgreSQL 17 and later would compute it without our search path.
+INSERT INTO item VALUES (1, 100);
 SELECT ruststream.derive('prices', workers => 0);
 SELECT outcome();
 CALL define('vat()', '21');
@@ -101,11 +101,11 @@ CREATE TEXT SEARCH DICTIONARY stem (TEMPLATE = snowball, LANGUAGE = english);
 CREATE TEXT SEARCH CONFIGURATION own (COPY = simple);
 CREATE TABLE page (id int PRIMARY KEY, language regconfig, body text);
 INSERT INTO page VALUES (1, 'own', 'the stones');
-CREATE FUNCTION in_text(text) RETURNS tsvector IMMUTABLE LANGUAGE sql AS $$SELECT to_tsvector('own', $1)$$;
+CREATE FUNCTION in_text(text) RETURNS tsvector IMMUTABLE LANGUAGE sql AS $$SELECT to_tsvector('rs_callees.own', $1)$$;
 CREATE FUNCTION in_tree(text) RETURNS tsvector IMMUTABLE RETURN to_tsvector('own', $1);
 CREATE MATERIALIZED VIEW by_constant AS SELECT id, to_tsvector('own', body) FROM page;
 CREATE MATERIALIZED VIEW by_column AS SELECT id, to_tsvector(language, body) FROM page;
-CREATE MATERIALIZED VIEW by_text AS SELECT id, in_text(body) FROM page WITH NO DATA;
+CREATE MATERIALIZED VIEW by_text AS SELECT id, in_text(body) FROM page;
 CREATE MATERIALIZED VIEW by_tree AS SELECT id, in_tree(body) FROM page;
 SELECT count(ruststream.derive('by_' || way, workers => 0)) FROM unnest('{constant,column,text,tree}'::text[]) AS way;
 CREATE VIEW all_ways AS TABLE by_constant UNION TABLE by_column UNION TABLE by_text UNION TABLE by_tree;
