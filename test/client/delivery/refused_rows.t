@@ -333,7 +333,7 @@ sub only_on_mysql
 		  . 'ALTER TABLE jobs ADD payload BIGINT AS (CAST(part AS SIGNED) + 1) VIRTUAL');
 	subscribe(@EFFECT, @SLOW);
 	drain();
-	is(effects() . ';' . unfinished(), '1,3;2 2', 'row_lock: a row that cannot be read fails alone');
+	is(effects() . ';' . failures(), '1,3;2 1', 'row_lock: a row that cannot be read fails alone');
 	return;
 }
 
