@@ -33,19 +33,19 @@
 #define FILE_NAME "ruststream.failing.%u.%d.%u"
 
 /* What a file says about a score. */
-typedef enum Mark
+typedef enum Summary
 {
-	MARK_NONE,
-	MARK_HIGH,
-	MARK_COUNTS_ALL
-} Mark;
+	SUMMARY_NONE,
+	SUMMARY_HIGH,
+	SUMMARY_COUNTS_ALL
+} Summary;
 
-static Mark
-mark_of(rs_health health)
+static Summary
+summarize(rs_health health)
 {
 	if (health.score >= RS_FAILING_SCORE)
-		return MARK_HIGH;
-	return health.counts_all ? MARK_COUNTS_ALL : MARK_NONE;
+		return SUMMARY_HIGH;
+	return health.counts_all ? SUMMARY_COUNTS_ALL : SUMMARY_NONE;
 }
 
 rs_health
@@ -61,15 +61,15 @@ rs_score_read(RsCounters *counters)
 
 /* Create or remove a file.  A commit callback can get here, so only log an error. */
 static void
-set_file(const char *path, Mark mark)
+set_file(const char *path, Summary summary)
 {
 	bool is_done;
 
-	if (mark != MARK_NONE)
+	if (summary != SUMMARY_NONE)
 	{
 		int file = BasicOpenFile(path, O_WRONLY | O_CREAT | O_TRUNC);
 
-		is_done = file >= 0 && (mark == MARK_HIGH || ftruncate(file, 1) == 0);
+		is_done = file >= 0 && (summary == SUMMARY_HIGH || ftruncate(file, 1) == 0);
 		if (file >= 0 && close(file) != 0)
 			is_done = false;
 	}
@@ -85,15 +85,15 @@ static void
 save(RsCounters *counters)
 {
 	char path[MAXPGPATH];
-	Mark saved;
+	Summary saved;
 
 	snprintf(path, sizeof(path), DIRECTORY "/" FILE_NAME, counters->database,
 			 counters->subscription, counters->role);
 	do
 	{
-		saved = mark_of(rs_score_read(counters));
+		saved = summarize(rs_score_read(counters));
 		set_file(path, saved);
-	} while (saved != mark_of(rs_score_read(counters)));
+	} while (saved != summarize(rs_score_read(counters)));
 }
 
 void
@@ -107,7 +107,7 @@ rs_score_add(RsCounters *counters, rs_health_event event, bool is_schedule)
 	before = counters->health;
 	after = counters->health = rs_health_after(before, event, is_schedule, now);
 	SpinLockRelease(&counters->health_mutex);
-	if (mark_of(before) != mark_of(after))
+	if (summarize(before) != summarize(after))
 		save(counters);
 }
 
@@ -122,7 +122,7 @@ rs_score_clear(RsCounters *counters, bool is_resume)
 	counters->health =
 		is_resume ? rs_health_after_resume(before, now) : (rs_health){.progress_at = now};
 	SpinLockRelease(&counters->health_mutex);
-	if (mark_of(before) != MARK_NONE)
+	if (summarize(before) != SUMMARY_NONE)
 		save(counters);
 }
 
@@ -150,7 +150,7 @@ rs_scores_load(RsCounters *all_counters)
 		snprintf(path, sizeof(path), DIRECTORY "/%s", entry->d_name);
 		if (is_outdated || count == RS_MAX_COUNTERS || stat(path, &file) != 0)
 		{
-			set_file(path, MARK_NONE);
+			set_file(path, SUMMARY_NONE);
 			continue;
 		}
 		counters = &all_counters[count++];

@@ -52,7 +52,7 @@ static const char routes_query[] =
 	" FROM route ORDER BY origin IN (SELECT dead_letter FROM route), origin";
 
 bool
-rs_find_contest(rs_session *session, rs_plan *plan, bool *is_shared, bool *is_read)
+rs_inspect_dead_group(rs_session *session, rs_plan *plan, bool *is_shared, bool *is_read)
 {
 	rs_rows routes = {.arena = &plan->arena};
 
