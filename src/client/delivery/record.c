@@ -293,6 +293,18 @@ rs_record_expiry(ruststream_worker *worker, const rs_value *columns)
 	return true;
 }
 
+static bool
+insert_worker(rs_session *session, const ruststream_worker *worker, rs_value now, rs_value state,
+			  rs_value explanation)
+{
+	return rs_query(
+		session, NULL,
+		"INSERT INTO ruststream_worker"
+		" (started_at, seen_at, state, explanation, subscription, id)"
+		" VALUES (?, ?, ?, ?, ?, ?)",
+		RS_VALUES(now, now, state, explanation, rs_text(worker->name), rs_text(worker->id)));
+}
+
 /* Write the worker's state.  A new worker deletes those that have not reported for an hour. */
 bool
 rs_write_state(rs_session *session, void *arg)
@@ -321,10 +333,34 @@ rs_write_state(rs_session *session, void *arg)
 	if (!rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
 				  &with.value[RS_PARAM_UNTIL], 1))
 		return false;
-	return rs_query(
-		session, NULL,
-		"INSERT INTO ruststream_worker"
-		" (started_at, seen_at, state, explanation, subscription, id)"
-		" VALUES (?, ?, ?, ?, ?, ?)",
-		RS_VALUES(*now, *now, state, explanation, rs_text(worker->name), rs_text(worker->id)));
+	return insert_worker(session, worker, *now, state, explanation);
+}
+
+/*
+ * Write the worker's running task.  Return true instead if a user has cancelled it.  The watch's
+ * thread calls this without its mutex, so read only the worker's id and name, which never change.
+ */
+bool
+rs_write_task_or_find_cancel(rs_session *session, const ruststream_worker *worker, rs_value task,
+							 int64_t now)
+{
+	static const char update[] =
+		"UPDATE ruststream_worker SET seen_at = ?,"
+		" task_since = CASE WHEN task = ? THEN task_since ELSE ? END,"
+		" explanation = CASE WHEN state <> 'broken' THEN explanation END, state = 'running',"
+		" task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)";
+	static const char cancelled[] =
+		"SELECT state = 'cancelling' AND task = ? FROM ruststream_worker WHERE id = ?";
+	rs_time_text time = session->driver->format_time(now, false);
+	rs_value seen = rs_text(time.text);
+	rs_value id = rs_text(worker->id);
+
+	if (!rs_query(session, NULL, update, RS_VALUES(seen, task, seen, task, id, task)) ||
+		session->found > 0 || !rs_query(session, NULL, cancelled, RS_VALUES(task, id)))
+		return false;
+	if (session->found > 0)
+		return session->number == 1;
+	/* The worker's first heartbeat has failed.  The next report lists the task. */
+	(void) insert_worker(session, worker, seen, rs_text("running"), RS_VALUE_NULL);
+	return false;
 }

@@ -188,8 +188,8 @@ extend_lease(rs_slot *slot, rs_time_text token, bool *is_busy)
 static void
 list_task(ruststream_worker *worker, rs_slot *slot, int64_t now)
 {
-	slot->must_end |= rs_write_task_or_find_cancel(worker->handle->session, rs_text(worker->id),
-												   rs_text(slot->task->id), now);
+	slot->must_end |=
+		rs_write_task_or_find_cancel(worker->handle->session, worker, rs_text(slot->task->id), now);
 	worker->next_heartbeat = slot->must_end ? 0 : rs_monotonic() + LISTING_LASTS;
 	rs_refresh_state(worker->handle->session, worker->name);
 }

@@ -114,6 +114,17 @@ on_each_engine
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 
+	$sql->('CREATE TRIGGER refuse BEFORE INSERT ON ruststream_worker '
+		  . ($server ? q{FOR EACH ROW SIGNAL SQLSTATE '45000'} : q{BEGIN SELECT RAISE(ABORT, 'no'); END}));
+	$sql->(qq{INSERT INTO jobs (id, kind, due) VALUES (7, 'behind', $PAST)});
+	$worker = start({}, 'work', $url, 'behind');
+	eventually { $sql->('SELECT COUNT(lease) FROM jobs') };
+	$sql->('DROP TRIGGER refuse');
+	ok( eventually { $sql->(q{SELECT COUNT(*) FROM ruststream_worker WHERE task = '7'}) },
+		'a worker whose first heartbeat has failed appears while its handler runs');
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+
 	# mysql_idle.t has the same case for MySQL, where such a worker sends no heartbeats.
 	return if $server;
 	must('subscribe', $url, qw(patient jobs --poll-interval 1h --exec true));
