@@ -20,6 +20,9 @@
 #include <stdlib.h>
 #include <string.h>
 #include <wctype.h>
+#if __has_include(<xlocale.h>)
+#include <xlocale.h> /* towupper_l on macOS */
+#endif
 
 /* One or more backslashes. */
 #define ESCAPE "\\\\+"
