@@ -31,7 +31,7 @@ typedef enum RsVisibility
 
 extern RS_EXPORT RsVisibility rs_subscription_visibility(int32 id);
 
-/* ------------------------------------------------------------------ depth.c */
+/* ------------------------------------------------------------- depth_scan.c */
 
 /*
  * Return the id of the due task that has waited longest, or NULL if none is due.  Skip the rows of

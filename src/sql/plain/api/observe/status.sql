@@ -8,6 +8,7 @@
  *
  * Twin: src/backend/api/observe/activity.c
  * Twin: src/backend/api/observe/depth.c
+ * Twin: src/backend/api/observe/depth_scan.c
  * Twin: src/backend/api/observe/groups.c
  * Twin: src/backend/api/observe/status.c
  */
@@ -236,7 +237,7 @@ END $$;
 
 /*
  * Return the query for the due time and the id of the oldest task of a long queue at the time $1, as in
- * find_oldest of depth.c.  It jumps to each group and priority, and reads its first task and its first delayed one.
+ * find_oldest (depth_scan.c).  It jumps to each group and priority, and reads its first task and first delayed one.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.finding_oldest(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
