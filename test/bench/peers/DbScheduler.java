@@ -21,7 +21,7 @@ public class DbScheduler {
         var input = new Scanner(System.in);
         while (input.hasNext()) {
             try (var pool = new HikariDataSource()) {
-                pool.setJdbcUrl("jdbc:mariadb://localhost/app?user=root&localSocket=" + input.next());
+                pool.setJdbcUrl("jdbc:mariadb://localhost/app?user=root&sslMode=disable&localSocket=" + input.next());
                 pool.setTransactionIsolation("TRANSACTION_READ_COMMITTED");
                 int threads = input.nextInt();
                 pool.setMaximumPoolSize(threads + 2);
