@@ -326,10 +326,11 @@ sub check_limits
 	}
 	ok(!list('large', text => 'jürgen')->{capped}, '.. but a full page does not');
 
-	# Each of the oldest payloads takes long to compute, because a text almost matches at each position.
+	# Each of the oldest payloads takes long to compute, because a text almost matches at each position.  A
+	# server cannot be interrupted within one of them, so each must take much less than the connection's timeout.
 	my $slow =
 	  $server
-	  ? "INSTR(REPEAT('0', 1000000 + id), CONCAT(REPEAT('0', 500), '1'))"
+	  ? "INSTR(REPEAT('0', 50000 + id), CONCAT(REPEAT('0', 500), '1'))"
 	  : "instr(hex(zeroblob(500000 + id)), hex(zeroblob(10000)) || '1')";
 	$sql->('CREATE TABLE slow (id INTEGER PRIMARY KEY, attempt INTEGER)');
 	$sql->('INSERT INTO slow (id) SELECT i ' . numbers(3000));
