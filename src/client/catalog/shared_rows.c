@@ -86,7 +86,7 @@ check_pair(rs_session *session, rs_plan *plan, const rs_value *given, const rs_v
 		return true;
 	return rs_refuse(session,
 					 "Give each job its own queue or group, as \"Two jobs for one table\" in the "
-					 "client reference shows, because each row goes to only one handler. If either "
+					 "manual shows, because each row goes to only one handler. If either "
 					 "handler may take any row, pass --shares-rows.",
 					 "subscriptions \"%s\" and \"%s\" would share the rows of queue \"%s\"",
 					 other[READER_NAME].text, given[READER_NAME].text, plan->table.name);
