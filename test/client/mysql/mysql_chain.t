@@ -264,15 +264,16 @@ subtest "a trigger's temporary table takes no ack" => sub {
 	my $copy = 'CREATE TEMPORARY TABLE jobs (PRIMARY KEY (id)) SELECT * FROM twin';
 
 	for my $case (
-		[ 'a copy of the queue', $copy, '1 1' ],
-		[ 'an empty copy', "$copy LIMIT 0", '1 1' ],
-		[ 'claims use the primary key', $copy, $server->is_mariadb ? '0 1' : '1 1', qw(--id id --delete-finished) ])
+		[ 'a copy of the queue', $copy ],
+		[ 'a copy with its indexes', 'CREATE TEMPORARY TABLE jobs LIKE twin; INSERT INTO jobs SELECT * FROM twin' ],
+		[ 'an empty copy', "$copy LIMIT 0" ],
+		[ 'claims use the primary key', $copy, qw(--id id --delete-finished) ])
 	{
-		my ($name, $work, $starts, @attach) = @$case;
+		my ($name, $work, @attach) = @$case;
 
 		# The condition ends the loop of a worker that misses the queue.
 		backlog("IF (SELECT COUNT(*) FROM effect) < 50 THEN $work; END IF");
-		sql('CREATE TABLE twin SELECT * FROM jobs');
+		sql('CREATE TABLE twin LIKE jobs; INSERT INTO twin SELECT * FROM jobs');
 		if (@attach)
 		{
 			must('unsubscribe', $url, 's');
@@ -282,7 +283,7 @@ subtest "a trigger's temporary table takes no ack" => sub {
 		}
 		my ($proxy, $worker) = start_watched();
 		like((finish($worker))[2], qr/of which 0 failed/, "$name: no task fails");
-		is(starts($proxy) . ' ' . sql('SELECT COUNT(*) FROM effect'), "$starts $TASKS", '.. and each commits once');
+		is(starts($proxy) . ' ' . sql('SELECT COUNT(*) FROM effect'), "1 1 $TASKS", '.. and each commits once');
 	}
 };
 

@@ -200,13 +200,13 @@ conclude_request(rs_session *base)
 }
 
 /*
- * Send the given commands, then the ack, and all that follows it.  claimable is as for
+ * Send the given commands, then the ack, and all that follows it.  check is as for
  * rs_mysql_add_commit.  Return the number of commands before the first failure.  If the server has
  * withheld the commit although no command has failed, set the error as for a failed ack.
  */
 int
 rs_mysql_send_chain(rs_session *base, rs_arena *arena, rs_mysql_command *commands, int count,
-					const char *ack, const char *claimable)
+					const char *ack, const char *check)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 	bool claims = session->chain.claim != NULL && rs_monotonic() < base->chain->until;
@@ -214,7 +214,7 @@ rs_mysql_send_chain(rs_session *base, rs_arena *arena, rs_mysql_command *command
 	int succeeded;
 
 	commands[count++] = (rs_mysql_command){ack, .read = read_ack};
-	until_commit = count = rs_mysql_add_commit(arena, commands, count, claimable);
+	until_commit = count = rs_mysql_add_commit(commands, count, check);
 	commands[count - 1].read = read_commit;
 	count = add_renewal(base, arena, commands, count);
 	/* If this fails or finds no row, the reset has left its variable NULL, so the chain ends. */
@@ -277,7 +277,8 @@ rs_mysql_ack_in_chain(rs_binding *with, bool *is_committed)
 		rs_arena_free(&arena);
 		return rs_mysql_ack_and_commit(with, is_committed);
 	}
-	(void) rs_mysql_send_chain(base, &arena, commands, 0, ack, claimable);
+	(void) rs_mysql_send_chain(base, &arena, commands, 0, ack,
+							   rs_mysql_render_check(&arena, claimable));
 	rs_arena_free(&arena);
 	*is_committed = chain->is_committed;
 	if (!*is_committed)

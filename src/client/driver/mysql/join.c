@@ -17,8 +17,8 @@
  * migration outdates the report, the server's warnings make the attempt a recorded failure.
  *
  * A trigger or a function can create a temporary table that hides the queue, and takes the ack.
- * The check before the commit then fails (RS_OP_CLAIMABLE_IN_QUEUE).  The task starts again with a
- * request of its own, after which we drop that table (mark.c).
+ * The check before the commit then fails (render_check).  The task starts again with a request of
+ * its own, after which we drop that table (mark.c).
  *
  * The session keeps the settings of its reset, which are those that a handler must find.  So this
  * needs a server whose defaults also suit the ack and the claim.
@@ -62,14 +62,6 @@ is_one_write(const rs_mysql_session *session, const char *text)
 	return rs_is_empty_sql(RS_DIALECT_MYSQL, text);
 }
 
-/* Return true if the server can tell the queue from a temporary table with its name. */
-static bool
-is_recognizable(const rs_mysql_session *session, const rs_table *table)
-{
-	return !session->is_mariadb ||
-		   (table->claim_index != NULL && strcmp(table->claim_index, table->id_index) != 0);
-}
-
 bool
 rs_mysql_begin_joinable_chain(rs_session *base, rs_plan *plan)
 {
@@ -78,8 +70,7 @@ rs_mysql_begin_joinable_chain(rs_session *base, rs_plan *plan)
 	if (!rs_mysql_begin_chain(base, plan))
 		return false;
 	if (!session->has_usual_defaults || session->has_own_collation ||
-		!is_one_write(session, plan->subscription.handler) ||
-		!is_recognizable(session, &plan->table))
+		!is_one_write(session, plan->subscription.handler))
 		return true;
 	session->chain.is_one_write = true;
 	(void) snprintf(session->chain.interrupt_lock, sizeof(session->chain.interrupt_lock),
@@ -163,6 +154,25 @@ render_ack(rs_session *base, rs_arena *arena)
 					session->chain.interrupt_lock, in_time);
 }
 
+/* Return the check of the ack, or NULL.  It fails if a temporary table hides the queue. */
+static const char *
+render_check(rs_session *base, rs_arena *arena)
+{
+	const rs_binding *with = base->chain->with;
+	const char *claimable = NULL;
+
+	if (!rs_mysql_of(base)->is_mariadb)
+		return rs_mysql_render_check(
+			arena, rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE_IN_QUEUE));
+	if (rs_mysql_verifies_ack(with))
+	{
+		claimable = rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE);
+		if (claimable == NULL)
+			return NULL;
+	}
+	return rs_mysql_render_check_in_queue(base, arena, claimable);
+}
+
 /* Report that the task needs a delivery in which the worker sees the handler's answer. */
 static bool
 fail_as_unjoinable(rs_session *base)
@@ -178,7 +188,7 @@ has_missed_row(const rs_mysql_session *session)
 {
 	if (session->chain.is_withheld)
 		return !session->chain.has_acked;
-	return session->code == ER_CANT_REOPEN_TABLE || session->code == ER_KEY_DOES_NOT_EXISTS;
+	return session->code == ER_CANT_REOPEN_TABLE;
 }
 
 /*
@@ -209,9 +219,8 @@ bool
 rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bool *has_run)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	const rs_binding *with = base->chain->with;
 	const char *ack = render_ack(base, arena);
-	const char *claimable = rs_mysql_render_in_chain(arena, *with, RS_OP_CLAIMABLE_IN_QUEUE);
+	const char *check = render_check(base, arena);
 	rs_rows warnings = {.arena = arena};
 	rs_mysql_command commands[RS_MYSQL_MAX_COMMANDS] = {
 		[JOINED_HANDLER] = {statement, .read = read_joined},
@@ -221,7 +230,7 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 	};
 
 	*has_run = true;
-	if (ack == NULL || claimable == NULL)
+	if (ack == NULL || check == NULL)
 		return fail_as_unjoinable(base);
 	/* Omit the savepoint.  After a failure, the request rolls back the whole transaction. */
 	assert(session->deferred_count == 1);
@@ -229,7 +238,7 @@ rs_mysql_run_joined(rs_session *base, rs_arena *arena, const char *statement, bo
 	base->chain->is_joined = true;
 	/* The request resets the session, which drops all temporary tables. */
 	session->may_be_hidden = false;
-	*has_run = rs_mysql_send_chain(base, arena, commands, JOINED_ACK, ack, claimable) > 0;
+	*has_run = rs_mysql_send_chain(base, arena, commands, JOINED_ACK, ack, check) > 0;
 	if (base->chain->is_committed)
 		return true;
 	/* After a deadlock, the server has rolled back, and only the statement has the warning. */
