@@ -287,6 +287,15 @@ subtest "a trigger's temporary table takes no ack" => sub {
 	}
 };
 
+subtest 'sql_if_exists does not feign a temporary table' => sub {
+	plan skip_all => 'only MariaDB has that setting' if !$server->is_mariadb;
+	backlog('DO 0');
+	sql('SET GLOBAL sql_if_exists = 1, GLOBAL sql_notes = 0');
+	my $log = (run('work', $url, '--drain'))[2];
+	sql('SET GLOBAL sql_if_exists = DEFAULT, GLOBAL sql_notes = DEFAULT');
+	is($log, "ruststream: delivered $TASKS, of which 0 failed\n", 'no task starts again');
+};
+
 subtest "the ack is strict, even if the server's sql_mode is not" => sub {
 	backlog('DO 0');
 	sql(    "ALTER TABLE jobs ADD name VARCHAR(9) DEFAULT '', ADD label VARCHAR(9) AS (CONCAT(name, outcome)) STORED;"
