@@ -18,7 +18,7 @@ local $ENV{RUSTSTREAM_ENDLESS_CHAINS} = 1;
 $server->sql('CREATE TABLE effect (id INT)');
 must('install', $server->url);
 must('create-queue', $server->url, 'jobs');
-must('subscribe', $server->url, qw(s jobs --retry-delay 0 --handler), 'INSERT INTO effect VALUES (:id)');
+must('subscribe', $server->url, qw(s jobs --retry-delay 1ms --handler), 'INSERT INTO effect VALUES (:id)');
 
 sub backlog
 {
