@@ -15,7 +15,7 @@ my $tasks = 1000;
 sql_connects_to($node, role => 'app');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
 sql(<<'SQL');
-CREATE TABLE handled (number bigint GENERATED ALWAYS AS IDENTITY, task jsonb);
+CREATE TABLE handled (number bigint GENERATED ALWAYS AS IDENTITY, task jsonb, at timestamptz DEFAULT clock_timestamp());
 
 -- Log a task.  It waits for the gate if its payload says so.
 CREATE FUNCTION note(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
@@ -124,7 +124,12 @@ sub order_with_urgent_task
 	my ($queue, $count, @subscription) = @_;
 
 	stop_at_gate($queue, @subscription);
-	$gate->do(qq{INSERT INTO $queue (priority, payload) VALUES (-1, '{"id": 21}'); SELECT pg_sleep(0.01)});
+	$gate->do(qq{INSERT INTO $queue (priority, payload) VALUES (-1, '{"id": 21}')});
+	# After slow probes, as on a busy machine, the next one waits four times as long.  Each ran between two tasks.
+	$gate->do(<<'SQL');
+SELECT pg_sleep_for(greatest('10 ms', 4 * max(gap)))
+FROM (SELECT at - lag(at) OVER (ORDER BY number) AS gap FROM handled) AS g
+SQL
 	open_gate();
 	wait_until($node, "SELECT count(*) = $count FROM handled");
 	return order();
