@@ -138,7 +138,8 @@ SQL
 create_queue('secured', 'row_lock', 20);
 sql(<<'SQL');
 ALTER TABLE secured ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-CREATE POLICY slow ON secured USING (id <> 9 AND (id > 1 OR pg_sleep(0.02)::text = '')) WITH CHECK (true);
+CREATE POLICY slow ON secured
+USING (id <> 9 AND (id > 1 OR EXISTS (SELECT FROM handled) OR pg_sleep(0.02)::text = '')) WITH CHECK (true);
 CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.02); RETURN NULL; END'
 SQL
 is( order_with_urgent_task('secured', 20),
