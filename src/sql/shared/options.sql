@@ -1,15 +1,10 @@
 /*
- * The options of a subscription.  CONTRIBUTING.md says how to add one.
+ * Apply and check the options of a subscription.
  */
 
 /*
- * Declare each option, in the order of the arguments.  The SQL reference describes them.  An option is stored in the
- * column of ruststream_internal.subscription that has its name, except dead_letter, which is in dead_letter_group.
- *
- *	default_value	NULL: the option is off, or its default depends on the queue
- *	allowed			the smallest and the largest number or interval, or all words; NULL: any value
- *	functions		those that take it as an argument, besides alter_subscription
- *	for_schedules	the value that ruststream.schedule passes in place of an argument
+ * Return the options of src/options.txt, which explains the columns.  The build inserts the rows.  An option is stored
+ * in the column of ruststream_internal.subscription that has its name, except dead_letter (dead_letter_group).
  *
  * This is not a view, because an upgrade of the plain edition locks the views while it waits for running calls.
  */
@@ -19,35 +14,10 @@ RETURNS TABLE (
 LANGUAGE sql IMMUTABLE ROWS 20
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT row_number() OVER (), o.name, o.type, o.default_value, o.allowed::text[], o.functions::text[],
-	CASE o.name WHEN 'dead_letter' THEN '' WHEN 'poll_interval' THEN '1 min' END
+SELECT row_number() OVER (), o.name, o.type, o.default_value, o.allowed::text[], o.functions::text[], o.for_schedules
 FROM (VALUES
-	('group_name', 'text', NULL, NULL, '{subscribe}'),
-	('transactional', 'boolean', 'true', NULL, '{subscribe, schedule}'),
-	('workers', 'integer', '1', '{0, 1000}', '{subscribe, on_change}'),
-	('batch_size', 'integer', NULL, '{1, 10000}', '{subscribe}'),
-	('max_attempts', 'integer', NULL, '{1, 2147483647}', '{subscribe, schedule}'),
-	('dead_letter', 'text', NULL, NULL, '{subscribe}'),
-	('on_error', 'text', NULL, '{retry, retry_after, discard, dead_letter}', '{subscribe, schedule}'),
-	('on_decode_error', 'text', NULL, '{retry, retry_after, discard, dead_letter}', '{subscribe}'),
-	('retry_delay', 'interval', '1 s', '{0 us, 36500 d}', '{subscribe, schedule, on_change}'),
-	('backoff', 'text', 'exponential', '{constant, linear, exponential}', '{subscribe, schedule}'),
-	('max_retry_delay', 'interval', '1 h', '{0 us, 36500 d}', '{subscribe, schedule, on_change}'),
-	('lease', 'interval', '30 s', '{1 us, 36500 d}', '{subscribe}'),
-	('timeout', 'interval', NULL, '{1 us, 36500 d}', '{subscribe, schedule, on_change}'),
-	('poll_interval', 'interval', '1 s', '{10 ms, 1 d}', '{subscribe}'),
-	('deliveries_per_commit', 'integer', '1', '{1, 10000}', '{subscribe}'),
-	('max_commit_wait', 'interval', '10 ms', '{0 us, 60 s}', '{subscribe}'),
-	('coalescing', 'boolean', 'false', NULL, '{subscribe}'),
-	('rate_limit', 'integer', NULL, '{1, 1000000}', '{subscribe}'),
-	('rate_period', 'interval', '1 s', '{1 ms, 1 d}', '{subscribe}'),
-	('fair', 'boolean', 'false', NULL, '{subscribe}'),
-	('workers_per_key', 'integer', '1', '{1, 1000}', '{subscribe}'),
-	('max_wait', 'interval', '5 min', '{1 ms, 36500 d}', '{subscribe, schedule}'),
-	('min_interval', 'interval', NULL, '{0 us, 36500 d}', '{on_change}'),
-	('shares_rows', 'boolean', 'false', NULL, '{subscribe}'),
-	('rate_limit_per_key', 'integer', NULL, '{1, 1000000}', '{subscribe}')
-) AS o (name, type, default_value, allowed, functions);
+	-- @OPTIONS@
+) AS o (name, type, default_value, allowed, functions, for_schedules);
 $$;
 
 /*
