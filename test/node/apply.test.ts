@@ -1,5 +1,6 @@
 // apply: repeated and concurrent deployments, cron, and the installation of the plain SQL edition.
 import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
 import { test } from "node:test";
 import { apply, defineJob, startWorker } from "../../src/node/src/index.ts";
 import { asSuperuser, column, editions, newDatabase, newPool, testEditions, until } from "./harness.ts";
@@ -52,17 +53,70 @@ testEditions("apply", async (t, pool, edition) => {
         ]);
     });
 
-    await t.test("settings that a definition cannot have stay as an operator has set them", async () => {
-        await apply(pool, [define("tuned", { partitioned: true })]);
-        await pool.query(`SELECT ruststream.alter_subscription('tuned', max_wait => '1 h', poll_interval => '5 s',
-            backoff => 'linear', max_retry_delay => '1 min', fair => true, workers_per_key => 3,
-            rate_limit_per_key => 5, rate_period => '1 min')`);
-        const tuned = await settingsOf("tuned");
-        await apply(pool, [define("tuned", { partitioned: true })]);
-        assert.deepEqual(await settingsOf("tuned"), tuned);
+    await t.test("each declared option that a definition cannot have stays as an operator has set it", async () => {
+        await pool.query(await readFile(new URL("../t/languages/tune.sql", import.meta.url), "utf8"));
+        const jobs = [define("tuned", { partitioned: true, cron: "0 3 1 6 *" })];
+        await apply(pool, jobs);
+        for (const [name, named, some] of [
+            ["tuned", ["max_attempts", "retry_delay", "lease", "rate_limit"], ["coalescing", "workers_per_key"]],
+            ["tuned cron", [], ["workers", "poll_interval", "timeout"]],
+        ]) {
+            const initial = await settingsOf(name);
+            const own = Object.fromEntries(named.map((option) => [option, initial[option]]));
+            const done = [];
+            for (let tuned; (tuned = await column(pool, "SELECT tune($1, $2)", [name, done])).length; ) {
+                const before = await settingsOf(name);
+                for (const option of tuned) assert.notEqual(before[option], initial[option], option);
+                await apply(pool, jobs);
+                assert.deepEqual(await settingsOf(name), { ...before, ...own });
+                done.push(...tuned);
+            }
+            for (const option of ["on_error", ...named, ...some]) assert.ok(done.includes(option), option);
+        }
+    });
 
-        await apply(pool, [define("tuned", { partitioned: true, rateLimit: 7 })]);
-        assert.deepEqual(await settingsOf("tuned"), { ...tuned, rate_limit: 7, rate_period: "00:00:01" });
+    await t.test("catch_up and the queue's settings stay too, but rateLimit is per second", async () => {
+        const [attach] = await column(pool, "SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'attach.*tuned'");
+        await pool.query(`SELECT ruststream.alter_subscription('tuned', transactional => false, rate_period => '1 min');
+            ${attach.replace("'read committed'", "'serializable', cascade => true")}
+            SELECT ruststream.schedule(name, schedule, handler, catch_up => true)
+            FROM ruststream.schedules WHERE name = 'tuned cron'`);
+        await apply(pool, [define("tuned", { partitioned: true, cron: "0 4 1 6 *", rateLimit: 7, retention: 1000 })]);
+        assert.partialDeepStrictEqual(await settingsOf("tuned"), {
+            rate_limit: 7,
+            rate_period: "00:00:01",
+            queue_settings: { isolation: "serializable", cascade: true, retention: "00:00:01" },
+        });
+        assert.deepEqual(await column(pool, "SELECT name FROM ruststream.schedules WHERE catch_up"), ["tuned cron"]);
+    });
+
+    await t.test("a change for whose commit apply waits stays too", async () => {
+        const operator = await pool.connect();
+        try {
+            await operator.query("BEGIN; SELECT ruststream.alter_subscription('a', on_error => 'discard')");
+            const applied = apply(pool, [define("a")]);
+            const waiters = "SELECT pid FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+            await until(async () => (await column(operator, waiters)).length);
+            await operator.query("COMMIT");
+            await applied;
+        } finally {
+            operator.release(true);
+        }
+        assert.equal((await settingsOf("a")).on_error, "discard");
+    });
+
+    await t.test("apply starts a restored copy, with its options", async () => {
+        const jobs = [define("tuned", { partitioned: true, cron: "0 4 1 6 *" })];
+        const copies = () => column(pool, "SELECT name FROM ruststream_internal.visible_subscription WHERE copied");
+        await pool.query("SELECT ruststream.alter_subscription(n, on_error => 'retry') FROM unnest($1::text[]) AS n", [
+            ["tuned", "tuned cron"],
+        ]);
+        await asSuperuser(database, "UPDATE ruststream_internal.subscription SET database = 0 WHERE name ^@ 'tuned'");
+        assert.equal((await copies()).length, 2);
+        await apply(pool, jobs);
+        assert.deepEqual(await copies(), []);
+        for (const name of ["tuned", "tuned cron"]) assert.equal((await settingsOf(name)).on_error, "retry");
+        await apply(pool, [define("tuned", { partitioned: true })]);
     });
 
     await t.test("a repeated call does not wait for the application's transactions", async () => {

@@ -21,27 +21,6 @@ const TABLE_STATE = `
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'partition_key') AS partitioned
     FROM pg_class AS c WHERE c.oid = to_regclass($1)`;
 
-// subscribe resets each setting that it does not get, so repeat those that only an operator can set.  For a new job,
-// they are NULL, which means the default.  alter_subscription would keep them too, but would not start a restored copy.
-const SUBSCRIBE = `
-    SELECT ruststream.subscribe($1, job.queue, NULL, max_attempts => $3, retry_delay => $4, lease => $5,
-        rate_limit => job.rate_limit, rate_period => CASE WHEN job.rate_limit IS NULL THEN s.rate_period END,
-        max_wait => s.max_wait, poll_interval => s.poll_interval, backoff => s.backoff,
-        max_retry_delay => s.max_retry_delay, fair => s.fair, coalescing => s.coalescing,
-        workers_per_key => s.workers_per_key, rate_limit_per_key => s.rate_limit_per_key)
-    FROM (SELECT $2::text::regclass AS queue, nullif($6::float8, 'Infinity')::integer AS rate_limit) AS job
-    LEFT JOIN ruststream.subscriptions AS s ON s.name = $1 AND s.queue = job.queue`;
-
-// create_queue never shortens a retention.  NULL for cascade keeps the owner's choice.
-const SHORTEN_RETENTION = `
-    SELECT ruststream.attach_queue(queue, id_column => 'id', priority_column => 'priority',
-        retry_after_column => 'retry_after', attempt_column => 'attempt', locked_until_column => 'locked_until',
-        processed_at_column => 'processed_at', outcome_column => 'outcome', published_at_column => 'published_at',
-        unique_key_column => 'unique_key', headers_column => 'headers', payload_column => 'payload',
-        partition_key_column => queue_settings ->> 'partition_key_column', isolation => 'read committed',
-        cascade => NULL, retention => $2)
-    FROM ruststream.subscriptions WHERE name = $1 AND (queue_settings ->> 'retention')::interval IS DISTINCT FROM $2`;
-
 /** Create the schema, or check that the caller owns it.  Otherwise the jobs' role could not use the new tables. */
 async function applySchema(client: pg.ClientBase): Promise<void> {
     const [{ owner, role, mayCreate }] = (await client.query(SCHEMA_STATE)).rows;
@@ -60,13 +39,19 @@ async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
 
     const retention = interval(job.retention);
     await client.query(
-        `SELECT ruststream.create_queue($1, form => 'lease', isolation => 'read committed', unique_key => true,
-            partition_key => $2, retention => $3)`,
-        [job.table, job.partitioned, retention],
+        `SELECT ruststream.create_queue($1, form => 'lease', unique_key => true, partition_key => $2, retention => $3,
+            isolation => $4)`,
+        [job.table, job.partitioned, retention, existing ? null : "read committed"],
     );
-    const settings = [job.maxAttempts, interval(job.retryDelay), interval(job.lease), job.rateLimit];
-    await client.query(SUBSCRIBE, [job.name, job.table, ...settings]);
-    await client.query(SHORTEN_RETENTION, [job.name, retention]);
+    // Unlike the public functions, the internal ones keep each option that the object lacks.  null means the default.
+    const options = {
+        max_attempts: job.maxAttempts,
+        retry_delay: interval(job.retryDelay),
+        lease: interval(job.lease),
+        ...(job.rateLimit === Infinity ? { rate_limit: null } : { rate_limit: job.rateLimit, rate_period: "1 s" }),
+    };
+    await client.query("SELECT ruststream_internal.subscribe($1, $2, NULL, $3)", [job.name, job.table, options]);
+    await client.query("SELECT ruststream_internal.set_retention($1, $2)", [job.table, retention]);
 }
 
 /** Create, change or delete the schedule.  Its handler has the name of the job's table, and enqueues the task. */
@@ -88,12 +73,11 @@ async function applyCron(client: pg.ClientBase, { name, table, scheduleName, cro
             WHERE processed_at IS NULL AND attempt = 1 AND locked_until IS NULL AND headers ? 'scheduled-at')`;
     await client.query(`CREATE OR REPLACE FUNCTION ${handler} RETURNS void
         LANGUAGE sql SET search_path = pg_catalog, pg_temp AS ${pg.escapeLiteral(body)}`);
-    await client.query("SELECT ruststream.schedule($1, $2, $3, time_zone => $4)", [
-        scheduleName,
-        cron.schedule,
-        handler,
-        cron.timeZone,
-    ]);
+    await client.query(
+        `SELECT ruststream_internal.schedule($1, $2, $3, $4, options => '{}', command => NULL,
+            catch_up => EXISTS (SELECT FROM ruststream.schedules WHERE name = $1 AND catch_up))`,
+        [scheduleName, cron.schedule, handler, cron.timeZone],
+    );
 }
 
 /**

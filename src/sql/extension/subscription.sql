@@ -7,7 +7,7 @@
  * subscription: claims, handlers and settlements run as that role.
  *
  * If a subscription with this name and queue exists, the call replaces it.  The caller must be a
- * member of its owner.  Settings that are not given then return to their defaults.  A paused
+ * member of its owner.  Settings that are null then return to their defaults.  A paused
  * subscription stays paused, and rows that are quarantined stay so.
  *
  *	name			the name of the subscription, up to 63 bytes
@@ -15,7 +15,8 @@
  *	handler			'schema.fn', or 'fn(argtype, ..)' if several functions have that name.
  *					Can be a procedure that commits if the subscription is not
  *					transactional.  NULL: workers outside the server call ruststream.claim
- *	options			an object with the other arguments of ruststream.subscribe (shared/subscribe.sql)
+ *	options			an object with the other arguments of ruststream.subscribe (shared/subscribe.sql).
+ *					An option that it lacks keeps its value (shared/kept_options.sql)
  *
  * In intervals, a month counts as 30 days.  Errors: 42704 no such queue, 42883
  * no such function, 42P13 the function does not fit, 42501 the owner lacks a
