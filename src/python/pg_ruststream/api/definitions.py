@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Unpack
 
-from .options import QueueSettings
+from .settings import QueueSettings
 
 # Migration tools propose to drop unknown tables in the schema "public".
 SCHEMA = "ruststream_tasks"
@@ -27,6 +27,16 @@ APPLY = (
     ' or in Django with "manage.py migrate"'
 )
 
+#: The options that a queue can name, with their defaults.  None leaves one to the server.
+SETTINGS = dict.fromkeys(QueueSettings.__annotations__) | {"max_attempts": MAX_ATTEMPTS}
+
+_REMEDIES = {
+    "timeout": "it is an option of a task",
+    "group_name": "a queue of tasks reads the group of its name",
+    "dead_letter": "a dead task stays in its queue",
+    "retention": "all queues share one, so call pg_ruststream.retention",
+}
+
 #: The queues of tasks, with the settings of their subscriptions.
 queues: dict[str, dict[str, Any]] = {}
 
@@ -43,7 +53,8 @@ steps: dict[str, Callable[..., object]] = {}
 def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
     """Define a queue, or add settings to its definition.  apply stores them.
 
-    Each duration is a timedelta, or a text such as "10 s".
+    QueueSettings describes the settings.  Each duration is a timedelta, or a text such as
+    "10 s".  These settings have a special meaning for tasks:
 
     Args:
         workers: The most running tasks of this queue in each worker.  By default, the
@@ -51,31 +62,13 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
         max_attempts: The limit that the server enforces.  By default, the largest
             limit of the queue's tasks.  Each task keeps its own limit.  In Django,
             any value also lets the worker retry a task that has committed a write.
-        on_error: The outcome after an exception.  By default, "retry_after".
-        retry_delay: The duration before the first retry.  By default, 1 second.
-        backoff: How that delay grows.  By default, "exponential".
-        max_retry_delay: The longest duration before a retry.  By default, 1 hour.
-        lease: The duration after which the tasks of a lost worker run again.  By
-            default, 30 seconds.
-        poll_interval: The duration between searches for tasks that woke no worker.
-            By default, 1 second.
-        coalescing: The queue is for tasks with debounce.  By default, False.
-        rate_limit: The most attempts that start per rate_period, over all workers.
-            By default, there is no limit.
-        rate_limit_per_key: The same for each partition key.  It needs fair.
-            By default, there is no limit.
-        rate_period: The duration for both limits.  By default, 1 second.
-        fair: Serve the partition keys in round robin.  By default, False.
-        workers_per_key: The most running tasks of one partition key.  By default, 1.
-            All queues must have the same number.
-        max_wait: The duration that a due task may wait before ruststream.status
-            reports a problem.  By default, 5 minutes.
-        shares_rows: Allow that another subscription takes some of the queue's tasks.
-            By default, False.
+        on_error: By default, "retry_after".
+        coalescing: The queue is for tasks with debounce.
+        workers_per_key: All queues must have the same number.
 
-    Raise TypeError for a setting of ruststream.subscribe that conflicts with tasks, such
-    as timeout.  Raise ValueError if workers is not positive, or if the queue "debounced"
-    would lack coalescing.  The server checks the other names and values during apply.
+    Raise TypeError for an unknown setting, or for one that conflicts with tasks, such as
+    timeout.  Raise ValueError if workers is not positive, or if the queue "debounced"
+    would lack coalescing.  The server checks the other values during apply.
     """
     add_settings(name, **settings)
     if "max_attempts" in settings:
@@ -87,16 +80,11 @@ def add_settings(name: str, **settings: Unpack[QueueSettings]) -> None:
     workers = settings.get("workers")
     if workers is not None and not (isinstance(workers, int) and workers > 0):
         raise ValueError("workers takes a positive number: omit it for no limit")
-    if "timeout" in settings:
-        raise TypeError("timeout is an option of a task")
+    for wrong in sorted(settings.keys() - SETTINGS.keys()):
+        remedy = _REMEDIES.get(wrong, f"use {', '.join(SETTINGS)}")
+        raise TypeError(f"a queue has no setting {wrong}: {remedy}")
     if name == DEBOUNCED and not settings.setdefault("coalescing", True):
         raise ValueError(f"queue {name} always has coalescing: choose another name")
-    if settings.get("group_name") not in (None, name):
-        raise TypeError("a queue of tasks reads the group of its name: omit group_name")
-    if "dead_letter" in settings:
-        raise TypeError("a dead task stays in its queue: omit dead_letter")
-    if "retention" in settings:
-        raise TypeError("all queues share one retention: call pg_ruststream.retention")
     known = queues.setdefault(name, {})
     if "max_attempts" in settings:
         # The server knows the largest limit of the tasks, and workers apply the others.
