@@ -216,7 +216,7 @@ testEditions("apply", async (t, pool, edition) => {
     });
 });
 
-test("apply runs the plain edition's script again only for a lost view or another build", async (t) => {
+test("apply runs the plain edition's script again only for a lost object", async (t) => {
     const pool = await newDatabase(t, "plain");
     const rowVersion = () =>
         column(pool, "SELECT xmin::text FROM pg_proc WHERE oid = 'ruststream.version()'::regprocedure");
@@ -227,21 +227,9 @@ test("apply runs the plain edition's script again only for a lost view or anothe
     await pool.query("DROP VIEW ruststream.schedule_runs");
     await apply(pool, []);
     assert.deepEqual(await column(pool, "TABLE ruststream.schedule_runs"), []);
-    await pool.query("DROP FUNCTION ruststream.exchange, ruststream_internal.build");
+    await pool.query("DROP FUNCTION ruststream.exchange");
     await apply(pool, []);
     assert.deepEqual(await column(pool, "SELECT to_regproc('ruststream.exchange') IS NOT NULL"), [true]);
-
-    const build = async () => (await column(pool, "SELECT ruststream_internal.build()"))[0];
-    const own = await build();
-    for (const [other, kept] of [
-        [`${parseInt(own)} abc`, own],
-        ["1000 abc", "1000 abc"],
-    ]) {
-        await pool.query(`CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text
-            LANGUAGE sql AS $$ SELECT '${other}' $$`);
-        await apply(pool, []);
-        assert.equal(await build(), kept);
-    }
 });
 
 test(

@@ -3,10 +3,10 @@ import { readFile } from "node:fs/promises";
 import type { ClientBase } from "pg";
 import { checkVersion, installed, isNewer, VERSION } from "./version.ts";
 
-/** Run the script's query, which says whether the database needs the script (src/sql/plain/install/end.sql). */
-async function isCurrent(client: ClientBase, script: string): Promise<boolean> {
-    const { rows } = await client.query<{ is_current: boolean }>(script.split("$state$")[1] ?? "");
-    return rows.some((row) => row.is_current);
+/** Run the script's query, which says whether the edition has all its objects (src/sql/plain/install/end.sql). */
+async function isWhole(client: ClientBase, script: string): Promise<boolean> {
+    const { rows } = await client.query<{ is_whole: boolean }>(script.split("$state$")[1] ?? "");
+    return rows.some((row) => row.is_whole);
 }
 
 /**
@@ -18,6 +18,6 @@ export async function install(client: ClientBase): Promise<void> {
     if (found && (found.isExtension || isNewer(found.version))) return checkVersion(client);
     const script = await readFile(new URL("../ruststream.sql", import.meta.url), "utf8");
     // The script waits for all running deliveries, so do not run it needlessly.
-    if (found?.version === VERSION && (await isCurrent(client, script))) return;
+    if (found?.version === VERSION && (await isWhole(client, script))) return;
     await client.query(script);
 }

@@ -3,8 +3,8 @@
  * The steps that bring the tables and types of shared/schema.sql and shared/tables.sql up to date, oldest first.  Both
  * editions run them before they replace their routines and views.
  *
- * Earlier installations with the same version number differ, so each step tests for its own object.  A step also drops
- * what CREATE OR REPLACE cannot change, such as a function that returns another type.  Only append columns,
+ * Each update runs all steps, whichever release it starts from, so each step tests for its own object.  A step also
+ * drops what CREATE OR REPLACE cannot change, such as a function that returns another type.  Only append columns,
  * because C numbers some, and a running CALL of the plain edition finishes its time slice with the old code.
  */
 

@@ -354,25 +354,9 @@ gives(0, qr/\Aupgraded the plain SQL edition from 0\.3 to \Q$version\E\n\z/, 'in
 is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'),
 	"$version|2", '.. and keeps the subscriptions');
 
-sub set_build
-{
-	my ($build) = @_;
-	sql("CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text LANGUAGE sql AS \$\$ SELECT '$build' \$\$"
-	);
-	return;
-}
-
-my $build = sql('SELECT ruststream_internal.build()');
-my $upgraded = qr/\Aupgraded the plain SQL edition \Q$version\E to this build\n\z/;
-sql('DROP FUNCTION ruststream.exchange, ruststream_internal.build');
-gives(0, $upgraded, 'install');
+sql('DROP FUNCTION ruststream.exchange');
+gives(0, qr/\Arestored the lost objects/, 'install');
 is(sql(q{SELECT to_regproc('ruststream.exchange')}), 'ruststream.exchange', '.. and adds the missing function');
-set_build($build =~ s/ .*/ abc/r);
-gives(0, $upgraded, 'install');
-gives(0, qr/already current/, 'install');
-set_build('1000 abc');
-gives(0, qr/already current/, 'install');
-set_build($build);
 sql('DROP FUNCTION ruststream_internal.left');
 gives(0, qr/\Arestored the lost objects/, 'install');
 gives(0, qr/already current/, 'install');

@@ -106,7 +106,7 @@ BEGIN
 			HINT = pg_catalog.format('Connect as %s to upgrade ruststream.', owner);
 	END IF;
 
-CREATE FUNCTION ruststream_internal.install(is_new boolean, build pg_catalog.text)
+CREATE FUNCTION ruststream_internal.install(is_new boolean)
 RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp

@@ -40,8 +40,7 @@ END $install$;
 	-- indentation may differ.  The message includes the remedy, because Knex does not print hints.
 	IF pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(pg_catalog.translate(
 			(SELECT p.prosrc FROM pg_catalog.pg_proc AS p
-				WHERE p.oid OPERATOR(pg_catalog.=)
-					'ruststream_internal.install(boolean, pg_catalog.text)'::pg_catalog.regprocedure),
+				WHERE p.oid OPERATOR(pg_catalog.=) 'ruststream_internal.install(boolean)'::pg_catalog.regprocedure),
 			pg_catalog.concat(' ', pg_catalog.chr(9), pg_catalog.chr(10), pg_catalog.chr(13)), ''), 'UTF8')), 'hex')
 		OPERATOR(pg_catalog.<>) '@CHECKSUM@'
 	THEN
@@ -51,35 +50,31 @@ END $install$;
 			HINT = 'Run "make plain", and give ruststream-base64.sql to your migration tool.';
 	END IF;
 	IF owner IS NOT NULL THEN
-		EXECUTE pg_catalog.format(
-			'ALTER FUNCTION ruststream_internal.install(boolean, pg_catalog.text) OWNER TO %s', owner);
+		EXECUTE pg_catalog.format('ALTER FUNCTION ruststream_internal.install(boolean) OWNER TO %s', owner);
 	END IF;
+	PERFORM ruststream_internal.install(is_new);
+	DROP FUNCTION ruststream_internal.install(boolean);
+
 	/*
-	 * The builds of one version can differ, and a tool can drop objects.  So the command line, Python and Node take the
-	 * query below from this file, run it with a safe search_path, and run the file unless is_current is true.  The
-	 * query reads the lists of obsolete.sql.  It calls no function of ours, whose owner could make it do anything.
+	 * A schema tool can drop our objects.  So if a database has this version already, the command line, Python and Node
+	 * take the following query from this comment, and run it with a safe search_path.  They run the file unless
+	 * is_whole is true.  The query reads the lists of obsolete.sql.  It calls no function of ours, whose owner could
+	 * make it do anything.
 	 *
-	 * The first string is the build: a revision and the checksum.  A higher revision is current too.  Raise it if a
-	 * program needs a change of the SQL, so that a service with an older package cannot undo that change.
-	 */
-	PERFORM ruststream_internal.install(is_new, build => pg_catalog.split_part($state$
-		WITH own (build) AS (VALUES ('1 @CHECKSUM@')),
-		stored AS (
-			SELECT max(t.text) FILTER (WHERE p.proname = 'build') AS build,
-				max(t.text) FILTER (WHERE p.proname = 'relations')::jsonb AS relations,
+	$state$
+		WITH stored AS (
+			SELECT max(t.text) FILTER (WHERE p.proname = 'relations')::jsonb AS relations,
 				max(t.text) FILTER (WHERE p.proname = 'routines')::text[] AS routines
 			FROM pg_proc AS p, split_part(p.prosrc, chr(39), 2) AS t (text)
-			WHERE p.pronamespace = to_regnamespace('ruststream_internal')
-				AND p.proname IN ('build', 'relations', 'routines'))
-		SELECT b.has_build, b.has_build AND num_nulls(s.relations, s.routines) = 0
+			WHERE p.pronamespace = to_regnamespace('ruststream_internal') AND p.proname IN ('relations', 'routines'))
+		SELECT num_nulls(s.relations, s.routines) = 0
 			AND NOT EXISTS (SELECT jsonb_object_keys(s.relations)
 				EXCEPT SELECT n.nspname || '.' || c.relname FROM pg_class AS c, pg_namespace AS n
 				WHERE n.oid = c.relnamespace AND n.nspname ^@ 'ruststream')
 			AND NOT EXISTS (SELECT unnest(s.routines)
 				EXCEPT ALL SELECT n.nspname || '.' || p.proname FROM pg_proc AS p, pg_namespace AS n
-				WHERE n.oid = p.pronamespace AND n.nspname ^@ 'ruststream') AS is_current
-		FROM own AS o, stored AS s, coalesce(s.build = o.build
-			OR split_part(s.build, ' ', 1)::integer > split_part(o.build, ' ', 1)::integer, false) AS b (has_build)
-	$state$, pg_catalog.chr(39), 2));
-	DROP FUNCTION ruststream_internal.install(boolean, pg_catalog.text);
+				WHERE n.oid = p.pronamespace AND n.nspname ^@ 'ruststream') AS is_whole
+		FROM stored AS s
+	$state$
+	 */
 END $file$;

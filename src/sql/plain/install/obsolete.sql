@@ -32,11 +32,8 @@ EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.relations() RETUR
 		WHERE c.relkind IN ('r', 'v')
 			AND (c.relnamespace = internal OR c.oid::regclass::text = ANY (public_objects)))));
 
--- end.sql explains this value, and has the query by which the installers read these functions.
-EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.build() RETURNS text '
-	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L', format('SELECT %L::pg_catalog.text', build));
-
--- List the routines that this run has written.  open() notices if those of a subscription are missing.
+-- List the routines that this run has written, for the same reason.  open() notices if those of a subscription are
+-- missing.
 EXECUTE format('CREATE OR REPLACE FUNCTION ruststream_internal.routines() RETURNS text[] '
 	|| 'LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS %L',
 	format('SELECT %L::pg_catalog.text[]', ARRAY(

@@ -37,21 +37,12 @@
 	IF to_regtype('ruststream_internal.session') IS NULL THEN
 		CREATE TYPE ruststream_internal.session AS (
 			settings text[], objects text[], channels text[], locks text[], has_triggers boolean);
-		ALTER TYPE ruststream_internal.state ADD ATTRIBUTE session ruststream_internal.session;
-		-- These functions have got another argument.
-		FOR command IN SELECT 'DROP FUNCTION ' || p.oid::regprocedure FROM pg_proc AS p
-			WHERE p.pronamespace = internal AND p.proname ~ '^handle_[0-9]+$'
-		LOOP
-			EXECUTE command;
-		END LOOP;
+		ALTER TYPE ruststream_internal.state ADD ATTRIBUTE session ruststream_internal.session,
+			ADD ATTRIBUTE has_refusals boolean, ADD ATTRIBUTE claim_error ruststream_internal.error,
+			ADD ATTRIBUTE unexplained_errors integer;
 	END IF;
 
-	IF to_regclass('ruststream_internal.next_long_search') IS NULL THEN
-		CREATE UNLOGGED SEQUENCE ruststream_internal.next_long_search;
-		ALTER TYPE ruststream_internal.state ADD ATTRIBUTE has_refusals boolean,
-			ADD ATTRIBUTE claim_error ruststream_internal.error, ADD ATTRIBUTE unexplained_errors integer;
-	END IF;
-
+	CREATE UNLOGGED SEQUENCE IF NOT EXISTS ruststream_internal.next_long_search;
 	CREATE UNLOGGED TABLE IF NOT EXISTS ruststream_internal.unsettled_claim (subscription text, row_id text);
 	ALTER TABLE ruststream_internal.claim_record ADD COLUMN IF NOT EXISTS crashes integer NOT NULL DEFAULT 0;
 END IF;
