@@ -185,7 +185,7 @@ sub check_collation
 	must('work', $url, qw(cased --drain));
 	is(listed('cased', state => 'dead'), '2 1', 'a dead letter is listed however its row has spelled the group');
 	$sql->(q{UPDATE cased SET headers = REPLACE(headers, '"mail"', '"Mail"') WHERE id = 2});
-	$sql->('UPDATE ruststream_version SET version = 4');
+	$sql->('UPDATE ruststream_version SET version = 1');
 	must('install', $url);
 	is(listed('cased', state => 'dead'), '2 1', '.. also if an earlier release has recorded that spelling');
 	is(act('redrive_all', 'cased'), 2, '.. and redriven');

@@ -143,7 +143,7 @@ sub upgrade
 {
 	new_orders();
 	must('attach', $url, @ROLES, qw(done --no-guard));
-	$sql->('ALTER TABLE ruststream_queue DROP COLUMN guard; UPDATE ruststream_version SET version = 2');
+	$sql->('ALTER TABLE ruststream_queue DROP COLUMN guard; UPDATE ruststream_version SET version = 1');
 	$sql->( q{INSERT INTO ruststream_queue (name, id_column, locked_until_column, processed_at_column)}
 		  . q{ VALUES ('gone', 'id', 'lease', 'done')});
 	is((run('publish', $url, 'gone'))[0], 3, 'publish reads a description before the upgrade');

@@ -3,13 +3,13 @@
 -- Each step is a query that returns the statements to run, and no row if its object is up to date.  ../schema.c says
 -- which changes need no step.
 
--- Version 2 has renamed the healthy state.
+-- Version 5 has renamed the healthy state.
 SELECT 'UPDATE ruststream_state SET state = ''ok'' WHERE state = ''running'''
 FROM ruststream_state
 WHERE state = 'running'
 LIMIT 1;
 
--- Since version 2, create-queue gives the column published_at its role.  Its earlier tables have these names and the
+-- Since version 5, create-queue gives the column published_at its role.  Its earlier tables have these names and the
 -- old default, so this step precedes the next one.
 SELECT CONCAT('UPDATE ruststream_queue SET published_at_column = ''published_at'' WHERE HEX(name) = ''',
 	HEX(q.name), '''')
@@ -21,7 +21,7 @@ WHERE q.published_at_column IS NULL AND q.outcome_column = 'outcome' AND q.prior
 	AND LOWER(CONVERT(c.COLUMN_DEFAULT USING utf8mb4))
 		LIKE '%utc_timestamp(6) + interval timestampdiff(microsecond,%(6),sysdate(6)) microsecond)';
 
--- Version 2 has another default for the times of a queue (RS_MYSQL_CLOCK in catalog/catalog.h).  The old one is wrong
+-- Version 5 has another default for the times of a queue (RS_MYSQL_CLOCK in catalog/catalog.h).  The old one is wrong
 -- by an hour if the clocks change during an INSERT.  This ALTER TABLE does not copy the table.
 SELECT CONCAT('ALTER TABLE `', REPLACE(q.name, '`', '``'), '` ALTER COLUMN `',
 	REPLACE(CONVERT(c.COLUMN_NAME USING utf8mb4) COLLATE utf8mb4_bin, '`', '``'),
@@ -35,7 +35,7 @@ WHERE c.TABLE_SCHEMA = DATABASE() AND t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TY
 	AND LOWER(CONVERT(c.COLUMN_DEFAULT USING utf8mb4))
 		LIKE '%utc_timestamp(6) + interval timestampdiff(microsecond,%(6),sysdate(6)) microsecond)';
 
--- Since version 3, no worker pauses a subscription.  One that a worker has paused must stay "failing", because alerts
+-- Since version 5, no worker pauses a subscription.  One that a worker has paused must stay "failing", because alerts
 -- ignore "paused", and its tasks have no marks.  The view recognizes it by a negative count, which resume raises to 0.
 SELECT 'UPDATE ruststream_subscription SET resumed = -1 WHERE paused <> 0 AND pause_reason IS NOT NULL'
 FROM information_schema.COLUMNS

@@ -3,11 +3,11 @@
 -- Each step is a query that returns the statements to run, and no row if its object is up to date.  ../schema.c says
 -- which changes need no step.
 
--- Version 2 has renamed the healthy state.
+-- Version 5 has renamed the healthy state.
 SELECT 'UPDATE ruststream_state SET state = ''ok'' WHERE state = ''running'''
 WHERE EXISTS (SELECT 1 FROM ruststream_state WHERE state = 'running');
 
--- Version 2 has another expression for {due} (core/template.c).  No claim uses an index with the old one, and two
+-- Version 5 has another expression for {due} (core/template.c).  No claim uses an index with the old one, and two
 -- versions of SQLite can disagree about its entries.  So rebuild such an index under its name, which a migration may
 -- have chosen.  Only drop it if the table already has the new index.
 WITH from_column AS (
@@ -32,7 +32,7 @@ SELECT printf('DROP INDEX "%w"; %s', name, iif(
 FROM rewritten
 WHERE new <> old;
 
--- Since version 2, create-queue gives the column published_at its role.  The old constraint identifies its earlier
+-- Since version 5, create-queue gives the column published_at its role.  The old constraint identifies its earlier
 -- tables, so this step precedes the next one.
 SELECT printf('UPDATE ruststream_queue SET published_at_column = ''published_at'' WHERE name = %Q', q.name)
 FROM ruststream_queue AS q JOIN sqlite_schema AS t ON t.type = 'table' AND t.name = q.name COLLATE NOCASE
@@ -40,7 +40,7 @@ WHERE q.published_at_column IS NULL
 	AND t.sql GLOB '*ruststream_retry_after_must_be_iso_8601_text*julianday(retry_after) IS NOT NULL*'
 	AND EXISTS (SELECT 1 FROM pragma_table_info(t.name) WHERE name = 'published_at' AND type LIKE 'datetime');
 
--- Version 2 has another constraint on retry_after (catalog/create_queue.c), which accepts each row that the old one
+-- Version 5 has another constraint on retry_after (catalog/create_queue.c), which accepts each row that the old one
 -- accepts.  ALTER TABLE cannot change a constraint, so edit the definition, as SQLite's page about ALTER TABLE
 -- describes.  The new schema_version makes other connections read the definition again.
 SELECT printf('PRAGMA writable_schema = on; UPDATE sqlite_schema SET sql = replace(sql, %Q, %Q) WHERE name IN (%s);'
@@ -55,7 +55,7 @@ FROM (
 		AND sql GLOB '*ruststream_retry_after_must_be_iso_8601_text*''-'' AND julianday(retry_after) IS NOT NULL*')
 WHERE names IS NOT NULL;
 
--- Since version 3, no worker pauses a subscription.  With writable_schema, a broken view or trigger of the application
+-- Since version 5, no worker pauses a subscription.  With writable_schema, a broken view or trigger of the application
 -- does not fail the ALTER TABLE.
 SELECT 'PRAGMA writable_schema = on; ALTER TABLE ruststream_subscription DROP COLUMN pause_reason'
 FROM pragma_table_info('ruststream_subscription')
