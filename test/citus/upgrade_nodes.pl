@@ -6,7 +6,7 @@ use FindBin;
 use lib "$FindBin::RealBin/../releases";
 use CitusCluster;
 use EarlierRelease qw(build_release schema_of use_release use_this_build);
-use Releases qw(releases);
+use Releases qw(releases version_of);
 use RuststreamTest;
 use Test::More;
 
@@ -39,6 +39,7 @@ sub guards_shards
 for my $release (releases())
 {
 	my $source = build_release($release);
+	my $consent = version_of($release) eq '0.3' ? '' : ', cascade => true';
 
 	$coordinator->safe_psql('postgres', $_)
 	  for 'DROP TABLE IF EXISTS job, handled, sale, line, request CASCADE', 'DROP EXTENSION ruststream CASCADE';
@@ -60,7 +61,7 @@ for my $release (releases())
 		'ALTER TABLE line ADD FOREIGN KEY (request) REFERENCES request ON DELETE CASCADE',
 		'SET client_min_messages = error',
 		"SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'done', outcome_column => 'outcome')",
-		"SELECT ruststream.attach_queue('request', 'id', delete_finished => true)",
+		"SELECT ruststream.attach_queue('request', 'id', delete_finished => true$consent)",
 		"CREATE FUNCTION answer(task request) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'",
 		"SELECT ruststream.subscribe('request', 'request', 'answer')",
 		"INSERT INTO sale (id, done, outcome) SELECT n, now(), 'dead' FROM generate_series(1, 10) AS n");

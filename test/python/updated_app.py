@@ -1,4 +1,4 @@
-"""The application of test_updates.py, which runs with this package or an earlier one.
+"""The application of python_updates.pl, which runs with this package or an earlier one.
 
 As a program, it enqueues the six numbers from its argument on, each in another way.
 """

@@ -1,4 +1,5 @@
 -- Store each kind of object of either edition.  The earlier releases run this file, so it uses only their interface.
+-- Releases after 0.3 also get the arguments in the comments that begin with "0.4".
 CREATE TABLE handled (queue text, id int);
 CREATE TABLE is_broken AS SELECT true;
 CREATE FUNCTION handle(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
@@ -15,7 +16,8 @@ SELECT ruststream.create_queue('leased', form => 'lease', partition_key => true)
 SELECT ruststream.create_queue('advised', form => 'advisory_lock', lock_key => 'advised-{id}');
 SELECT ruststream.create_queue('ordered', groups => true, fifo => true);
 CREATE VIEW queues (name, group_name) AS VALUES ('locked', NULL), ('leased', NULL), ('advised', NULL), ('ordered', 'ordered');
-SELECT ruststream.subscribe(name, name::regclass, 'handle', max_attempts => 1, retry_delay => '3 s') FROM queues;
+SELECT ruststream.subscribe(name, name::regclass, 'handle', max_attempts => 1, retry_delay => '3 s'
+	/* 0.4 , on_error => CASE name WHEN 'ordered' THEN 'retry' END */) FROM queues;
 SELECT ruststream.publish(name, to_jsonb(n), group_name, headers => '{"trace": "é"}') FROM queues, unnest('{1, -1}'::int[]) AS n;
 CALL ruststream.drain('locked');
 CALL ruststream.drain('leased');
@@ -34,7 +36,8 @@ SELECT ruststream.publish('grouped', '3', 'paused');
 
 -- Two subscriptions that share rows.
 SELECT ruststream.create_queue('shared');
-SELECT ruststream.subscribe('inside', 'shared', 'handle'), ruststream.subscribe('outside', 'shared', NULL);
+SELECT ruststream.subscribe('inside', 'shared', 'handle' /* 0.4 , shares_rows => true */);
+SELECT ruststream.subscribe('outside', 'shared', NULL /* 0.4 , shares_rows => true */);
 
 -- A task that a worker outside the server has claimed.
 SELECT ruststream.create_queue('claimed', form => 'lease');
@@ -53,11 +56,11 @@ SELECT ruststream.create_queue('receipt', retention => '0');
 SELECT ruststream.subscribe('receipt', 'receipt', 'handle');
 INSERT INTO purchase DEFAULT VALUES RETURNING ruststream.publish('receipt', to_jsonb(id));
 
--- A queue whose acks cascade, which has needed no consent.
+-- A queue whose acks cascade, which has needed no consent in 0.3.
 CREATE TABLE request (id int PRIMARY KEY);
 CREATE TABLE attachment (request int REFERENCES request ON DELETE CASCADE);
 CREATE FUNCTION answer(task request) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.attach_queue('request', id_column => 'id', delete_finished => true);
+SELECT ruststream.attach_queue('request', id_column => 'id', delete_finished => true /* 0.4 , cascade => true */);
 SELECT ruststream.subscribe('request', 'request', 'answer');
 INSERT INTO request VALUES (1);
 INSERT INTO attachment VALUES (1);
@@ -70,6 +73,16 @@ SELECT ruststream.schedule('failing', '0 0 29 2 *', 'divide');
 SELECT ruststream.run_now('nightly'), ruststream.run_now('failing');
 CALL ruststream.drain('nightly');
 CALL ruststream.drain('failing');
+
+-- upgrade.pl lets the regular run of this schedule fail, so that its retry waits.
+CREATE FUNCTION remind() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	IF EXISTS (TABLE is_broken) THEN
+		RAISE 'not now';
+	END IF;
+	INSERT INTO handled VALUES ('retried', ruststream.attempt());
+END $$;
+SELECT ruststream.schedule('retried', '0 0 29 2 *', 'remind', max_attempts => 3, retry_delay => '1 h');
 
 -- The application's objects can depend on ours.
 CREATE VIEW overview AS SELECT subscription, state, ready FROM ruststream.status;

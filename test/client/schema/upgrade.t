@@ -7,7 +7,7 @@ use ClientTest;
 use Digest::SHA qw(sha1_hex);
 use File::Temp qw(tempdir);
 use MysqlServer;
-use Releases qw(releases unpack_release);
+use Releases qw(make_release releases version_of);
 use Test::More;
 
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
@@ -15,21 +15,21 @@ my $VERSION = 5;
 my %DIGEST =
   (sqlite => 'd9d873598d99031bc4f413d01d6c20bc632d91d1', mysql => 'ae78cb513b8f2896228782deebaaca93e251433d');
 
-my $MAKE_RUN_DUE = q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00'};
+my $MAKE_RUN_DUE =
+  q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00' WHERE name = '%s'};
 
 my $directory = tempdir('ruststream-upgrade.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my @releases = releases();
 my %program_of = map { $_ => build($_) } @releases;
+my %is_0_3 = map { $program_of{$_} => version_of($_) eq '0.3' } @releases;
 
 # Build the command line of a release, and return its path.
 sub build
 {
 	my ($release) = @_;
-	my $client = unpack_release($release, $directory) . '/src/client';
+	my @choices = ('CFLAGS=-O0 -w -pipe', 'DRIVERS=sqlite mysql', 'HTTP=');
 
-	system(qw(make -s -j2 -C), $client, 'CFLAGS=-O0', 'DRIVERS=sqlite mysql', 'HTTP=', 'build/ruststream') == 0
-	  or die "could not build $release\n";
-	return "$client/build/ruststream";
+	return make_release($release, qw(-C src/client), @choices, 'build/ruststream') . '/src/client/build/ruststream';
 }
 
 # Run a program, and return its output.  Die if it fails.
@@ -44,14 +44,14 @@ sub output_of
 }
 
 # Start with an empty database, and store each kind of object with a command line.  In each queue, task 1 is done, task 2
-# is dead, task 3 is due, and task 4 is delayed.
+# is dead, task 3 is due, and task 4 is delayed.  One schedule is due, and the retry of another waits.
 sub fill
 {
 	my ($db, $program) = @_;
 	my $command = sub {
 		my ($name, @rest) = @_;
-		# A stored subscription keeps the default of its release.
-		push @rest, qw(--deliveries-per-commit 1) if $name eq 'subscribe' && $program eq program();
+		# A stored subscription keeps the default of 0.3.
+		push @rest, qw(--deliveries-per-commit 1) if $name eq 'subscribe' && !$is_0_3{$program};
 		output_of($program, $name, $db->{url}, @rest);
 	};
 
@@ -78,10 +78,14 @@ sub fill
 	}
 	$command->(qw(subscribe own own --handler), q{INSERT INTO effect VALUES ('own', :id)});
 	$command->(qw(subscribe yearly --schedule), '0 0 1 1 *', '--handler', q{INSERT INTO effect VALUES ('yearly', 0)});
-	$db->{sql}->($MAKE_RUN_DUE);
+	$db->{sql}->(sprintf $MAKE_RUN_DUE, 'yearly');
 	$command->(qw(work --drain));
 
 	$db->{sql}->($db->{refuse_effects});
+	$command->(
+		qw(subscribe retried --max-attempts 3 --retry-delay 1h --schedule),
+		'0 0 29 2 *', '--handler', q{INSERT INTO effect VALUES ('retried', :attempt)});
+	$db->{sql}->(sprintf $MAKE_RUN_DUE, 'retried');
 	$command->('publish', $_, '{}', '--group', $_) for @{ $db->{forms} };
 	$command->(qw(work --drain));
 	$db->{sql}->('DROP TRIGGER refuse');
@@ -92,7 +96,7 @@ sub fill
 		$command->('publish', $queue, '{}', '--group', $queue, qw(--delay 1h));
 	}
 	$db->{sql}->('INSERT INTO own (id) VALUES (3); DELETE FROM effect');
-	$db->{sql}->($MAKE_RUN_DUE);
+	$db->{sql}->(sprintf $MAKE_RUN_DUE, 'yearly');
 	return;
 }
 
@@ -127,10 +131,13 @@ sub upgrades
 	my $url = $db->{url};
 
 	$db->{sql}->(q{REPLACE INTO ruststream_state (subscription, state, checked_at) VALUES ('own', 'running', 0)});
-	for my $command ([qw(work --drain)], ['status'], [qw(pause own)], [qw(create-queue other)])
+	my $stored = $db->{sql}->('SELECT MAX(version) FROM ruststream_version');
+	# A release need not have changed the tables.
+	my @refused = $stored < $VERSION ? ([qw(work --drain)], ['status'], [qw(pause own)], [qw(create-queue other)]) : ();
+	for my $command (@refused)
 	{
 		my ($code, undef, $err) = run($command->[0], $url, @$command[ 1 .. $#$command ]);
-		like("$code $err", qr/^5 .*have version 1.*ruststream install/s, "$name: $command->[0] names install");
+		like("$code $err", qr/^5 .*have version $stored.*ruststream install/s, "$name: $command->[0] names install");
 	}
 	is((run('publish', $url, qw(lease {} --group lease)))[0], 0, "$name: publish works before the upgrade");
 
@@ -144,31 +151,36 @@ sub upgrades
 	is_deeply(definitions($db), $db->{wanted}, "$name: a second install changes nothing");
 
 	is( $db->{sql}->('SELECT COUNT(*) FROM ruststream_status WHERE last_error IS NOT NULL'),
-		scalar @queues,
+		@queues + 1,
 		"$name: the view shows the earlier failures");
 	must('redrive', $url, $_) for @queues;
 	must('work', $url, '--drain');
 	is_deeply(
 		[ sort split /\n/, $db->{sql}->('SELECT * FROM effect') =~ tr/|/ /r ],
 		[ sort 'lease 5', 'own 3', 'yearly 0', map { ("$_ 2", "$_ 3") } @queues ],
-		"$name: the due tasks, the dead tasks and the schedule run once");
+		"$name: the due tasks, the dead tasks and the schedule run once, and the retry waits");
+
+	$db->{sql}
+	  ->(q{DELETE FROM effect; UPDATE ruststream_schedule SET due = run_at WHERE name = 'retried' AND attempt = 2});
+	must('work', $url, '--drain');
+	is( $db->{sql}->(q{SELECT * FROM effect; SELECT attempt FROM ruststream_schedule WHERE name = 'retried'}) =~
+		  tr/|/ /r,
+		"retried 2\n1",
+		"$name: the retry of a schedule completes its run");
 	$db->{check}->($name);
 	return;
 }
 
-# No release has version 2, so imitate its tables.  A broken view must not stop SQLite's DROP COLUMN.
-sub upgrades_version_2
+# A broken view must not stop SQLite's DROP COLUMN.
+sub upgrades_with_broken_view
 {
 	my ($db) = @_;
 
-	fill($db, program());
-	$db->{sql}->('UPDATE ruststream_version SET version = 2; DROP TABLE IF EXISTS ruststream_mark;'
-		  . 'ALTER TABLE ruststream_subscription ADD pause_reason TEXT;'
-		  . 'CREATE TABLE gone (n INT); CREATE VIEW broken AS SELECT n FROM gone; DROP TABLE gone');
+	fill($db, $program_of{a9434558});
+	$db->{sql}->('CREATE TABLE gone (n INT); CREATE VIEW broken AS SELECT n FROM gone; DROP TABLE gone');
 	must('install', $db->{url});
 	$db->{sql}->('DROP VIEW broken');
-	is_deeply(definitions($db), $db->{wanted}, 'version 2 gets the definitions of a new installation');
-	must('work', $db->{url}, '--drain');
+	is_deeply(definitions($db), $db->{wanted}, "the application's broken view does not stop an upgrade");
 	return;
 }
 
@@ -211,8 +223,8 @@ sub test_engine
 	for my $release (@releases)
 	{
 		fill($db, $program_of{$release});
+		$db->{dump}->();
 		upgrades($db, $release);
-		fill($db, $program_of{$release});
 		$db->{restore}->();
 		upgrades($db, "a dump of $release");
 	}
@@ -229,7 +241,7 @@ sub test_engine
 	$db->{interrupt}->();
 	upgrades($db, 'an interrupted upgrade');
 
-	upgrades_version_2($db);
+	upgrades_with_broken_view($db);
 	refuses_newer_tables($db);
 	return;
 }
@@ -268,35 +280,32 @@ sub mysql_schema
 	return split /\n/, $mysql->sql(join ';', map { "SELECT $_ = 'app'" } @queries);
 }
 
-# No release has the versions 2 to 4, so imitate their column.  The last one is from a copy by a schema tool.
+# A schema tool that copies the table of 0.3 spells its column differently.
 sub keeps_deliveries_per_commit
 {
+	my ($empty) = @_;
 	my $values = 'SELECT group_concat(quote(deliveries_per_commit)) FROM ruststream_subscription';
 	my $ours = 'deliveries_per_commit INTEGER NOT NULL DEFAULT 1';
-	my $version_3 = 'DROP TABLE ruststream_refusal;';
+	my $old = $program_of{a9434558};
 
-	for my $case (
-		[ 2, $ours, "$version_3 ALTER TABLE ruststream_subscription ADD pause_reason TEXT;" ],
-		[ 3, $ours, $version_3 ],
-		[ 4, $ours, '' ],
-		[ 4, '"deliveries_per_commit" int DEFAULT (1) NOT NULL', '' ])
+	for my $column ($ours, '"deliveries_per_commit" int DEFAULT (1) NOT NULL')
 	{
-		my ($version, $column, $differences) = @$case;
-
-		new_database();
-		must('subscribe', url(), qw(a leased --deliveries-per-commit 7 --handler), 'SELECT 1');
-		must('subscribe', url(), qw(b keyed --deliveries-per-commit 1 --handler), 'SELECT 1');
+		$empty->();
+		output_of($old, 'install', url());
+		output_of($old, 'create-queue', url(), $_) for qw(a b);
+		output_of($old, 'subscribe', url(), qw(a a --deliveries-per-commit 7 --handler), 'SELECT 1');
+		output_of($old, 'subscribe', url(), qw(b b --handler), 'SELECT 1');
 		output_of(
-			'sqlite3',
-			'-bail',
+			'sqlite3', '-bail',
 			url() =~ s/^sqlite://r,
 			'.dbconfig defensive off',
-			"UPDATE ruststream_version SET version = $version; $differences PRAGMA writable_schema = on;"
-			  . " UPDATE sqlite_schema SET sql = replace(sql, 'deliveries_per_commit INTEGER', '$column')");
+			"PRAGMA writable_schema = on; UPDATE sqlite_schema SET sql = replace(sql, '$ours', '$column')");
+		like(sql(q{SELECT sql FROM sqlite_schema WHERE name = 'ruststream_subscription'}),
+			qr/\Q$column\E/, "the old table has $column");
 		must('install', url());
-		is(sql("$values; PRAGMA integrity_check"), "7,1\nok", "version $version, $column: the values stay");
-		must('subscribe', url(), qw(a leased --handler), 'SELECT 1');
-		sql(q{INSERT INTO ruststream_subscription (name, queue) VALUES ('c', 'leased')});
+		is(sql("$values; PRAGMA integrity_check"), "7,1\nok", '.. and its values stay');
+		must('subscribe', url(), qw(a a --handler), 'SELECT 1');
+		sql(q{INSERT INTO ruststream_subscription (name, queue) VALUES ('c', 'a')});
 		is(sql($values), 'NULL,1,NULL', '.. and new subscriptions get the default');
 	}
 	return;
@@ -317,8 +326,8 @@ subtest sqlite => sub {
 			columns => q{SELECT name FROM pragma_table_info('%s')},
 			schema => \&sqlite_schema,
 			empty => $empty,
+			dump => sub { output_of('sqlite3', $file, ".once $file.dump", '.dump') },
 			restore => sub {
-				output_of('sqlite3', $file, ".once $file.dump", '.dump');
 				$empty->();
 				# A newer shell accepts its own dump only if no other statement precedes it.
 				output_of('sqlite3', '-bail', $file, ".read $file.dump");
@@ -333,7 +342,7 @@ subtest sqlite => sub {
 			},
 			check => sub { is(sql('PRAGMA integrity_check'), 'ok', "$_[0]: the file is intact") },
 		});
-	keeps_deliveries_per_commit();
+	keeps_deliveries_per_commit($empty);
 };
 
 subtest mysql => sub {
@@ -375,13 +384,15 @@ subtest mysql => sub {
 		mysql => {
 			mysql_engine($mysql),
 			empty => $empty,
-			restore => sub {
+			dump => sub {
 				my @dumper = $mysql->is_mariadb ? qw(mariadb-dump --skip-ssl) : qw(mysqldump --set-gtid-purged=OFF);
 
 				output_of(
 					MysqlServer::tool($dumper[0]),
 					'--no-defaults', $dumper[1], '-S', $mysql->socket, qw(-u root app -r),
 					"$directory/dump.sql");
+			},
+			restore => sub {
 				$empty->();
 				must('install', $mysql->url);
 				output_of('sh', '-c', qq{"\$@" < "$directory/dump.sql"}, 'sh', $mysql->client('app'));

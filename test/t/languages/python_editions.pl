@@ -11,7 +11,6 @@ use Test::More;
 # These cases need the packages of the long run, also if this file is selected by its name.
 local $ENV{RUSTSTREAM_LONG} = 1;
 
-# test_updates.py needs the earlier releases, which only python_updates.pl provides.
-run_pytest(grep { !/test_updates\.py\z/ } glob(source_dir() . '/test/python/test_*.py'));
+run_pytest(glob(source_dir() . '/test/python/test_*.py'));
 
 done_testing();

@@ -4,16 +4,18 @@ package EarlierRelease;
 use strict;
 use warnings;
 
+use Cwd qw(abs_path);
 use Exporter 'import';
 use File::Basename qw(dirname);
 use PostgreSQL::Test::Utils;
 
 use lib dirname(__FILE__) . '/../../releases';
-use Releases qw(unpack_release);
+use Releases qw(make_release);
 
 our @EXPORT_OK = qw(build_release can_stage schema_of use_release use_this_build);
 
 my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
+my $makefile = abs_path(dirname(__FILE__) . '/../../releases/stage.mk');
 
 sub pg_config
 {
@@ -36,15 +38,13 @@ sub stage_setting
 # Return true if a server can switch between releases.
 sub can_stage { return stage_setting() ne ''; }
 
-# Build a release, and return the top of its source.  Its plain edition is the file ruststream.sql there.
+# Build a release, unless another test has done so, and return the top of its source.  Its plain edition is the file
+# ruststream.sql there.
 sub build_release
 {
 	my ($release) = @_;
-	my $source = unpack_release($release, PostgreSQL::Test::Utils::tempdir());
 
-	system_or_bail('make', '-s', '-j2', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-O0 -g0 -w',
-		"DESTDIR=$source/stage", 'install', 'plain');
-	return $source;
+	return make_release($release, '-f', $makefile, "PG_CONFIG=$pg_config", 'stage');
 }
 
 # Let a server use the files of a release that build_release has built, from its next start on.
@@ -54,7 +54,7 @@ sub use_release
 	my $stage = "$source/stage";
 	my $scripts = stage_setting() eq 'extension_destdir' ? $stage : $stage . pg_config('--sharedir') . ':$system';
 
-	$node->append_conf('postgresql.conf', "include = 'release.conf'");
+	$node->append_conf('postgresql.conf', "include = 'release.conf'") unless -e $node->data_dir . '/release.conf';
 	append_to_file(
 		$node->data_dir . '/release.conf',
 		"dynamic_library_path = '$stage@{[ pg_config('--pkglibdir') ]}:\$libdir'\n@{[ stage_setting() ]} = '$scripts'\n"
