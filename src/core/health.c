@@ -13,7 +13,7 @@
  * The plain edition has the same rule in SQL.  test/core/health_cases.txt checks both.
  *
  * Twin: src/sql/plain/counters/health.sql
- * Twin: src/sql/shared/views.sql
+ * Twin: src/sql/shared/status_rules.sql
  *
  *-------------------------------------------------------------------------
  */

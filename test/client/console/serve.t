@@ -690,19 +690,18 @@ stop($child);
 
 # ------------------------------------------------------------ healthy states
 
-# Some states need a standby, a crash or Citus.  So we change the view to show a subscription's name as its state.
+# Some states need a standby, a crash or Citus.  So we make a subscription's name its state.
 {
 	my %healthy = (
 		(map { $_ => 1 } qw(ok degraded behind paused no_workers standby)),
 		(map { $_ => 0 } qw(unserved stalled failing copied broken locked quarantined no_slot unknown unreachable)));
 	my $names = join ',', sort keys %healthy;
-	my $view = 'ruststream_internal.full_status';
-	my $replace = "CREATE OR REPLACE VIEW $view WITH (security_barrier) AS";
-	my $query = join "\n", server->sql('postgres', "SELECT pg_get_viewdef('$view')");
+	my $verdict = join "\n",
+	  server->sql('postgres', q{SELECT pg_get_functiondef('ruststream_internal.status_verdict'::regproc)});
 	my $states = app(q{SELECT prosrc FROM pg_proc WHERE oid = 'ruststream_internal.urgency'::regproc});
 
 	is(join(',', sort(($states =~ /\{(.*)\}/s)[0] =~ /\w+/g)), $names, 'this test knows all states');
-	server->sql('postgres', "$replace " . $query =~ s/(nodes\.state IS NULL\) THEN) verdict\.answer/$1 ARRAY[s.name]/r);
+	server->sql('postgres', $verdict =~ s/^BEGIN$/BEGIN RETURN ARRAY[s.name];/mr);
 	app(q{SELECT ruststream.create_queue('states', groups => true)},
 		"SELECT ruststream.subscribe(n, 'states', NULL) FROM unnest('{$names}'::text[]) AS n");
 	($child, $place) = serve({}, 'app');
@@ -722,7 +721,7 @@ stop($child);
 		'.. and the metric agrees');
 	stop($child);
 	app('DROP TABLE states');
-	server->sql('postgres', "$replace $query");
+	server->sql('postgres', $verdict);
 }
 
 # ---------------------------------------------------------- a silent database

@@ -1,5 +1,5 @@
 /*
- * The functions that the status views (shared/views.sql) call.
+ * The functions that the status views (shared/views.sql and shared/full_status.sql) call.
  *
  * Some of them are SECURITY DEFINER, because a role that monitors the queues should not need to read their rows.  Each
  * role with EXECUTE can call them directly.  So unless their caller is a member of the owner, they return no row id and
