@@ -75,6 +75,12 @@ text_json(const char *text)
 }
 
 const char *
+text_of(const json_t *row, const char *name)
+{
+	return json_string_value(json_object_get(row, name));
+}
+
+const char *
 printable(const char *text, char *shown, size_t size)
 {
 	size_t length = 0;
@@ -287,7 +293,8 @@ show_counts(const request *asked, int64_t delivered, int64_t failed)
 
 /* ----------------------------------------------------------------- status */
 
-json_t *
+/* Return a count as JSON.  A negative count is unknown, and becomes null. */
+static json_t *
 count_json(int64_t count)
 {
 	if (count < 0)
@@ -295,12 +302,16 @@ count_json(int64_t count)
 	return json_integer((json_int_t) count);
 }
 
-static void
-add_row(json_t *rows, const ruststream_status *row)
+void
+add_status_row(void *rows, const ruststream_status *row)
 {
 	json_t *object = json_object();
 
-	json_object_set_new(object, "subscription", text_json(row->subscription));
+	for (const ruststream_column *column = row->columns; column->name != NULL; column++)
+		json_object_set_new(object, column->name,
+							column->is_number ? json_loads(column->text, JSON_DECODE_ANY, NULL)
+											  : text_json(column->text));
+	/* The library has counted again, or has filled the row of a queue without a subscription. */
 	json_object_set_new(object, "queue", text_json(row->queue));
 	json_object_set_new(object, "state", text_json(row->state));
 	json_object_set_new(object, "explanation", text_json(row->explanation));
@@ -314,95 +325,63 @@ add_row(json_t *rows, const ruststream_status *row)
 	json_object_set_new(object, "oldest", text_json(row->oldest));
 	json_object_set_new(object, "delivered", json_integer((json_int_t) row->delivered));
 	json_object_set_new(object, "failed", json_integer((json_int_t) row->failed));
-	json_object_set_new(object, "last_error", text_json(row->last_error));
 	json_object_set_new(object, "last_error_at", text_json(row->last_error_at));
 	json_array_append_new(rows, object);
 }
 
-/* Return a text of a row that add_row has made, or NULL. */
+typedef struct table_column
+{
+	const char *name; /* NULL ends the list */
+	int width;
+	bool is_count; /* aligned on the right */
+} table_column;
+
+/* Return a cell as the table shows it, or the heading if row is NULL.  The buffer has MOST_SHOWN
+ * bytes. */
 static const char *
-text_in(const json_t *row, const char *column)
+cell_text(const json_t *row, const char *column, char *buffer)
 {
-	return json_string_value(json_object_get(row, column));
+	const json_t *value = json_object_get(row, column);
+
+	if (row == NULL)
+		return column;
+	if (json_is_string(value))
+		return printable(json_string_value(value), buffer, MOST_SHOWN);
+	if (!json_is_integer(value))
+		return "-";
+	(void) snprintf(buffer, MOST_SHOWN, "%lld", (long long) json_integer_value(value));
+	return buffer;
 }
 
-/* Return a name of a row as the table shows it.  The buffer has MOST_SHOWN bytes. */
-static const char *
-shown_name(const json_t *row, const char *column, char *buffer)
-{
-	const char *name = text_in(row, column);
-
-	return name != NULL ? printable(name, buffer, MOST_SHOWN) : "-";
-}
-
-/* Return the number of characters in a text in UTF-8.  The widths of printf count bytes. */
-static int
-count_characters(const char *text)
-{
-	int count = 0;
-
-	for (; *text != '\0'; text++)
-	{
-		if (((unsigned char) *text & 0xC0) != 0x80)
-			count++;
-	}
-	return count;
-}
-
-/* Return the width of a column of names, which is that of its heading or its longest name. */
+/* Return the width of a column of names: that of its heading or its longest name, and a gap. */
 static int
 column_width(const json_t *rows, const char *column)
 {
-	int width = count_characters(column);
+	size_t width = strlen(column);
+	char shown[MOST_SHOWN];
 
 	for (size_t i = 0; i < json_array_size(rows); i++)
+		width = MAX(width, rs_count_characters(cell_text(json_array_get(rows, i), column, shown)));
+	return (int) width + 2;
+}
+
+/* Print a row, or the headings if it is NULL. */
+static void
+print_row(const json_t *row, const table_column *columns)
+{
+	const char *explanation = text_of(row, "explanation");
+	const char *last_error = text_of(row, "last_error");
+	const char *failed_at = text_of(row, "last_error_at");
+	char shown[MOST_SHOWN];
+
+	for (const table_column *column = columns; column->name != NULL; column++)
 	{
-		char shown[MOST_SHOWN];
-		int length = count_characters(shown_name(json_array_get(rows, i), column, shown));
+		const char *text = cell_text(row, column->name, shown);
+		/* The widths of printf count bytes. */
+		int width = column->width + (int) (strlen(text) - rs_count_characters(text));
 
-		if (length > width)
-			width = length;
+		printf(column->is_count ? "%*s" : "%-*s", width, text);
 	}
-	return width;
-}
-
-static void
-print_name(const json_t *row, const char *column, int width)
-{
-	char shown[MOST_SHOWN];
-	const char *name = shown_name(row, column, shown);
-
-	printf("%s%*s  ", name, width - count_characters(name), "");
-}
-
-static void
-print_count(const json_t *row, const char *column, int width)
-{
-	const json_t *count = json_object_get(row, column);
-
-	if (json_is_null(count))
-		printf("%*s", width, "-");
-	else
-		printf("%*lld", width, (long long) json_integer_value(count));
-}
-
-static void
-print_row(const json_t *row, int name_width, int queue_width)
-{
-	const char *explanation = text_in(row, "explanation");
-	const char *last_error = text_in(row, "last_error");
-	const char *failed_at = text_in(row, "last_error_at");
-	char shown[MOST_SHOWN];
-
-	print_name(row, "subscription", name_width);
-	print_name(row, "queue", queue_width);
-	printf("%-15s ", text_in(row, "state"));
-	print_count(row, "ready", 9);
-	print_count(row, "waiting", 9);
-	print_count(row, "running", 9);
-	print_count(row, "dead", 9);
-	print_count(row, "delivered", 10);
-	print_count(row, "failed", 9);
 	if (json_is_true(json_object_get(row, "capped")) &&
 		!json_is_null(json_object_get(row, "ready")))
 		printf("  (counted up to 10,000)");
@@ -418,36 +397,30 @@ print_row(const json_t *row, int name_width, int queue_width)
 static void
 print_table(const json_t *rows)
 {
-	int name_width = column_width(rows, "subscription");
-	int queue_width = column_width(rows, "queue");
+	const table_column columns[] = {{"subscription", column_width(rows, "subscription"), false},
+									{"queue", column_width(rows, "queue"), false},
+									{"state", 16, false},
+									{"ready", 9, true},
+									{"waiting", 9, true},
+									{"running", 9, true},
+									{"dead", 9, true},
+									{"delivered", 10, true},
+									{"failed", 9, true},
+									{NULL, 0, false}};
 
-	printf("%-*s  %-*s  %-15s %9s%9s%9s%9s%10s%9s\n", name_width, "subscription", queue_width,
-		   "queue", "state", "ready", "waiting", "running", "dead", "delivered", "failed");
+	print_row(NULL, columns);
 	for (size_t i = 0; i < json_array_size(rows); i++)
-		print_row(json_array_get(rows, i), name_width, queue_width);
-}
-
-/* Only collect the row, because the widths of the table depend on all rows. */
-void
-show_status_row(void *arg, const ruststream_status *row)
-{
-	status_output *output = arg;
-
-	if (output->rows == NULL)
-		output->rows = json_array();
-	add_row(output->rows, row);
+		print_row(json_array_get(rows, i), columns);
 }
 
 void
-end_status(status_output *output)
+show_status(const request *asked, json_t *rows)
 {
-	if (output->rows == NULL)
-		puts(output->asked->json ? "[]" : "no subscriptions");
-	else if (output->asked->json)
-		print_json(stdout, output->rows);
+	if (asked->json)
+		print_json(stdout, json_incref(rows));
+	else if (json_array_size(rows) == 0)
+		puts("no subscriptions");
 	else
-	{
-		print_table(output->rows);
-		json_decref(output->rows);
-	}
+		print_table(rows);
+	json_decref(rows);
 }

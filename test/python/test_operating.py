@@ -54,6 +54,26 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
         run("status", "--database", "dbname=postgres")
 
 
+@pytest.mark.parametrize("edition", ["plain"], indirect=True)  # app owns its views
+def test_status_prints_a_new_column(db, url, monkeypatch, capsys):
+    pg_ruststream.queue()
+    pg_ruststream.apply(db.connection)
+    monkeypatch.setattr("sys.argv", ["pg_ruststream", "status", "--database", url])
+    db.execute("""
+        ALTER VIEW ruststream.status RENAME TO earlier;
+        CREATE VIEW ruststream.status AS SELECT 7 AS added, * FROM ruststream.earlier
+        """)
+    try:
+        main()
+    finally:
+        db.execute("""
+            DROP VIEW ruststream.status;
+            ALTER VIEW ruststream.earlier RENAME TO status
+            """)
+    table = r"added +subscription +state .* oldest\n7 +default +ok "
+    assert re.match(table, capsys.readouterr().out)
+
+
 def test_status_under_row_security(db, url, monkeypatch, capsys):
     pg_ruststream.queue()
     pg_ruststream.apply(url)

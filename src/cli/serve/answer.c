@@ -7,12 +7,6 @@
  */
 #include "cli/serve/serve.h"
 
-const char *
-text_of(const json_t *row, const char *name)
-{
-	return json_string_value(json_object_get(row, name));
-}
-
 json_t *
 first_row(const json_t *rows)
 {

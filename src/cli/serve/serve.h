@@ -86,7 +86,6 @@ extern source *source_open(const request *asked);
 extern bool source_report(const request *asked, const json_t *answer, int code);
 
 /* Read answers.  Any argument except name may be NULL.  As in SQL, NULL equals nothing. */
-extern const char *text_of(const json_t *row, const char *name);
 extern json_t *first_row(const json_t *rows);
 extern json_t *find_member(const json_t *rows, const char *name, const char *value);
 extern bool is_equal(const char *a, const char *b);

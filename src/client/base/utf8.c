@@ -133,3 +133,13 @@ rs_make_ascii(char *text)
 	*out = '\0';
 	return is_changed;
 }
+
+size_t
+rs_count_characters(const char *text)
+{
+	size_t count = 0;
+
+	for (const char *at = text; *at != '\0'; at++)
+		count += ((unsigned char) *at & 0xC0) != 0x80;
+	return count;
+}

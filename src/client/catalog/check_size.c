@@ -30,17 +30,6 @@ check_text(rs_session *session, const rs_limit *limit, const char *text)
 	return text == NULL || check_size(session, limit, strlen(text));
 }
 
-/* Count the characters of a text in UTF-8. */
-static size_t
-count_characters(const char *text)
-{
-	size_t count = 0;
-
-	for (const char *at = text; *at != '\0'; at++)
-		count += ((unsigned char) *at & 0xC0) != 0x80;
-	return count;
-}
-
 bool
 rs_check_task_size(rs_session *session, const ruststream_task *task)
 {
@@ -58,7 +47,7 @@ rs_check_subscription_size(rs_session *session, const ruststream_subscription *g
 	const rs_limit *handler_limit =
 		session->driver->dialect == RS_DIALECT_MYSQL ? &rs_mysql_handler_limit : &rs_handler_limit;
 
-	return check_size(session, &rs_name_limit, count_characters(given->name)) &&
+	return check_size(session, &rs_name_limit, rs_count_characters(given->name)) &&
 		   check_text(session, &rs_group_limit, given->group_name) &&
 		   check_text(session, &rs_group_limit, given->dead_letter) &&
 		   check_text(session, &rs_schedule_limit, given->schedule) &&

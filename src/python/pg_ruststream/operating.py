@@ -10,12 +10,14 @@ from typing import Any
 
 import psycopg
 from psycopg.errors import InvalidSchemaName, UndefinedTable
+from psycopg.rows import dict_row
+from psycopg.types.string import TextLoader
 
 from .api import versions
 from .api.definitions import APPLY, TABLE
 from .database.adapters import check_url, execute
 
-_COLUMNS = ["subscription", "state", "ready", "waiting", "running", "dead", "oldest"]
+_APART = {"explanation", "last_error", "healthy"}  # the columns that the table omits
 # The counts of stat_queue would read the other queues again.
 _UNSUBSCRIBED = """SELECT q.queue::pg_catalog.text, t.ready, t.waiting, t.capped
     FROM ruststream.stat_queue AS q,
@@ -24,20 +26,21 @@ _UNSUBSCRIBED = """SELECT q.queue::pg_catalog.text, t.ready, t.waiting, t.capped
 
 
 def _status(connection: Any, options: Namespace) -> None:
-    """Print a table.  The long texts of a subscription go below its row."""
-    cells = ", ".join(f"coalesce({name}::pg_catalog.text, '-')" for name in _COLUMNS)
-    rows = [(_COLUMNS, None, None)] + execute(
-        connection,
-        f"SELECT ARRAY[{cells}], explanation, last_error FROM ruststream.status"
-        " ORDER BY subscription",
-    )
-    widths = [max(map(len, column)) for column in zip(*(row[0] for row in rows))]
-    for values, explanation, last_error in rows:
-        _print("  ".join(map(str.ljust, values, widths)).rstrip())
-        if explanation:
-            _print(f"  {explanation}")
-        if last_error:
-            _print(f"  last error: {last_error}")
+    """Print the view status.  The long texts of a subscription go below its row."""
+    cursor = connection.cursor(row_factory=dict_row)
+    cursor.adapters.register_loader("interval", TextLoader)
+    rows = cursor.execute("TABLE ruststream.status ORDER BY subscription").fetchall()
+    names = [column.name for column in cursor.description if column.name not in _APART]
+    table = [names] + [
+        ["-" if row[name] is None else str(row[name]) for name in names] for row in rows
+    ]
+    widths = [max(map(len, column)) for column in zip(*table)]
+    for cells, row in zip(table, [{}, *rows]):
+        _print("  ".join(map(str.ljust, cells, widths)).rstrip())
+        if row.get("explanation"):
+            _print(f"  {row['explanation']}")
+        if row.get("last_error"):
+            _print(f"  last error: {row['last_error']}")
     for line in describe_unsubscribed(connection):
         _print(line)
 

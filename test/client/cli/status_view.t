@@ -125,6 +125,29 @@ on_each_engine
 	kill 'KILL', $worker->{pid};
 	finish($worker);
 
+	# The replaced view has its columns in another order, and two further ones.
+	$sql->(q{CREATE TABLE unread (id INTEGER PRIMARY KEY, lease DATETIME); INSERT INTO unread (id) VALUES (1)});
+	must('attach', $url, qw(unread --id id --locked-until lease --delete-finished --create-index));
+	$sql->('CREATE TABLE earlier AS SELECT * FROM ruststream_status');
+	my $status_with = sub {
+		$sql->("DROP VIEW ruststream_status; CREATE VIEW ruststream_status AS SELECT $_[0] FROM earlier");
+		return decode_json(must('status', $url, '--json'));
+	};
+	my @columns =
+	  qw(subscription queue state explanation workers workers_wanted delivered failed last_error last_error_at);
+	my $before = $status_with->(join ', ', @columns);
+	my @expected =
+	  map { +{ %$_, defined $_->{subscription} ? (added => 7, code => '7') : (added => undef, code => undef) } }
+	  @$before;
+	my $json = JSON::PP->new->canonical;
+	is( $json->encode($status_with->(join ', ', '7 AS added', reverse(@columns), q{'7' AS code})),
+		$json->encode(\@expected),
+		'status --json reads each column of the view by its name, and keeps its type');
+	is($before->[-1]{state}, 'no_subscription', '.. also beside a queue without a subscription');
+	is(decode_json(overview($url))->{subscriptions}[0]{added}, 7, '.. and so does the console');
+	$sql->('DROP VIEW ruststream_status');
+	must('install', $url);
+
 	# mysql_idle.t has the same case for MySQL, where such a worker sends no heartbeats.
 	return if $server;
 	must('subscribe', $url, qw(patient jobs --poll-interval 1h --exec true));

@@ -4,7 +4,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
-use ClientTest qw(run must start finish eventually program);
+use ClientTest qw(run must start finish eventually program overview);
 use JSON::PP;
 use ServeTest;
 use Test::More;
@@ -367,5 +367,23 @@ my $worker = start({}, 'work', $url, '--trace');
 eventually { (() = `cat $worker->{files}.out` =~ /CALL ruststream_internal\.serve/g) >= 3 };
 kill 'TERM', $worker->{pid};
 is(scalar(() = (finish($worker))[2] =~ /"s" cannot deliver/g), 1, 'work reports a broken subscription once');
+
+# The replaced view has its columns in another order, and a further one.
+sql(q{SELECT ruststream.publish(ruststream.create_queue('unread'), '1')});
+my $without_time = sub {
+	[ map { +{ %$_, oldest => undef, rate => undef } } @{ decode_json(must('status', $url, @_, '--json')) } ]
+};
+my $before = $without_time->();
+my $reversed = sql(
+	q{SELECT string_agg(attname, ', ' ORDER BY attnum DESC) FROM pg_attribute
+	WHERE attrelid = 'ruststream_internal.full_status'::regclass});
+sql('ALTER VIEW ruststream_internal.full_status RENAME TO earlier',
+	"CREATE VIEW ruststream_internal.full_status AS SELECT 7 AS added, $reversed FROM ruststream_internal.earlier");
+is_deeply(
+	$without_time->(),
+	[ map { +{ %$_, added => defined $_->{subscription} ? 7 : undef } } @$before ],
+	'status --json reads each column of the view by its name');
+is($without_time->('s')->[0]{added}, 7, '.. also for one subscription');
+is(decode_json(overview($url))->{subscriptions}[0]{added}, 7, '.. and so does the console');
 
 done_testing();

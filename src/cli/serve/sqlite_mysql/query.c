@@ -131,7 +131,8 @@ keep(sqlite_mysql *me, json_t *value)
 static json_t *
 execute(sqlite_mysql *me, const char *names, rs_sql sql, const rs_value *values, int count)
 {
-	rs_rows rows = {.arena = &me->arena};
+	const char *own[RS_MAX_COLUMNS + 1] = {0};
+	rs_rows rows = {.arena = &me->arena, .names = names == NULL ? own : NULL};
 	json_t *result;
 
 	if (me->error != NULL || !rs_check_memory(me->db->session, &me->arena) ||
@@ -139,7 +140,13 @@ execute(sqlite_mysql *me, const char *names, rs_sql sql, const rs_value *values,
 		return sqlite_mysql_fail(me);
 	result = json_array();
 	for (int i = 0; i < rows.count; i++)
-		json_array_append_new(result, sqlite_mysql_row(names, rows.row[i]));
+	{
+		json_t *row = names != NULL ? sqlite_mysql_row(names, rows.row[i]) : json_object();
+
+		for (int column = 0; own[column] != NULL; column++)
+			json_object_set_new(row, own[column], value_json(&rows.row[i][column]));
+		json_array_append_new(result, row);
+	}
 	return keep(me, result);
 }
 

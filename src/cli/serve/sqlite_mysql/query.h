@@ -43,8 +43,8 @@ extern json_t *sqlite_mysql_end(sqlite_mysql *me, json_t *answer);
 
 /*
  * Execute a statement with up to two parameters, and return its rows as objects.  names lists the
- * columns, separated by commas.  After an error, set me->error and return NULL, which reads like an
- * empty array.
+ * columns, separated by commas.  If it is NULL, they keep the names of the result.  After an error,
+ * set me->error and return NULL, which reads like an empty array.
  */
 extern json_t *sqlite_mysql_query(sqlite_mysql *me, const char *names, const char *text,
 								  const char *first, const char *second);

@@ -173,6 +173,11 @@ step_through(rs_session *base, sqlite3_stmt *statement, rs_rows *rows)
 		if (!rs_receive_row(base, rows, values, count))
 			return false;
 	}
+	if (rows != NULL && rows->names != NULL)
+	{
+		for (int i = 0; i < sqlite3_column_count(statement) && i < RS_MAX_COLUMNS; i++)
+			rows->names[i] = rs_copy(rows->arena, sqlite3_column_name(statement, i));
+	}
 	if (sqlite3_column_count(statement) == 0)
 		base->found = sqlite3_changes(base->native);
 	if (code == SQLITE_DONE)
