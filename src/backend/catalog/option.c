@@ -3,7 +3,7 @@
  * option.c
  *	  Read and set the options of a subscription by their names.
  *
- * src/sql/shared/options.sql has their defaults and allowed values.
+ * src/options.txt has their defaults and allowed values.
  *
  *-------------------------------------------------------------------------
  */

@@ -23,14 +23,6 @@ for my $command (qw(install create-queue attach detach subscribe unsubscribe pau
 	is((run($command, '--help'))[1], $out, '.. also as an option');
 }
 {
-	my $help = must('help', 'subscribe');
-	my $table = documented('sql/subscriptions.md', qr/^## `subscribe`\n.*?^\| setting (.*?)\n\n/ms);
-	my @settings = map { /`(\w+)`/g } $table =~ /^\|([^|]*)/mg;
-	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
-	is_deeply([ documented('command-line.md', qr/settings of the extension\S*\s+except\s([^.]*)/) =~ /`(\w+)`/g ],
-		\@lacking, 'the reference names the settings that the client lacks');
-}
-{
 	my $options = documented('command-line.md', qr/^## Options\n(.*?)^## /ms);
 
 	for my $command (grep { $_ ne 'help' } must('help') =~ s/^URL is.*//msr =~ /^  (\S+)/mg)

@@ -68,14 +68,8 @@ my @listed = join('', ($reference =~ /^## SQLSTATEs$(.*?)^#/ms)[0] =~ /^\|([^|]*
 is(only_in(\@raised, \@listed), '', 'the table of SQLSTATEs has each code of our own');
 is(only_in(\@listed, \@raised), '', 'the source has each of our codes in that table');
 
-# A row of the table of options has one or two names, and as many defaults.
-my %default_of;
-for my $row (split /\n/, ($reference =~ /^\| setting \| default \| meaning \|\n(.*?)\n\n/ms)[0])
-{
-	my (undef, $names, $defaults) = split /\s*\|\s*/, $row =~ s/`//gr;
-
-	@default_of{ split /, /, $names } = split /, /, $defaults;
-}
+my %default_of =
+  ($reference =~ /^\| setting \| default \| allowed (.*?)\n\n/ms)[0] =~ tr/`//dr =~ /^\| (\w+) \| (.*?) \|/mg;
 my %declared = map { split /\|/, $_, 2 } split /\n/,
   $node->safe_psql('extension',
 	q{SELECT name, default_value FROM ruststream_internal.options() WHERE 'subscribe' = ANY (functions)});
@@ -139,10 +133,14 @@ is(join(' ', grep { !-f "$source/$_" } $status_steps =~ m{`((?:src|docs|test)/\S
 like(slurp_file("$source/$first_page"), qr/^\| setting \| default \|/m, 'their page has the table of options');
 
 # Follow the first two steps.
-my ($declaration, $new_column) = $steps =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
+my ($declaration, $new_column) = $steps =~ /^ +(retry_jitter \|.*?\n).*?`(retry_jitter .*?)`/ms;
+my $input = PostgreSQL::Test::Utils::tempdir();
+append_to_file("$input/options.txt", slurp_file("$source/src/options.txt") . $declaration);
+append_to_file("$input/rows.sql", "\t-- \@OPTIONS\@\n");
+my ($rows) = run_command([ 'awk', '-f', "$source/src/options.awk", "$input/options.txt", "$input/rows.sql" ]);
 $node->safe_psql('postgres', 'CREATE DATABASE trial');
 $node->safe_psql('trial',
-	editable_script() =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r =~
+	editable_script() =~ s/^\t\('group_name', 'text'.*?(?=\n\) AS o \(name, type)/$rows/msr =~
 	  s/(?=-- The options, in any order)/$new_column, /r);
 my (undef, $shown, $refused) = $node->psql('trial', <<'SQL');
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';

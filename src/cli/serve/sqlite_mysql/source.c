@@ -23,29 +23,23 @@
 #include "cli/serve/sqlite_mysql/tasks.h"
 #include "cli/serve/sqlite_mysql/why.h"
 
+#include "options.h"
+
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
 
 /* --------------------------------------------------------------- a subscription */
 
-#define SETTINGS                                                                                   \
-	"name,queue,handler,program,group_name,transactional,workers,batch_size,max_attempts,"         \
-	"dead_letter,on_error,on_decode_error,decode,backoff,retry_delay,max_retry_delay,lease,"       \
-	"timeout,max_wait,poll_interval,coalescing,schedule,catch_up,concurrency,deliveries_per_"      \
-	"commit"
+/* The last column replaces the stored value of transactional by the one that is in effect. */
+#define SETTINGS "name,queue,handler,program,schedule,catch_up" RS_CONSOLE_NAMES ",transactional"
 
 /* Do not show a handler's URL, which may contain a password or a token. */
 static const char settings_query[] =
-	"SELECT name, queue, handler, CASE WHEN program LIKE 'http://%' OR program LIKE 'https://%' "
-	"THEN 'an HTTP URL' ELSE program END, group_name, "
-	"COALESCE(transactional, CASE WHEN program IS NULL THEN 'on' ELSE 'off' END), workers, "
-	"batch_size, "
-	"max_attempts, dead_letter, on_error, on_decode_error, decode, backoff, "
-	"retry_delay_ms / 1e3, max_retry_delay_ms / 1e3, lease_ms / 1e3, timeout_ms / 1e3, "
-	"max_wait_ms / 1e3, "
-	"poll_interval_ms / 1e3, NULLIF(coalescing, 0), schedule, NULLIF(catch_up, 0), concurrency, "
-	"deliveries_per_commit FROM ruststream_subscription WHERE name = ?";
+	"SELECT name, queue, handler, CASE WHEN program LIKE 'http://%' OR program LIKE 'https://%'"
+	" THEN 'an HTTP URL' ELSE program END, schedule, NULLIF(catch_up, 0)" RS_CONSOLE_COLUMNS
+	", COALESCE(transactional, CASE WHEN program IS NULL THEN 'on' ELSE 'off' END)"
+	" FROM ruststream_subscription WHERE name = ?";
 
 static const char schedule_query[] =
 	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END"
@@ -83,10 +77,9 @@ answer_subscription(sqlite_mysql *me, const char *name)
 		return source_error("there is no such subscription", NULL);
 	/* A broken queue has no plan, but its settings and failures still matter. */
 	plan = sqlite_mysql_queue(me, queue);
-	return json_pack("{s:O, s:[s, s, s, s, s, s], s:O?, s:O, s:o, s:b, s:b, s:b}", "settings",
-					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout",
-					 "max_wait", "poll_interval", "schedule", schedule, "failures",
-					 sqlite_mysql_failures(me, name, NULL), "running",
+	return json_pack("{s:O, s:o, s:O?, s:O, s:o, s:b, s:b, s:b}", "settings", settings, "times",
+					 json_loads("[" RS_CONSOLE_TIMES "]", 0, NULL), "schedule", schedule,
+					 "failures", sqlite_mysql_failures(me, name, NULL), "running",
 					 find_running(me, name, queue), "has_tasks", schedule == NULL, "keeps_ended",
 					 plan != NULL && plan->table.column[RS_ROLE_PROCESSED_AT] != NULL,
 					 "has_outcome", plan != NULL && plan->table.column[RS_ROLE_OUTCOME] != NULL);
