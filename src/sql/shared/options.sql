@@ -57,8 +57,8 @@ BEGIN
 END $$;
 
 /*
- * Raise 22023 if an option has a value that is not allowed, or 0A000 if it would have no effect without a handler.
- * Each edition checks for conflicts between options itself.
+ * Raise 22023 if an option has a value that is not allowed or conflicts with another option, or 0A000 if it would have
+ * no effect without a handler.  Each edition checks itself whether the options fit the queue, which can change later.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_options(s ruststream_internal.subscription)
 RETURNS void
@@ -67,6 +67,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	stored pg_catalog.jsonb := to_jsonb(s);
+	is_claimed boolean := s.kind = 'queue' AND s.handler = '';
 	o pg_catalog.record;
 	span interval;
 	longest interval;
@@ -106,22 +107,44 @@ BEGIN
 			MESSAGE = 'rate_limit_per_key needs fair',
 			DETAIL = 'Only the round robin can pass the tasks of a throttled key without reading them.',
 			HINT = 'Set fair to true, or leave out rate_limit_per_key.';
-	ELSIF s.kind <> 'queue' OR s.handler <> '' THEN
-		RETURN;
-	ELSIF s.timeout IS NOT NULL THEN
+	ELSIF is_claimed AND s.timeout IS NOT NULL THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'timeout needs a handler',
 			DETAIL = 'The server cannot cancel a handler that runs outside it.',
 			HINT = 'Leave out timeout, and set it in the worker, as with ruststream work --timeout.';
-	ELSIF s.batch_size IS NOT NULL THEN
+	ELSIF is_claimed AND s.batch_size IS NOT NULL THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'batch_size needs a handler',
 			DETAIL = 'A worker outside the server chooses how many rows it claims.',
 			HINT = 'Leave out batch_size, and pass max_rows to ruststream.claim, or --batch-size to ruststream work.';
-	ELSIF s.deliveries_per_commit > 1 THEN
+	ELSIF is_claimed AND s.deliveries_per_commit > 1 THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'deliveries_per_commit needs a handler',
 			DETAIL = 'A worker outside the server chooses when it commits.',
 			HINT = 'Leave out deliveries_per_commit, and pass max_rows to ruststream.claim.';
+	ELSIF s.kind <> 'queue' AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1) THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'only a subscription to a queue has rate_limit, fair and workers_per_key',
+			HINT = 'Leave out these settings.';
+	ELSIF s.kind IN ('change', 'view') THEN
+		RETURN; -- ruststream_derive refuses the options that its runs lack
+	ELSIF s.min_interval IS NOT NULL THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'only a subscription of ruststream.on_change has min_interval', HINT = 'Leave out min_interval.';
+	ELSIF s.batch_size IS NOT NULL AND s.deliveries_per_commit > 1 THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'batch_size and deliveries_per_commit cannot be combined',
+			DETAIL = 'A batch is one delivery of several rows, with a commit of its own.',
+			HINT = 'Leave out deliveries_per_commit. '
+				'If the handler takes one row at a time, leave out batch_size instead.';
+	ELSIF s.batch_size IS NOT NULL AND s.transactional THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'a batch subscription cannot be transactional',
+			DETAIL = 'The writes of one call cannot be rolled back for only some of its rows, '
+				'so a task''s writes can be committed twice.',
+			HINT = 'Set transactional => false, or leave out batch_size and use deliveries_per_commit.';
+	ELSIF s.workers_per_key > 1 AND s.coalescing THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'workers_per_key cannot be combined with coalescing', HINT = 'Leave out one of the two.';
 	END IF;
 END $$;
