@@ -7,7 +7,7 @@ use lib "$FindBin::RealBin/../lib";
 use RuststreamTest;
 use Test::More;
 
-my $node = new_node('procedures');
+my $node = new_node('procedures', keep_sessions => 0);
 my @low = (extra_params => [ '-U', 'low' ]);
 $node->safe_psql('postgres', 'CREATE ROLE low LOGIN; CREATE SCHEMA low AUTHORIZATION low');
 $node->safe_psql('postgres', <<'SQL', @low);

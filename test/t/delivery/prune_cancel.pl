@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('prune_cancel');
+my $node = new_node('prune_cancel', keep_sessions => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE SCHEMA AUTHORIZATION app; CREATE DATABASE plain OWNER app');
 local $ENV{PGUSER} = 'app';
 $node->safe_psql('plain', slurp_file(plain_script()));

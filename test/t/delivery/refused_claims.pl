@@ -90,7 +90,7 @@ SQL
 
 # Run the due tasks in a new session.
 sub serve_sql { return $way->{is_outside} ? 'CALL claim_all()' : "CALL ruststream.drain('jobs')" }
-sub serve { return sql(serve_sql()) }
+sub serve { return sql(serve_sql(), new_session => 1) }
 
 # Serve in new sessions until a condition holds.
 sub serve_until

@@ -103,7 +103,8 @@ SQL
 	is(sql('SELECT claim_ids(1); SELECT claim_ids(10) IS NULL'),
 		"3\nt", "$label: only its FIFO group waits for the row");
 	sql(q{UPDATE job SET payload = '1' WHERE id = 1});
-	is(sql('SELECT claim_ids(10); SELECT claim_ids(10)'), "1\n2", '.. and runs in order after a correction');
+	is(sql('SELECT claim_ids(10); SELECT claim_ids(10)', new_session => 1),
+		"1\n2", '.. and runs in order after a correction');
 	return;
 }
 

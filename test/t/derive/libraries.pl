@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('libraries', conf => "client_min_messages = warning\nlog_statement = none");
+my $node = new_node('libraries', keep_sessions => 0, conf => "client_min_messages = warning\nlog_statement = none");
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $database = 'postgres';
 

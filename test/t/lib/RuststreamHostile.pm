@@ -33,6 +33,7 @@ sub hostile_node
 	my $is_plain = $edition eq 'plain';
 	my $node = new_node(
 		$edition,
+		keep_sessions => 0,
 		extension => !$is_plain,
 		preload => !$is_plain,
 		views => $edition eq 'views',

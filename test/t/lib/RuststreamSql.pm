@@ -1,7 +1,7 @@
 # Short ways to run SQL in a TAP test.  All return rows as "psql -At" prints them, and die if a statement fails.
 #
 #     sql_connects_to($node, role => 'app');
-#     is(sql('SELECT current_user'), 'app', 'sql opens a session for each call');
+#     is(sql('SELECT current_user'), 'app', 'sql resets its session after each call');
 #
 #     my $session = $node->open_session('postgres');
 #     ask_uses(\$session);
@@ -21,7 +21,7 @@ our @CARP_NOT = qw(RuststreamNode);    # An error of sql names the line of the t
 my ($node, %default, $default_session);
 
 # Choose the server for sql and ask_as.  Options: database is postgres by default, and role is the superuser.  setup is
-# a statement that each new session runs first.  If an option changes during the test, pass a reference to its
+# a statement that each call runs first.  If an option changes during the test, pass a reference to its
 # variable.  If the server changes, call this function again.
 sub sql_connects_to
 {
@@ -36,8 +36,8 @@ sub default_of
 	return ref $default{$name} ? ${ $default{$name} } : $default{$name};
 }
 
-# Run a script in a new session, statement by statement as psql does.  Return the rows of all statements.  The options
-# database and role override those of sql_connects_to.
+# Run a script statement by statement, as psql does.  Return the rows of all statements.  The options database and role
+# override those of sql_connects_to.  RuststreamNode.pm explains the option new_session.
 sub sql
 {
 	my ($script, %option) = @_;
@@ -46,7 +46,10 @@ sub sql
 	my $setup = default_of('setup');
 
 	$script = "$setup; $script" if defined $setup;
-	return $node->safe_psql($database, $script, defined $role ? (extra_params => [ '-U', $role ]) : ());
+	return $node->safe_psql(
+		$database, $script,
+		new_session => $option{new_session},
+		defined $role ? (extra_params => [ '-U', $role ]) : ());
 }
 
 # Choose the session for ask.  Pass a reference to the variable, so that the test can replace the session later.

@@ -114,13 +114,15 @@ sub build_handlers
 # preload => 'views' both.  With extension => 0, the extension is not created in the database postgres.  With
 # views => 1, the server preloads both libraries, and that database has both extensions.  conf contains lines for
 # postgresql.conf.  With start => 0, the server is not started.  init contains arguments for
-# PostgreSQL::Test::Cluster::init.
+# PostgreSQL::Test::Cluster::init.  With keep_sessions => 0, each call of safe_psql has a new session.
 sub new_node
 {
 	my ($name, %option) = @_;
 	my $node = RuststreamNode->new($name);
 	my $preload = $option{preload} // 1;
 	my $libraries = $option{views} || $preload eq 'views' ? 'ruststream, ruststream_derive' : 'ruststream';
+
+	$node->{keep_sessions} = $option{keep_sessions};
 
 	# test/bin/initdb then copies a cluster that has the extension already.
 	local $ENV{INITDB_EXTENSION} = ($option{extension} // 1) && ($option{start} // 1);

@@ -240,7 +240,7 @@ for my $name (qw(postgres plain))
 			'the session of a worker ends instead');
 	}
 	is(sql('SELECT attempt FROM jobs WHERE processed_at IS NULL'), 1, '.. and the task waits');
-	sql($drain);
+	sql($drain, new_session => 1);
 	is(stored('a called function'), '1.2345', 'a new session delivers it');
 	$node->safe_psql($database, 'ALTER FUNCTION app.called COST 1');
 	publish();

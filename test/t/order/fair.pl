@@ -11,7 +11,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $backlog = long_run() ? 50_000 : 10_000;
-my $node = new_node('fair', conf => "autovacuum = off\nsynchronous_commit = off\nlog_statement = none");
+my $node =
+  new_node('fair', keep_sessions => 0, conf => "autovacuum = off\nsynchronous_commit = off\nlog_statement = none");
 
 for ([ 'extension', 'lease' ], [ 'plain', 'lease' ], long_run() ? [ 'extension', 'row_lock' ] : ())
 {

@@ -11,7 +11,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 # The test compares lists of processes, so none may exit by itself on a slow machine.
-my $node = new_node('ddl', extension => 0, conf => "ruststream.idle_timeout = '1 h'");
+my $node = new_node('ddl', keep_sessions => 0, extension => 0, conf => "ruststream.idle_timeout = '1 h'");
 
 my $setup = <<'SQL';
 CREATE EXTENSION ruststream;

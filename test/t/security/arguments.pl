@@ -12,7 +12,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('arguments', views => 1, conf => <<'CONF');
+my $node = new_node('arguments', keep_sessions => 0, views => 1, conf => <<'CONF');
 log_statement = none
 log_min_messages = log
 CONF

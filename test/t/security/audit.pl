@@ -10,7 +10,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $TASKS = 20;
-my $node = new_node('audit', conf => <<'CONF');
+my $node = new_node('audit', keep_sessions => 0, conf => <<'CONF');
 shared_preload_libraries = 'ruststream, ruststream_derive, pg_stat_statements, auto_explain'
 pg_stat_statements.track = all
 pgaudit.role = auditor

@@ -9,7 +9,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('concurrent_definitions', views => 1, conf => "log_statement = none\nruststream.workers = off");
+my $node = new_node(
+	'concurrent_definitions',
+	keep_sessions => 0,
+	views => 1,
+	conf => "log_statement = none\nruststream.workers = off");
 $node->safe_psql('postgres',
 	'CREATE ROLE app LOGIN; CREATE ROLE boss LOGIN IN ROLE app; GRANT CREATE ON SCHEMA public TO app');
 my ($caller, $other, $boss) = map { $node->open_session('postgres', $_) } qw(app app boss);

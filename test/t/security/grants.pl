@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('grants', views => 1, conf => "autovacuum = off\nclient_min_messages = error");
+my $node = new_node('grants', keep_sessions => 0, views => 1, conf => "autovacuum = off\nclient_min_messages = error");
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE shop LOGIN;
 CREATE ROLE readers;

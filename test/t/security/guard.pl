@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('guard', preload => 'views', extension => 0, conf => <<'CONF');
+my $node = new_node('guard', keep_sessions => 0, preload => 'views', extension => 0, conf => <<'CONF');
 wal_level = logical
 max_wal_senders = 4
 wal_retrieve_retry_interval = 100ms

@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('limits', conf => "log_statement = none\nruststream.workers = off");
+my $node = new_node('limits', keep_sessions => 0, conf => "log_statement = none\nruststream.workers = off");
 
 sub as_role
 {

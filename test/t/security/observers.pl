@@ -9,8 +9,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node =
-  new_node('observers', views => 1, conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none");
+my $node = new_node(
+	'observers',
+	keep_sessions => 0,
+	views => 1,
+	conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none");
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE app LOGIN;
 CREATE ROLE monitor LOGIN IN ROLE pg_monitor;

@@ -12,6 +12,7 @@ use Test::More;
 
 my $node = new_node(
 	'recipes',
+	keep_sessions => 0,
 	preload => 'views',
 	extension => 0,
 	conf => "ruststream.workers = off\nclient_min_messages = error");

@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('schemas', extension => 0, preload => 0);
+my $node = new_node('schemas', keep_sessions => 0, extension => 0, preload => 0);
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE admin SUPERUSER;
 CREATE ROLE app;

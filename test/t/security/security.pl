@@ -14,7 +14,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('security', views => 1, conf => <<'CONF');
+my $node = new_node('security', keep_sessions => 0, views => 1, conf => <<'CONF');
 log_statement = none
 ruststream.crash_restart_delay = 50ms
 CONF

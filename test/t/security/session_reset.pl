@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('session_reset', conf => 'log_statement = none');
+my $node = new_node('session_reset', keep_sessions => 0, conf => 'log_statement = none');
 $node->safe_psql(
 	'postgres', q{CREATE ROLE tenant; CREATE ROLE app LOGIN IN ROLE tenant;
 	ALTER ROLE app SET client_min_messages = error; ALTER ROLE app SET app.of_role = 'role';

@@ -12,6 +12,7 @@ use Test::More;
 
 my $node = new_node(
 	'strangers',
+	keep_sessions => 0,
 	views => 1,
 	conf => "autovacuum = off\nclient_min_messages = error\nruststream.workers = off\n"
 	  . "lock_timeout = ${PostgreSQL::Test::Utils::timeout_default}s");
