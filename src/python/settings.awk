@@ -22,7 +22,7 @@ function summary(i,   text) {
 END {
 	# These conflict with tasks, or need a handler in the server.
 	unsuitable = "^(group_name|dead_letter|timeout|batch_size|deliveries_per_commit|max_commit_wait)$"
-	print "\"\"\"The settings of a queue.  settings.awk generates this file from src/options.txt.\"\"\"\n"
+	print "\"\"\"The settings of a queue.  \"make options\" writes this file from src/options.txt.\"\"\"\n"
 	print "from datetime import timedelta\nfrom typing import Literal, TypedDict\n\n"
 	print "class QueueSettings(TypedDict, total=False):"
 	print "    \"\"\"The settings of ruststream.subscribe that apply to a queue of Python tasks.\"\"\"\n"

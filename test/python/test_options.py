@@ -18,7 +18,7 @@ def test_the_types_follow_the_declaration():
     command = "awk -f options.awk -f python/settings.awk options.txt".split()
     generated = subprocess.check_output(command, cwd=TOP / "src", text=True)
     stored = (TOP / "src/python/pg_ruststream/api/settings.py").read_text()
-    assert stored == generated
+    assert stored == generated, 'run "make options"'
 
 
 def settings_of(db, name):

@@ -1,4 +1,4 @@
-"""The settings of a queue.  settings.awk generates this file from src/options.txt."""
+"""The settings of a queue.  "make options" writes this file from src/options.txt."""
 
 from datetime import timedelta
 from typing import Literal, TypedDict
