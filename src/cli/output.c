@@ -74,6 +74,21 @@ text_json(const char *text)
 	return text != NULL ? bytes_json(text, strlen(text)) : json_null();
 }
 
+json_t *
+parse_server_json(const char *text)
+{
+	char *copy = strdup(text);
+	json_t *result;
+
+	if (copy == NULL)
+		return NULL;
+	/* The name of a role keeps the encoding of the database in which the role was created. */
+	rs_make_utf8(copy);
+	result = json_loads(copy, JSON_DECODE_ANY, NULL);
+	free(copy);
+	return result;
+}
+
 const char *
 text_of(const json_t *row, const char *name)
 {

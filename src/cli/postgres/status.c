@@ -54,7 +54,7 @@ show_postgres_status(const request *asked, const PGresult *result)
 	rows = json_array();
 	for (int i = 0; i < PQntuples(result); i++)
 	{
-		if (json_array_append_new(rows, json_loads(PQgetvalue(result, i, 0), 0, NULL)) != 0)
+		if (json_array_append_new(rows, parse_server_json(PQgetvalue(result, i, 0))) != 0)
 		{
 			json_decref(rows);
 			return fail_with(asked, EXIT_FAILED, "cannot read a row of the status");

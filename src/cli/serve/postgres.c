@@ -200,7 +200,7 @@ answer_of(const postgres *me, const PGresult *result, const char *name)
 	if (PQresultStatus(result) != PGRES_TUPLES_OK)
 		return error_of(me, result);
 	if (PQntuples(result) == 1)
-		return json_loads(PQgetvalue(result, 0, 0), JSON_DECODE_ANY, NULL);
+		return parse_server_json(PQgetvalue(result, 0, 0));
 	(void) snprintf(message, sizeof(message), "subscription \"%s\" does not exist", name);
 	return source_error(message, NULL);
 }

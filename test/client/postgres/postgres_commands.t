@@ -386,4 +386,11 @@ is_deeply(
 is($without_time->('s')->[0]{added}, 7, '.. also for one subscription');
 is(decode_json(overview($url))->{subscriptions}[0]{added}, 7, '.. and so does the console');
 
+# The name of a role has the encoding of the database in which it was given.
+server()->sql('postgres', q{CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'});
+server()->sql('latin', q{ALTER ROLE app RENAME TO U&"ren\00E9"});
+$url = server()->url($database);
+gives(0, qr/"owner":"ren\?"/, qw(status s --json));
+like(overview($url), qr/"owner":"ren\?"/, 'the console also accepts a name that is not UTF-8');
+
 done_testing();
