@@ -15,12 +15,12 @@
 
 /* clang-format off */
 /*
- * Select each row of a query of full_status as a JSON object, without the columns that only our programs need.  As on
- * SQLite and MySQL, "oldest" is a time.  A task at the earliest possible time must not make this fail.
+ * Select two JSON objects for each row of a query of full_status: the row, and the members that we print in another
+ * form.  Unlike jsonb, json keeps the order of the columns.  As on SQLite and MySQL, "oldest" is a time.  A task at the
+ * earliest possible time must not make this fail.
  */
 #define AS_JSON(query) \
-	"SELECT pg_catalog.to_jsonb(s.*) OPERATOR(pg_catalog.-) '{rest, uncounted}'::pg_catalog.text[]" \
-	" OPERATOR(pg_catalog.||) pg_catalog.jsonb_build_object('capped', capped IS TRUE," \
+	"SELECT pg_catalog.to_json(s.*), pg_catalog.json_build_object('capped', capped IS TRUE," \
 	" 'queue', pg_catalog.concat(queue), 'last_error_at', " ISO_TIME("last_error_at") ", 'oldest', " \
 	ISO_TIME("(CASE WHEN oldest OPERATOR(pg_catalog.<) '6000 years'" \
 			 " THEN pg_catalog.now() OPERATOR(pg_catalog.-) oldest END)") ")" \
@@ -54,11 +54,17 @@ show_postgres_status(const request *asked, const PGresult *result)
 	rows = json_array();
 	for (int i = 0; i < PQntuples(result); i++)
 	{
-		if (json_array_append_new(rows, parse_server_json(PQgetvalue(result, i, 0))) != 0)
+		json_t *row = parse_server_json(PQgetvalue(result, i, 0));
+
+		if (json_array_append_new(rows, row) != 0 ||
+			json_object_update_new(row, parse_server_json(PQgetvalue(result, i, 1))) != 0)
 		{
 			json_decref(rows);
 			return fail_with(asked, EXIT_FAILED, "cannot read a row of the status");
 		}
+		/* Only our programs need these columns. */
+		json_object_del(row, "rest");
+		json_object_del(row, "uncounted");
 	}
 	show_status(asked, rows);
 	return EXIT_DONE;

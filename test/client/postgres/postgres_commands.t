@@ -373,6 +373,7 @@ sql(q{SELECT ruststream.publish(ruststream.create_queue('unread'), '1')});
 my $without_time = sub {
 	[ map { +{ %$_, oldest => undef, rate => undef } } @{ decode_json(must('status', $url, @_, '--json')) } ]
 };
+gives(0, qr/\A\[\{"subscription":"s",(?!.*"(?:rest|uncounted)":).*"queue":.*"state":.*"ready":/, qw(status s --json));
 my $before = $without_time->();
 my $reversed = sql(
 	q{SELECT string_agg(attname, ', ' ORDER BY attnum DESC) FROM pg_attribute
