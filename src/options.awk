@@ -9,6 +9,7 @@ function labelled(i, key, otherwise) { return (i, key) in label ? label[i, key] 
 function literal(text) { return text == "" ? "NULL" : "'" text "'" }
 
 BEGIN { FS = " *[|] *" }
+{ sub(/\r$/, "") } # Git can check the files out with CRLF
 NR == FNR && /^(#|$)/ { next }
 NR == FNR && sub(/^ +/, "") { help[count] = help[count] (help[count] == "" ? "" : " ") $0; next }
 NR == FNR && ($2 !~ /^(text|boolean|integer|interval)$/ || $6 !~ /^(all|((extension|plain|sqlite|mysql)(, )?)+)$/) {

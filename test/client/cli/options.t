@@ -212,7 +212,32 @@ sub check_manual
 	return;
 }
 
+# The packages for Python and Node.js contain the output of print-plain, so it must be complete or fail.
+sub check_build
+{
+	my $copy = tempdir(CLEANUP => 1);
+	my @files = qw(Makefile ruststream.control src/sql src/derive/sql src/options.txt src/options.awk);
+	my ($script, $error);
+	my $print = sub { IPC::Run::run([ qw(make -s -C), $copy, 'print-plain' ], '>', \$script, '2>', \$error) };
+	my $edit = sub {
+		IPC::Run::run([ $^X, '-pi', '-e', @_ ], init => sub { chdir $copy }) or die "perl: $?\n";
+	};
+	local $ENV{MAKEFLAGS} = '';
+
+	IPC::Run::run([ qw(cp -r --parents), @files, $copy ], init => sub { chdir $TOP }) or die "cp: $?\n";
+	$print->() or die "$error\n";
+	my $expected = $script;
+
+	$edit->('s/\n/\r\n/', qw(src/options.txt src/sql/shared/options.sql));
+	ok($print->() && $script eq $expected, 'a checkout with CRLF builds the same script') or diag($error);
+	$edit->('s/^workers . integer/workers | int/', 'src/options.txt');
+	ok(!$print->(), 'an invalid declaration fails the build');
+	like($error, qr/options[.]txt:\d+: the type/, '.. with its line');
+	return;
+}
+
 check_manual();
+check_build();
 on_each_database(
 	sub {
 		my ($database) = @_;
