@@ -31,6 +31,13 @@ testEditions("apply", async (t, pool, edition) => {
         );
     });
 
+    await t.test("so does one that finds only the job's table, as after a new installation", async () => {
+        await pool.query("SELECT ruststream.detach_queue('ruststream_jobs.a')");
+        const strict = newPool(t, database, { options: "-c default_transaction_isolation=serializable" });
+        await apply(strict, [define("a")]);
+        assert.equal((await settingsOf("a")).queue_settings.isolation, "read committed");
+    });
+
     await t.test("settings follow the definition, and tasks and a pause stay", async () => {
         const id = await define("a").enqueue(pool);
         await pool.query("SELECT ruststream.pause('a')");

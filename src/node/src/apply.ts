@@ -18,7 +18,8 @@ const SCHEMA_STATE = `
 // A table cannot have the name of another job's index or sequence, such as invoice_pkey.
 const TABLE_STATE = `
     SELECT relkind IN ('i', 'I', 'S') AS "isTaken",
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'partition_key') AS partitioned
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'partition_key') AS partitioned,
+        EXISTS (SELECT FROM ruststream.subscriptions WHERE queue = c.oid) AS "isSubscribed"
     FROM pg_class AS c WHERE c.oid = to_regclass($1)`;
 
 /** Create the schema, or check that the caller owns it.  Otherwise the jobs' role could not use the new tables. */
@@ -37,11 +38,13 @@ async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
     if (existing?.partitioned === !job.partitioned)
         throw new Error("partitioned cannot change. Give the job a new name.");
 
+    // null keeps the stored level.  But a table outlives its settings if the edition is installed again.
+    const isolation = existing?.isSubscribed ? null : "read committed";
     const retention = interval(job.retention);
     await client.query(
         `SELECT ruststream.create_queue($1, form => 'lease', unique_key => true, partition_key => $2, retention => $3,
             isolation => $4)`,
-        [job.table, job.partitioned, retention, existing ? null : "read committed"],
+        [job.table, job.partitioned, retention, isolation],
     );
     // Unlike the public functions, the internal ones keep each option that the object lacks.  null means the default.
     const options = {
