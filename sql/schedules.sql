@@ -77,6 +77,8 @@ SELECT plan('future', '@yearly', 'note');
 SELECT ruststream.alter_subscription('future', poll_interval => '7 s', backoff => 'linear');
 SELECT ruststream.schedule('future', '@yearly', 'note');
 SELECT workers, poll_interval = '7 s' AS is_kept, backoff FROM ruststream.subscriptions WHERE name = 'future';
+SELECT ruststream.alter_subscription('future', reset => '{poll_interval}');
+SELECT poll_interval = '1 min' AS is_default FROM ruststream.subscriptions WHERE name = 'future';
 SELECT plan('future', '0 0 1 1 *', 'note', time_zone => 'Asia/Tokyo');
 SELECT next_time = date_trunc('year', now(), 'Asia/Tokyo') + interval '1 year' AS in_tokyo FROM ruststream.schedules WHERE name = 'future';
 SELECT ruststream.unschedule('future');

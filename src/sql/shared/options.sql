@@ -51,7 +51,8 @@ BEGIN
 		s.dead_letter_group := given ->> 'dead_letter';
 	END IF;
 	RETURN jsonb_populate_record(s, (
-		SELECT jsonb_object_agg(o.name, coalesce(given ->> o.name, o.default_value))
+		SELECT jsonb_object_agg(o.name,
+			coalesce(given ->> o.name, CASE s.kind WHEN 'schedule' THEN o.for_schedules END, o.default_value))
 		FROM ruststream_internal.options() AS o
 		WHERE given ->> o.name IS NOT NULL OR o.name = ANY (reset) OR stored ->> o.name IS NULL));
 END $$;
