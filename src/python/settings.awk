@@ -13,6 +13,7 @@ function annotation(i,   words) {
 # Return the first sentence of the help without its links, and the default.
 function summary(i,   text) {
 	if (name[i] == "workers") return "The most running tasks of this queue in each worker."
+	if (name[i] == "transactional") return "No effect on tasks: begin() and atomic choose their transactions."
 	text = help[i]
 	gsub(/\]\([^)]*\)|\[/, "", text)
 	sub(/\. .*/, "", text)

@@ -8,7 +8,7 @@ class QueueSettings(TypedDict, total=False):
     """The settings of ruststream.subscribe that apply to a queue of Python tasks."""
 
     transactional: bool
-    """Whether a failure undoes the handler's writes.  By default, true."""
+    """No effect on tasks: begin() and atomic choose their transactions."""
     workers: int | None
     """The most running tasks of this queue in each worker."""
     max_attempts: int
