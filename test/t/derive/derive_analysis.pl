@@ -26,6 +26,7 @@ sub peak_of
 	my ($name, $query, $key) = @_;
 
 	answer("CREATE MATERIALIZED VIEW $name AS $query");
+	$node->close_sessions;    # An earlier peak would hide this one.
 	my ($before, $after) = answer(
 		"SELECT pg_read_file('/proc/self/status')",
 		"SELECT ruststream.derive('$name', key => $key, workers => 0)",

@@ -141,7 +141,7 @@ sub test_backlog
 
 	sql("UPDATE late SET processed_at = now(), outcome = CASE WHEN id % 2000 = 0 THEN 'dead' END; VACUUM late");
 	is( sql("BEGIN; SELECT state, ready, dead FROM ruststream.status WHERE subscription = 'late';
-		SELECT seq_tup_read + idx_tup_fetch < 100 FROM pg_stat_xact_user_tables WHERE relname = 'late'"),
+		SELECT seq_tup_read + idx_tup_fetch < 100 FROM pg_stat_xact_user_tables WHERE relname = 'late'", new_session => 1),
 		"degraded|0|5\nt",
 		"$edition: status counts dead tasks without reading the other ended rows");
 	return;

@@ -47,7 +47,7 @@ SQL
 		'f|1',
 		"$edition: stat_subscription has the other columns");
 
-	my ($state, $blocks) = $node->safe_psql($edition, <<'SQL') =~ /^(.*)\|(\d+)$/m;
+	my ($state, $blocks) = $node->safe_psql($edition, <<'SQL', new_session => 1) =~ /^(.*)\|(\d+)$/m;
 SELECT FROM ruststream.unsubscribe('mails') AS a, ruststream.unsubscribe('jobs') AS b;
 SELECT FROM generate_series(1, 10) AS i,
 	ruststream.subscribe('q' || i, ruststream.create_queue('q' || i, 'lease'), NULL);

@@ -163,9 +163,11 @@ sub blocks
 	my $sum = "SELECT sum(heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit) FROM pg_statio_user_tables"
 	  . " WHERE relid = '$queue'::regclass";
 	my $flush = "DO 'BEGIN PERFORM pg_stat_force_next_flush(); END'";
-	my $result = $node->safe_psql('postgres',
-			"$flush;\n$sum;\nCALL ruststream.drain('$subscription', 200);\n$flush;\n$sum;\n"
-		  . "SELECT count(*) FROM $queue WHERE processed_at IS NULL");
+	my $result = $node->safe_psql(
+		'postgres',
+		"$flush;\n$sum;\nCALL ruststream.drain('$subscription', 200);\n$flush;\n$sum;\n"
+		  . "SELECT count(*) FROM $queue WHERE processed_at IS NULL",
+		new_session => 1);
 	my ($before, $after) = split /\n/, $result;
 
 	return ($after - $before) / 200;

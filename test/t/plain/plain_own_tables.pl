@@ -18,7 +18,7 @@ sql_connects_to($node, setup => 'SET search_path = public, ruststream_internal')
 sub reads_at_most
 {
 	my ($limit, $table, $expression) = @_;
-	my $blocks = sql(<<"SQL");
+	my $blocks = sql(<<"SQL", new_session => 1);
 BEGIN;
 SELECT FROM setseed(0);
 DO \$\$ BEGIN FOR i IN 1 .. 500 LOOP PERFORM $expression FROM subscription AS s; END LOOP; END \$\$;
