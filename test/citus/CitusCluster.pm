@@ -25,7 +25,9 @@ sub new_server
 	my ($name, %option) = @_;
 	my $libraries = ($option{preload} // 1) ? 'citus,ruststream' : 'citus';
 	$libraries .= ',ruststream_derive' if $option{views};
-	my $server = new_node($name, preload => 0, start => 0, init => { allows_streaming => 'logical' });
+	# Citus keeps connections to the nodes and their metadata in each session.
+	my $server =
+	  new_node($name, preload => 0, start => 0, keep_sessions => 0, init => { allows_streaming => 'logical' });
 	my $host = $server->host;
 
 	$server->append_conf('postgresql.conf', <<CONF . ($option{conf} // ''));

@@ -50,8 +50,10 @@ sub check_claims
 			BEGIN; SAVEPOINT a; SAVEPOINT b; $claim RELEASE b; ROLLBACK TO a; COMMIT; $lost"),
 		'0|',
 		"$database, $name: neither wait nor a claim that is rolled back records a lease");
-	is(sql("BEGIN; SELECT c.row ->> 'locked_until' IS NOT NULL FROM ruststream.claim('$name') AS c; ROLLBACK"),
-		't', "$database, $name: the next worker sees the expired lease");
+	is( sql("BEGIN; SELECT c.row ->> 'locked_until' IS NOT NULL FROM ruststream.claim('$name') AS c; ROLLBACK",
+			new_session => 1),
+		't',
+		"$database, $name: the next worker sees the expired lease");
 	is( sql("$crash
 			SELECT FROM ruststream.claim('$name'), ruststream.release('$name', id, lease, '1 us');
 			SELECT attempt FROM ruststream.claim('$name'); $lost"),

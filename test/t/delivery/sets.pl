@@ -72,7 +72,7 @@ for my $name (qw(postgres plain))
 			  . q{INSERT INTO held SELECT * FROM held WHERE id = '1';
 			SELECT ruststream.cancel('jobs', 2), ruststream.extend('jobs', id, lease) FROM held WHERE id = '3'});
 		$other->query_safe('BEGIN; SELECT FROM jobs WHERE id = 4 FOR UPDATE');
-		is( sql("BEGIN; $ack ROLLBACK; $ack $outcomes"),
+		is( sql("BEGIN; $ack ROLLBACK; $ack $outcomes", new_session => 1),
 			"{6,5,1}\n{6,5,1}\ncompleted cancelled open open completed completed",
 			"$name, keys $key: it skips cancelled, lost, locked and repeated rows");
 		$other->query_safe('COMMIT');
@@ -206,7 +206,7 @@ $surveyor->query_safe(
 	"SELECT pg_advisory_lock(hashtext('ruststream.floor'), id) FROM ruststream_internal.subscription");
 my ($read) = sql(
 	"BEGIN; $claim $ack SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
-	WHERE relname LIKE 'jobs%'") =~ /(\d+)\z/;
+	WHERE relname LIKE 'jobs%'", new_session => 1) =~ /(\d+)\z/;
 ok($read >= 50 && $read < 500, "a set of 50 reads few of the other rows ($read)");
 $surveyor->quit;
 

@@ -8,7 +8,7 @@ use RuststreamSql;
 use RuststreamTest;
 use Test::More;
 
-my $node = new_node('time_slice');
+my $node = new_node('time_slice', keep_sessions => 0);
 my @low = (extra_params => [ '-U', 'low' ]);
 my $serve = "CALL ruststream_internal.serve('jobs', 1, NULL);\n";
 

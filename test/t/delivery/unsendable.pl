@@ -154,7 +154,8 @@ SELECT ruststream.subscribe('job', 'job', 'rest', workers => 0);
 INSERT INTO job (payload, partition_key) VALUES ('3', $bad), ('4', $bad);
 SQL
 	my $progress = '{}';
-	$progress = sql("CALL ruststream_internal.drain_slice('job', 1, \$p\$$progress\$p\$)") while $progress ne '';
+	$progress = sql("CALL ruststream_internal.drain_slice('job', 1, \$p\$$progress\$p\$)", new_session => 1)
+	  while $progress ne '';
 	is(outcomes(), 'dead,completed,completed,completed', '.. but a SQL handler gets such a row');
 
 	define();

@@ -58,9 +58,6 @@ my $plan = sql("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE cla
 like($plan, qr/Index Scan using jobs_group/, 'the crate uses this index') or diag($plan);
 unlike($plan, qr/Sort/, 'the crate does not sort');
 sql('INSERT INTO jobs (group_name, payload) SELECT \'bulk\', \'0\' FROM generate_series(1, 10000)');
-# The earlier sessions report their scans when they exit.
-poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'client backend'")
-  or die 'the earlier sessions do not exit';
 my $scans = sql("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'");
 
 # While the crate processes a task, the extension delivers the others, and vice versa.

@@ -77,6 +77,7 @@ like(
 	messages(q{SELECT ruststream.why(key => '1')}),
 	qr/ERROR:  55000: .*HINT:  Run CREATE EXTENSION ruststream_derive/s,
 	'why names the missing extension');
+$node->close_sessions;    # An earlier session may have cached the absence of the views.
 is(admin(<<'SQL'), "1\nt", 'the hooks and methods ignore relations that only look like those of the views');
 BEGIN;
 CREATE TABLE ruststream_internal.derived AS SELECT 1 AS subscription_id, 'jobs'::regclass AS target;

@@ -120,7 +120,8 @@ sub test_stalled
 {
 	make('slow', 'lease');
 	add('slow', 3);
-	sql("SELECT ruststream.alter_subscription('slow', lease => '1 h'); SELECT ruststream.claim('slow')");
+	sql("SELECT ruststream.alter_subscription('slow', lease => '1 h'); SELECT ruststream.claim('slow')",
+		new_session => 1);
 	pass_minutes(6);
 	shows('slow', qr/^stalled\|task 2 has waited.*task 1 has run longest.*max_wait.*timeout.*cancel/, 'a task hangs');
 	like(status('slow', 'monitor'), qr/^stalled\|a task has waited.*a task is still/,
@@ -160,6 +161,7 @@ sub test_occasional_worker
 	pass_minutes(60);
 	shows('hourly', qr/^unserved.*for max_wait/, 'but only that much');
 	settle('hourly', 'ack()', 1);
+	$node->close_sessions;    # The worker leaves.
 	pass_minutes(3);
 	shows('hourly', qr/^behind/, 'its visit counts for as long');
 	return;
@@ -304,7 +306,7 @@ SELECT ruststream.cancel('job', id) FROM job WHERE group_name = 'cancelled';
 SQL
 	is(sql($groups, role => $_), '{e-mail,post}', "$edition: $_ sees groups with due tasks, except dead letters")
 	  for qw(app monitor);
-	like(sql("BEGIN; $groups $read; COMMIT"), qr/\n\d\d?$/, "$edition: that scans no backlog");
+	like(sql("BEGIN; $groups $read; COMMIT", new_session => 1), qr/\n\d\d?$/, "$edition: that scans no backlog");
 	unlike(sql("EXPLAIN $groups"), qr/depth/, "$edition: .. and counts no rows");
 
 	pass_minutes(2);
@@ -424,7 +426,7 @@ SQL
 		"$edition: nor for why");
 	sql('INSERT INTO bare SELECT n, n % 10 FROM generate_series(3, 10002) AS n');
 	is( sql(q{BEGIN; SELECT ready, capped FROM ruststream.stat_queue WHERE queue = 'bare'::regclass;
-			SELECT seq_scan + idx_scan FROM pg_stat_xact_user_tables WHERE relname = 'bare'; COMMIT}),
+			SELECT seq_scan + idx_scan FROM pg_stat_xact_user_tables WHERE relname = 'bare'; COMMIT}, new_session => 1),
 		"10000|t\n1",
 		"$edition: without an index, a long queue is read only once");
 	return;

@@ -236,7 +236,7 @@ BEGIN;
 SELECT ruststream.subscribe('later', 'later', 'handle_later');
 PREPARE TRANSACTION 'registered';
 SQL
-$node->safe_psql('postgres', "COMMIT PREPARED 'registered'");
+$node->safe_psql('postgres', "COMMIT PREPARED 'registered'", new_session => 1);
 wait_for_empty($node, 'later', 'COMMIT PREPARED starts a worker for a subscription of that transaction');
 
 $node->safe_psql('postgres', 'CREATE DATABASE other');
@@ -249,7 +249,7 @@ SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 INSERT INTO jobs (payload) VALUES ('{}');
 PREPARE TRANSACTION 'created';
 SQL
-$node->safe_psql('other', "COMMIT PREPARED 'created'");
+$node->safe_psql('other', "COMMIT PREPARED 'created'", new_session => 1);
 wait_for_empty($node, 'jobs', 'COMMIT PREPARED starts a worker if that transaction has created the extension', 'other');
 
 # A database did not accept connections when the server started.

@@ -398,8 +398,8 @@ is( is_cause('leased', 1, 'leased', qr/^A worker that this server does not know 
 	'no remedy takes the lease of a worker that may be alive');
 
 make('outside', "form => 'lease'", "lease => '1 h'");
-sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT"
-);
+sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT",
+	new_session => 1);
 is_cause('outside', 1, 'leased', qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
 foreach my $name (qw(leased outside))
 {
@@ -581,6 +581,7 @@ $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA publ
 sql($prepare);
 make('plain');
 $id = publish('plain');
+$node->close_sessions;    # Let why itself load the library.
 unlike(why('plain', $id)->{remedy}, qr/plpgsql/, 'a setting that the server hides is not shown');
 $why = is_cause('plain', $id, 'no_workers', qr/Restart it/, 'postgres');
 $node->safe_psql('postgres', $why->{remedy});

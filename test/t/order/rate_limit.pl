@@ -82,7 +82,7 @@ SQL
 			  . q{SELECT ruststream.settle('daily', id, ruststream.retry(), lease) FROM ruststream.claim('daily')}),
 		"0\n9\nf",
 		"$database: an empty claim and a wait use no slot");
-	is(sql($claim), '0', "$database: the retry and the other tasks wait");
+	is(sql($claim, new_session => 1), '0', "$database: the retry and the other tasks wait");
 	is(sql('SELECT count(DISTINCT xmin::text), count(locked_until) FROM daily WHERE id > 1'),
 		'1|0', "$database: the waiting tasks are unchanged");
 	like(
@@ -179,6 +179,7 @@ like(
 	'plain: row locks are refused');
 
 # An open transaction keeps its deleted rows, as an old snapshot does.  Reading all of them would take a million entries.
+$node->close_sessions;
 is(sql(<<'SQL'), "1000\n1000\n0|t", 'plain: the record of a claim does not read the records of all earlier claims');
 VACUUM ANALYZE ruststream_internal.memo;
 BEGIN;

@@ -105,13 +105,13 @@ sub test_throttled
 	make_queue($name, $form, 'NULL', $daily);
 	sql("SELECT add('$name', 'a', 1000); CALL ruststream.wait('$name', '1 h')");
 	is(sql($take), 'a', "$label: a wait uses no slot");
-	is(sql($take), '', "$label: the key's next task waits");
+	is(sql($take, new_session => 1), '', "$label: the key's next task waits");
 	sql("SELECT add('$name', 'b', 2), add('$name', NULL, 3); CALL ruststream.wait('$name', '1 h')");
 	is(sql($take), 'b - - -', "$label: other keys have their own slots, and rows without a key have no limit");
-	is(sql("CALL ruststream.wait(ARRAY['$name'], '0')"), '{}', "$label: throttled tasks end no wait");
+	is(sql("CALL ruststream.wait(ARRAY['$name'], '0')", new_session => 1), '{}', "$label: throttled tasks end no wait");
 	is(sql($versions), '999|1|0', "$label: the waiting tasks are neither written nor locked");
 	# The plain edition's occasional survey for its floor may read 1,000 rows.
-	cmp_ok(sql(<<"SQL") =~ s/\A0\n//r, '<', 5000, "$label: nor does each claim read them");
+	cmp_ok(sql(<<"SQL", new_session => 1) =~ s/\A0\n//r, '<', 5000, "$label: nor does each claim read them");
 BEGIN;
 SELECT count(take('$name')) FROM generate_series(1, 20);
 SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = '$name';

@@ -310,7 +310,7 @@ $small->stop;
 
 # -------------------------------------------------------------- not preloaded
 
-my $plain = new_node('plain', preload => 0);
+my $plain = new_node('plain', preload => 0, keep_sessions => 0);
 $plain->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (id bigint UNIQUE);
 SELECT ruststream.create_queue('jobs', retention => '0');

@@ -14,7 +14,8 @@ use Test::More;
 my $crash = RuststreamCrash->new('races');
 my $node = $crash->node;
 
-# Stop all processes that reach this point from now on.
+# Stop all processes that reach this point from now on.  When a new session has the setting, the postmaster has also
+# signalled all other processes.
 sub stop_at
 {
 	my ($failpoint) = @_;
@@ -23,7 +24,7 @@ sub stop_at
 	$crash->poll(
 		"$failpoint to be set",
 		sub {
-			return $node->safe_psql('postgres', 'SHOW ruststream.failpoint') eq $failpoint;
+			return $node->safe_psql('postgres', 'SHOW ruststream.failpoint', new_session => 1) eq $failpoint;
 		});
 	return;
 }

@@ -63,7 +63,7 @@ $node->safe_psql('postgres', "BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); P
 is($node->safe_psql('postgres', $since), $before, 'PREPARE TRANSACTION wakes no worker');
 my $supervisor = "FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor' AND datname = 'postgres'";
 $before = $node->safe_psql('postgres', "SELECT query_start $supervisor");
-$node->safe_psql('postgres', "COMMIT PREPARED 'p'");
+$node->safe_psql('postgres', "COMMIT PREPARED 'p'", new_session => 1);
 wait_for_empty($node, 'jobs', 'COMMIT PREPARED in another session wakes a worker');
 is($node->safe_psql('postgres', "SELECT query_start $supervisor"), $before || 'a time', 'but not the supervisor');
 
@@ -87,7 +87,7 @@ SQL
 $node->safe_psql('postgres',
 	"BEGIN; SELECT ruststream.subscribe('parted', 'parted', 'ignore', poll_interval => '1 h'); PREPARE TRANSACTION 'p'"
 );
-$node->safe_psql('postgres', "COMMIT PREPARED 'p'");
+$node->safe_psql('postgres', "COMMIT PREPARED 'p'", new_session => 1);
 wait_for_empty($node, 'parted', 'COMMIT PREPARED starts a new subscription');
 wait_until($node, $idle);
 $node->safe_psql('postgres', 'SET session_replication_role = replica; INSERT INTO leaf VALUES (2)');
