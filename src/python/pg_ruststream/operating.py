@@ -29,7 +29,8 @@ def _status(connection: Any, options: Namespace) -> None:
     """Print the view status.  The long texts of a subscription go below its row."""
     cursor = connection.cursor(row_factory=dict_row)
     cursor.adapters.register_loader("interval", TextLoader)
-    rows = cursor.execute("TABLE ruststream.status ORDER BY subscription").fetchall()
+    cursor.execute("TABLE ruststream.status ORDER BY subscription")
+    rows: list[dict[str, Any]] = cursor.fetchall()
     names = [column.name for column in cursor.description if column.name not in _APART]
     table = [names] + [
         ["-" if row[name] is None else str(row[name]) for name in names] for row in rows
