@@ -181,6 +181,7 @@ sub upgrades_with_broken_view
 	must('install', $db->{url});
 	$db->{sql}->('DROP VIEW broken');
 	is_deeply(definitions($db), $db->{wanted}, "the application's broken view does not stop an upgrade");
+	must('work', $db->{url}, '--drain');
 	return;
 }
 
