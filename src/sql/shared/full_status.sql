@@ -174,7 +174,8 @@ FROM ruststream_internal.visible_subscription AS s
 			-- These subqueries run only once.  They usually save reading the catalogs for each queue.
 			CASE WHEN s.kind = 'queue' AND (SELECT EXISTS (SELECT FROM pg_catalog.pg_publication))
 				THEN ruststream_internal.identity_problem(q) END AS identity_problem,
-			CASE WHEN server.no_workers = 'plain' AND (SELECT ruststream_internal.vacuum_blocker('1 s') IS NOT NULL)
+			CASE WHEN server.no_workers IS DISTINCT FROM 'plain' THEN NULL
+				WHEN (SELECT ruststream_internal.vacuum_blocker('1 s') IS NOT NULL)
 				THEN ruststream_internal.floor_problem(q, least(options.max_wait, '1 min')) END AS floor_problem,
 			-- The coordinator of Citus says this itself, so the answers of its nodes need not repeat it.
 			CASE WHEN NOT (SELECT ruststream_internal.is_asked())
