@@ -27,6 +27,9 @@ sub start
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE TEMPLATE)} = ($node->host, $node->port, 'app', $database, $database);
 	local $ENV{PYTHONPATH} = source_dir() . '/test/python';
 	my $output = '';
+
+	# Django's tests copy a database, which must then have no session.
+	$node->close_sessions;
 	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output,
 		init => sub { chdir $directory or die $! }), \$output;
 }

@@ -38,6 +38,9 @@ sub start
 	my ($variables, @arguments) = @_;
 	local %ENV = (%ENV, PGUSER => 'app', PGDATABASE => 'shop', DJANGO_SETTINGS_MODULE => 'settings', %$variables);
 	my $output = '';
+
+	# Django's tests copy a database, which must then have no session.
+	$node->close_sessions;
 	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output,
 		init => sub { chdir $project or die $! }), \$output;
 }
