@@ -20,7 +20,7 @@ my $seed = $ENV{MODEL_SEED} || 1 + int rand 1e9;
 my $patience = $PostgreSQL::Test::Utils::timeout_default;
 note "MODEL_SEED=$seed";
 
-my $node = new_node('change_model', preload => 'views', extension => 0, conf => <<'CONF');
+my $node = new_node('change_model', keep_sessions => 0, preload => 'views', extension => 0, conf => <<'CONF');
 max_connections = 40
 max_prepared_transactions = 20
 deadlock_timeout = 20ms

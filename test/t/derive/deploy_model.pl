@@ -19,7 +19,7 @@ srand $seed;
 note "MODEL_SEED=$seed";
 
 my $timeout = "$PostgreSQL::Test::Utils::timeout_default s";
-my $node = new_node('deploy_model', views => 1, conf => <<"CONF");
+my $node = new_node('deploy_model', keep_sessions => 0, views => 1, conf => <<"CONF");
 max_prepared_transactions = 4
 ruststream.crash_restart_delay = 0
 client_min_messages = error

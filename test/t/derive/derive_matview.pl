@@ -12,7 +12,12 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('derive_matview', views => 1, init => { allows_streaming => 'logical' }, conf => <<'CONF');
+my $node = new_node(
+	'derive_matview',
+	keep_sessions => 0,
+	views => 1,
+	init => { allows_streaming => 'logical' },
+	conf => <<'CONF');
 ruststream.max_workers = 4
 ruststream.crash_restart_delay = 0
 restart_after_crash = on

@@ -9,7 +9,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('derive_periodic', views => 1, conf => "client_min_messages = error\nruststream.max_workers = 4");
+my $node = new_node(
+	'derive_periodic',
+	keep_sessions => 0,
+	views => 1,
+	conf => "client_min_messages = error\nruststream.max_workers = 4");
 need_failpoints($node);
 my $session = $node->open_session('postgres');
 

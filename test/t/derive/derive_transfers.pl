@@ -18,7 +18,7 @@ my $seed = $ENV{MODEL_SEED} || 1 + int rand 1e9;
 srand $seed;
 note "MODEL_SEED=$seed";
 
-my $node = new_node('derive_transfers', views => 1, conf => <<'CONF');
+my $node = new_node('derive_transfers', keep_sessions => 0, views => 1, conf => <<'CONF');
 ruststream.max_workers = 4
 ruststream.crash_restart_delay = 0
 restart_after_crash = on

@@ -27,7 +27,8 @@ sub new
 	my ($class, $name) = @_;
 	my $self = bless { publish => sub { } }, $class;
 
-	$self->{node} = new_node($name, conf => <<'CONF');
+	# Only a new session is sure to have the failure point that was set last.
+	$self->{node} = new_node($name, keep_sessions => 0, conf => <<'CONF');
 restart_after_crash = on
 ruststream.crash_restart_delay = 10ms
 ruststream.defect = never_give_up

@@ -3,7 +3,8 @@
 # Unlike the base class, it keeps a session for the next call of the same role, because a new session compiles our
 # PL/pgSQL again.  That call finds no transaction, setting, lock, cursor or temporary table of an earlier one.  But it
 # finds the compiled functions, their plans, and whatever the libraries keep in memory, and the server lists the idle
-# session.  A test to which that matters must say so:
+# session.  It can also miss a reload that a signal or another session has just asked for.  A test to which that matters
+# must say so:
 #
 #     $node->safe_psql($database, $sql, new_session => 1);    # this call has a session of its own
 #     $node->close_sessions;                                  # no earlier session remains

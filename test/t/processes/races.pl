@@ -24,7 +24,7 @@ sub stop_at
 	$crash->poll(
 		"$failpoint to be set",
 		sub {
-			return $node->safe_psql('postgres', 'SHOW ruststream.failpoint', new_session => 1) eq $failpoint;
+			return $node->safe_psql('postgres', 'SHOW ruststream.failpoint') eq $failpoint;
 		});
 	return;
 }
