@@ -337,7 +337,7 @@ copy_source() {
 	tar -C "$TOP" --exclude=./.git --exclude=./dist --exclude='*.[od]' --exclude='*.so' --exclude='*.bc' \
 		--exclude=./results --exclude=./output_iso --exclude=./tmp_check --exclude=./log \
 		--exclude=./test/core/build --exclude='./src/client/build*' \
-		--exclude=./test/fuzz/build --exclude=node_modules --exclude=./src/node/ruststream.sql -cf - . |
+		--exclude=./test/fuzz/build --exclude=node_modules --exclude=./src/node/ruststream.sql.js -cf - . |
 		as_server tar -C "$1" --no-same-owner -xf -
 	as_server chmod -R u+w "$1"
 }

@@ -1,6 +1,6 @@
 # Read options.txt, which is the first input, into arrays.  Copy the further input, with the rows of
 # ruststream_internal.options() in place of "-- @OPTIONS@".  client/options.awk and docs/options.awk use the arrays too.
-# All three are POSIX awk, because the build also runs on macOS and musl.
+# All three are POSIX awk, because the build also runs on macOS and musl.  node/scripts/plain.ts writes the same rows.
 
 function in_postgres(i) { return editions[i] ~ /extension|plain/ }
 function in_client(i) { return editions[i] ~ /sqlite|mysql/ }

@@ -52,7 +52,7 @@ test("the archive installs into an empty project, with its types", async () => {
     assert.deepEqual(untested, []);
     const checkout = join(home, "ruststream");
     const filter = (path) =>
-        !/\/(node_modules|dist|build[^/.]*|python|ruststream\.sql|.*\.(o|so|tgz))$/.test(path.slice(top.length));
+        !/\/(node_modules|dist|build[^/.]*|python|ruststream\.sql\.js|.*\.(o|so|tgz))$/.test(path.slice(top.length));
     for (const name of ["Makefile", "ruststream.control", "src"]) {
         await cp(join(top, name), join(checkout, name), { recursive: true, filter });
     }
@@ -60,7 +60,7 @@ test("the archive installs into an empty project, with its types", async () => {
     await rm(checkout, { recursive: true });
 
     const files = await readdir(join(shop, "node_modules/pg-ruststream"));
-    assert.deepEqual(files.sort(), ["LICENSE", "README.md", "dist", "package.json", "ruststream.sql"]);
+    assert.deepEqual(files.sort(), ["LICENSE", "README.md", "dist", "package.json", "ruststream.sql.js"]);
 
     for (const code of blocks("ts")) await writeFile(join(shop, /^\/\/ (\S+)\n/.exec(code)[1]), code);
     await cp(join(import.meta.dirname, "guide/types.ts"), join(shop, "types.ts"));

@@ -1,5 +1,4 @@
-// Install the plain SQL edition, whose script the build has put next to package.json.
-import { readFile } from "node:fs/promises";
+// Install the plain SQL edition.  Its script is a module, because a bundler would leave a file of SQL behind.
 import type { ClientBase } from "pg";
 import { checkVersion, installed, isNewer, VERSION } from "./version.ts";
 
@@ -16,7 +15,8 @@ async function isWhole(client: ClientBase, script: string): Promise<boolean> {
 export async function install(client: ClientBase): Promise<void> {
     const found = await installed(client);
     if (found && (found.isExtension || isNewer(found.version))) return checkVersion(client);
-    const script = await readFile(new URL("../ruststream.sql", import.meta.url), "utf8");
+    // @ts-expect-error: "npm run plain" generates this module, without types.
+    const script: string = (await import("../ruststream.sql.js")).default;
     // The script waits for all running deliveries, so do not run it needlessly.
     if (found?.version === VERSION && (await isWhole(client, script))) return;
     await client.query(script);

@@ -3,10 +3,9 @@
  *
  * Twin: src/python/pg_ruststream/api/versions.py
  */
-import { createRequire } from "node:module";
 
-// npm needs three numbers, but the version of the schema omits a final zero.
-export const VERSION: string = createRequire(import.meta.url)("../package.json").version.replace(/\.0$/, "");
+// This is a literal, because a bundler moves the code away from package.json.
+export const VERSION = "0.5";
 
 // Read the function instead of calling it, because its owner can change what it does.
 const INSTALLED = `SELECT pg_catalog.split_part(p.prosrc, pg_catalog.chr(39), 2) AS version,

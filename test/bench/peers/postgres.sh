@@ -47,7 +47,6 @@ install_peers() {
 	local -x PGDATABASE=extension
 	ln -s "$PROGRAM" "$BENCH/peers/ruststream"
 	install_river
-	run_npm "$WORK/source/src/node" ci --ignore-scripts
 	run_npm "$WORK/source/src/node" pack --pack-destination "$WORK/tmp"
 	run_npm "$BENCH/peers" ci --ignore-scripts
 	run_npm "$BENCH/peers" install --ignore-scripts --no-save "$WORK"/tmp/pg-ruststream-*.tgz

@@ -34,8 +34,9 @@ like(
 	content('src/derive/ruststream_derive.control'),
 	qr/^default_version = '\Q$version\E'$/m,
 	'both extensions have the same version');
-is(decode_json(content("src/node/$_"))->{version}, $three, "src/node/$_ has this version")
-  for qw(package.json package-lock.json);
+is(decode_json(content($_))->{version}, $three, "$_ has this version")
+  for qw(package.json src/node/package.json src/node/package-lock.json);
+like(content('src/node/src/version.ts'), qr/ VERSION = "\Q$version\E";/, 'src/node/src/version.ts has this version');
 is((content('CHANGELOG.md') =~ /^## ([0-9.]+)/m)[0], $version, 'CHANGELOG.md begins with this version');
 is((content('debian/changelog') =~ /^ruststream \(([0-9.]+)\)/)[0],
 	$version, 'debian/changelog begins with this version');

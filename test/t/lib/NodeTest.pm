@@ -6,7 +6,6 @@ use warnings;
 
 use Exporter 'import';
 use Fcntl qw(LOCK_EX);
-use File::Copy qw(copy);
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
@@ -24,10 +23,7 @@ sub npm_install
 	flock($lock, LOCK_EX) or die $!;
 	system_or_bail(qw(npm ci --ignore-scripts --no-audit --no-fund --loglevel=error --prefix), $path)
 	  unless -e "$path/node_modules/.package-lock.json";
-	if ($directory eq 'src/node' && !-e "$path/ruststream.sql")
-	{
-		copy(plain_script(), "$path/ruststream.sql") or die $!;
-	}
+	system_or_bail('node', "$path/scripts/plain.ts") if $directory eq 'src/node' && !-e "$path/ruststream.sql.js";
 	close($lock) or die $!;
 	return;
 }

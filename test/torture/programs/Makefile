@@ -16,7 +16,7 @@ children children-plain: python
 
 # In the package's directory, the package's name leads to the compiled files.
 node:
-	cd $(TOP)/src/node && npm ci $(NPM_FLAGS) && npm run --silent prepack
+	node $(TOP)/src/node/scripts/prepare.ts
 	cp ours.mjs $(TOP)/src/node/torture.mjs
 
 $(filter-out node,$(NODE)): node
