@@ -12,10 +12,10 @@ import { Pipeline, type Statement } from "./pipeline.ts";
 
 const PROBE_SECONDS = 10;
 
-// A session that hides its statement may be ours.
+// A session that hides its statement may be ours. A wrapper of client.query may put a comment before our marker.
 const IS_RUNNING = `SELECT FROM pg_catalog.pg_stat_activity WHERE usename OPERATOR(pg_catalog.=) SESSION_USER
   AND (state IS NULL AND datid IS NOT NULL OR state OPERATOR(pg_catalog.=) 'disabled'
-    OR state OPERATOR(pg_catalog.=) 'active' AND pg_catalog.starts_with(query, $1))`;
+    OR state OPERATOR(pg_catalog.=) 'active' AND pg_catalog.strpos(query, $1) OPERATOR(pg_catalog.>) 0)`;
 
 /** Return the SQLSTATE of an error that the server has sent. */
 export const sqlstate = (error: unknown) =>
@@ -49,10 +49,10 @@ export class Connection {
      * Run statements in one round trip. On an error, first pass the index of the failed one. Pass `keep` only for
      * a fixed set of texts, because they may stay prepared.
      */
-    async send(statements: Statement[], onError: (index: number) => void = ignore, keep = false) {
-        const pipeline = this.client.query(new Pipeline(statements, this.marker, keep ? this.prepared : undefined));
-        await this.#source.watch(this, pipeline.done).catch((error: unknown) => {
-            onError(pipeline.completed);
+    async send(statements: Statement[], onError: (index: number, error: unknown) => void = ignore, keep = false) {
+        const pipeline = new Pipeline(statements, this.marker, keep ? this.prepared : undefined);
+        await this.#source.watch(this, pipeline.run(this.client)).catch((error: unknown) => {
+            onError(pipeline.completed, error);
             throw error;
         });
     }

@@ -298,12 +298,8 @@ export class Runner {
     }
 
     async #commitDeferred(claim: Claim, writes: Statement[]) {
-        if (await this.#shared.add(claim, writes)) return this.#complete(claim);
-        // Repeat only the writes, in a transaction that has the job's timeout.
-        await this.#attempt(claim, async (task) => {
-            const transaction = await task.transaction();
-            for (const write of writes) await transaction.query({ ...write, queryMode: "extended" } as Statement);
-        });
+        if (await this.#shared.commit(claim, writes, (handler) => this.#attempt(claim, handler)))
+            return this.#complete(claim);
         this.wake();
     }
 

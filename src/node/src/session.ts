@@ -5,18 +5,25 @@ import { type Claim, presentLease } from "./claim.ts";
 import { type Connection, type Connections, sqlstate } from "./connections.ts";
 import type { Job } from "./job.ts";
 import { describe, ignore } from "./log.ts";
-import type { Statement } from "./pipeline.ts";
+import { bytesOf, type Statement, statement, takeFitting } from "./pipeline.ts";
 
 const DESCRIBE = `SELECT pg_catalog.pg_backend_pid() AS pid, pg_catalog.version() AS server,
   EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname OPERATOR(pg_catalog.=) 'ruststream')
     AND pg_catalog.has_schema_privilege('public', 'ruststream_internal', 'USAGE')
     AND pg_catalog.has_function_privilege('public', 'ruststream_internal.reset_session(pg_catalog.text[])', 'EXECUTE')
-    AS "anyRoleMayReset",
-  ruststream_internal.find_settings($1)`;
+    AS "anyRoleMayReset"`;
+const FIND_SETTINGS = "SELECT ruststream_internal.find_settings($1), ruststream_internal.save_settings()";
+// The pool's timeouts are meant for the application's statements. The job's timeout limits our reset and ack.
+const LIFT_TIMEOUT = "SET LOCAL statement_timeout = 0";
+const LIFT_BOTH_TIMEOUTS = `pg_catalog.set_config('statement_timeout', '0', true),
+  pg_catalog.set_config('lock_timeout', '0', true)`;
+// find_settings would take a needless SET for a setting of the session.
+const LIFT_TIMEOUT_IF_SET = `SELECT pg_catalog.set_config('statement_timeout', '0', true)
+  WHERE pg_catalog.current_setting('statement_timeout') OPERATOR(pg_catalog.<>) '0'`;
 const SAVE_SETTINGS = "SELECT pg_catalog.quote_literal(ruststream_internal.save_settings()) AS settings";
 const SAVE_WITH_ROLE = `${SAVE_SETTINGS}, pg_catalog.quote_ident(CURRENT_USER) AS role`;
 // This setting stops a running statement when the worker disconnects.
-const CHECK_CLIENT = "SET LOCAL client_connection_check_interval = '1 s'";
+const CHECK_CLIENT = "SET LOCAL client_connection_check_interval = '200 ms'";
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const GUARD = `DECLARE ruststream_guard CURSOR WITH HOLD
   FOR SELECT pg_catalog.current_setting('a handler must not commit')`;
@@ -26,9 +33,10 @@ const MAY_ROLL_BACK = new RegExp(`(^|[;/\\r\\n])[ \\t\\f\\v]*(abort|rollback)\\b
 const RECOVERS = new RegExp(`^\\s*rollback${TO_SAVEPOINT}`, "i");
 
 /** This fails if a statement has ended the transaction, even if another one has begun. */
-export const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
+const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
 /** Deferred triggers must run before a reset, so that they see the settings of their task. */
-export const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
+const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
+const ENDED = "a handler must not commit or roll back its transaction: use a savepoint";
 
 type Saved = { role?: string; settings: string };
 /** For each connection, a function that begins a transaction. */
@@ -36,6 +44,8 @@ const beginners = new WeakMap<Connection, () => Promise<Saved>>();
 
 /** Return true if this connection is lost, leads to an old primary, or has lost our prepared statements. */
 const needsReconnect = (error: unknown) => /^(08|57P|25006|26000)/.test(sqlstate(error) ?? "08");
+/** Return true if statement_timeout, lock_timeout or idle_in_transaction_session_timeout has caused this error. */
+const isTimeout = (error: unknown) => /^(57014|55P03|25P03)/.test(sqlstate(error) ?? "");
 
 /** Return a statement that acks all tasks, or raises an error. For one task, settle is much cheaper. */
 function ackAll(job: Job, claims: Claim[]): Statement {
@@ -59,7 +69,8 @@ function ackStatements(job: Job, claims: Claim[]): Statement[] {
 }
 
 async function prepare(connection: Connection): Promise<() => Promise<Saved>> {
-    const { pid, server, anyRoleMayReset } = (await connection.query(DESCRIBE, [connection.setup])).rows[0];
+    await connection.send([{ text: LIFT_TIMEOUT_IF_SET }, statement(FIND_SETTINGS, [connection.setup])]);
+    const { pid, server, anyRoleMayReset } = (await connection.query(DESCRIBE)).rows[0];
     // A pooler invents the process id that the driver knows.
     const isShared = !("processID" in connection.client) || connection.client.processID !== Number(pid);
     const isWindows = /windows|mingw|msvc|Visual C/i.test(server); // It refuses CHECK_CLIENT.
@@ -102,7 +113,7 @@ export class Session {
                 return new Session(connection, await begin());
             } catch (error) {
                 connection?.destroy();
-                if (connections.isClosed || (connection && !needsReconnect(error))) throw error;
+                if (connections.isClosed || (connection && !needsReconnect(error) && !isTimeout(error))) throw error;
                 connections.log.add("warn", "cannot begin a transaction", describe(error, "message"));
                 await sleep(pause, null, { signal });
             }
@@ -148,22 +159,26 @@ export class Session {
 
     #checkOpen() {
         if (!this.#isOpen) throw new Error("the task's transaction was rolled back");
-        if (this.connection.client.getTransactionStatus() === "I")
-            throw new Error("a handler must not commit or roll back its transaction: use a savepoint");
+        if (this.connection.client.getTransactionStatus() === "I") throw new Error(ENDED);
     }
 
     /** reset_session restores the role too, but the task's role may lack the privilege to call it. */
     get #reset() {
         const { role, settings } = this.saved;
-        const reset = `SELECT ruststream_internal.reset_session(${settings})`;
-        return role ? ["SET SESSION AUTHORIZATION DEFAULT", `SET ROLE ${role}`, reset] : [reset];
+        const reset = `SELECT ruststream_internal.reset_session(${settings}), ${LIFT_BOTH_TIMEOUTS}`;
+        return [LIFT_TIMEOUT, ...(role ? ["SET SESSION AUTHORIZATION DEFAULT", `SET ROLE ${role}`] : []), reset];
+    }
+
+    /** The statements that end a task which has its own transaction. */
+    get #ending(): Statement[] {
+        return [CHECK_CONSTRAINTS, ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text }))];
     }
 
     /**
-     * Write, ack and commit in one round trip. The reset precedes the ack, which must not depend on a
+     * Ack and commit in one round trip. The ending resets the session first, because the ack must not depend on a
      * task's settings. After an error, the caller must roll back.
      */
-    async commit(job: Job, claims: Claim[], writes: Statement[] = [], onError?: (index: number) => void) {
+    async commit(job: Job, claims: Claim[], ending = this.#ending) {
         await this.#last;
         await Promise.all(claims.map((claim) => claim.freeze()));
         // No await may follow this check, because after an abort the connection can belong to another task.
@@ -171,15 +186,9 @@ export class Session {
         this.#pending++;
         for (const claim of claims) claim.unanswered++;
         const sent = this.connection.send(
-            [
-                ...writes,
-                CHECK_CONSTRAINTS,
-                ...["CLOSE ruststream_guard", ...this.#reset].map((text) => ({ text })),
-                ...ackStatements(job, claims),
-                { text: "COMMIT" },
-            ],
-            onError,
-            writes.length === 0, // Parsing and planning would take a quarter of the server's time per task.
+            [...ending, ...ackStatements(job, claims), { text: "COMMIT" }],
+            ignore,
+            true, // Parsing and planning would take a quarter of the server's time per task.
         );
         try {
             await sent;
@@ -193,26 +202,25 @@ export class Session {
         this.connection.release();
     }
 
-    /**
-     * Commit one task with its deferred writes. No renewal is possible while the ack waits behind them. So if they are
-     * slow, undo them, and run them in round trips of their own.
-     */
+    /** Commit one task with its deferred writes. They precede the ack's round trip, so that its lease is renewed. */
     async commitWith(job: Job, claim: Claim, writes: Statement[]) {
-        if (writes.length === 0) return this.commit(job, [claim]);
-        const limit = Math.ceil(Math.min(claim.leaseMs / 3, 1000) / writes.length);
-        const first = [{ text: "SAVEPOINT ruststream_deferred" }, { text: `SET LOCAL statement_timeout = ${limit}` }];
-        // The limit must not apply to the ack.
-        const limited = [...first, ...writes, { text: "SET LOCAL statement_timeout = DEFAULT" }];
-        let failedAt = Infinity;
-        try {
-            return await this.commit(job, [claim], limited, (index) => (failedAt = index));
-        } catch (error) {
-            if (sqlstate(error) !== "57014" || failedAt >= limited.length) throw error;
-        }
-        claim.isRenewable = true;
-        await this.query("ROLLBACK TO ruststream_deferred");
-        for (const write of writes) await this.query(write);
+        for (const remaining = [...writes]; remaining.length > 0; ) await this.#write(takeFitting(remaining, bytesOf));
         await this.commit(job, [claim]);
+    }
+
+    /** Run deferred writes in one round trip. After a rollback, the check keeps the later ones from committing. */
+    async #write(writes: Statement[]) {
+        await this.#last;
+        this.#checkOpen();
+        this.#pending++;
+        try {
+            await this.connection.send(writes.flatMap((write) => [{ ...write, isFresh: true }, CHECK_GUARD]));
+        } catch (error) {
+            const lacksGuard = sqlstate(error) === "34000" && `${error}`.includes("ruststream_guard");
+            throw lacksGuard ? new Error(ENDED) : error;
+        } finally {
+            this.#pending--;
+        }
     }
 
     /** Roll back after an error. Disconnect if a statement is still running. Never throw. */

@@ -98,5 +98,9 @@ BEGIN
 	DISCARD SEQUENCES;
 	DISCARD TEMP;
 	ignored := pg_advisory_unlock_all();
-	ignored := ruststream_internal.restore_settings(saved || ruststream_internal.remembered_settings());
+	-- Between the tasks of a group (shared/group.sql), keeping these would cost more than finding them again once.
+	IF coalesce(current_setting('ruststream_session.group', true), '') = '' THEN
+		saved := saved || ruststream_internal.remembered_settings();
+	END IF;
+	ignored := ruststream_internal.restore_settings(saved);
 END $$;
