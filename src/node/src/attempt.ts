@@ -5,6 +5,7 @@ import type { Claim } from "./claim.ts";
 import { type Connections, sqlstate } from "./connections.ts";
 import type { Job } from "./job.ts";
 import { ignore } from "./log.ts";
+import { parseColumn } from "./payload.ts";
 import { type Statement, statement } from "./pipeline.ts";
 import { Session } from "./session.ts";
 import type { Task, Transaction } from "./task.ts";
@@ -17,7 +18,7 @@ const CONTROLS_TRANSACTION = /^\s*(abort|begin|commit|end|prepare|release|rollba
 
 /**
  * Run a handler. If it has begun a transaction, commit that with the ack. Otherwise return its
- * deferred writes. Throw the handler's error, or the reason of an abort.
+ * deferred writes. Throw the handler's error, or the reason of an abort. After an abort, the handler may still run.
  */
 export async function attempt(
     job: Job,
@@ -26,8 +27,8 @@ export async function attempt(
     handler: (task: Task) => unknown,
 ): Promise<Statement[] | "committed"> {
     // Parse for each call, so that a repeated handler does not see its earlier changes.
-    const payload: unknown = JSON.parse(claim.task.payload ?? "null");
-    const headers: Task["headers"] = JSON.parse(claim.task.headers ?? "null") ?? {};
+    const payload = parseColumn("payload", claim.task.payload);
+    const headers = (parseColumn("headers", claim.task.headers) ?? {}) as Task["headers"];
     const controller = new AbortController();
     const aborted = Promise.withResolvers<never>();
     const writes: Statement[] = [];
@@ -94,7 +95,8 @@ export async function attempt(
         signal: controller.signal, // A getter would keep the attempt in memory until a full garbage collection.
         async transaction() {
             checkRunning();
-            return (begun ??= track(begin()));
+            // A handler keeps its slot until it returns, so it must not wait for a connection after an abort.
+            return (begun ??= track(Promise.race([aborted.promise, begin()])));
         },
         defer(sql, values = []) {
             checkRunning();
@@ -120,8 +122,6 @@ export async function attempt(
     } catch (error) {
         hasEnded = true;
         await session?.rollBack(error);
-        // After a hand-back, another worker starts the task immediately, so this handler must have returned.
-        if (reason === STOPPED) await handled.catch(ignore);
         throw reason ?? (sqlstate(error) === IS_ABORTED && aborting ? aborting : error);
     } finally {
         clearTimeout(timer);

@@ -10,6 +10,7 @@ export type Claimed = {
     payload: string | null;
     headers: string | null;
     idempotency_key: string;
+    partition_key: string | null;
 };
 
 /** A report for ruststream.exchange, without the fields that identify the task. */
@@ -26,7 +27,9 @@ export const presentLease = (table: string, id: string, attempt: string) => `
 
 export class Claim {
     readonly task: Claimed;
-    /** Since this time, the task waits for a slot. */
+    /** A worker runs only one function with this key at a time, even if the server has revoked a lease. */
+    readonly key: string;
+    /** Since this time, the task waits for a slot. Infinity if it has the right to the next one. */
     readyAt = performance.now();
     /** The outcome, until the server has accepted it. */
     report: Report | undefined;
@@ -38,6 +41,8 @@ export class Claim {
     renewal: Promise<unknown> | undefined;
     /** False after a lost lease, and while an ack with the present lease is on its way. */
     isRenewable = true;
+    /** True after the server has refused a renewal, because of a cancel or another claim. */
+    isLost = false;
     /** True from a renewal until its answer. If that is lost, only the task's row has the lease. */
     mayHaveNewLease = false;
     /** The commits and outcomes that have got no answer, and so may have settled the task. */
@@ -48,8 +53,10 @@ export class Claim {
     abort: ((reason: Error) => void) | undefined;
     leaseMs = 0;
 
-    constructor(task: Claimed) {
+    constructor(task: Claimed, isCronRun = false) {
         this.task = task;
+        if (typeof task.partition_key === "string") this.key = `key ${task.partition_key}`;
+        else this.key = isCronRun ? "cron" : task.id;
     }
 
     setLease(lease: string, sentAt: number, leaseMs: number) {

@@ -7,7 +7,7 @@
 import { randomUUID } from "node:crypto";
 import type { Socket } from "node:net";
 import pg from "pg";
-import { ignore, type Log } from "./log.ts";
+import { ignore, type Log, tryRead } from "./log.ts";
 import { Pipeline, type Statement } from "./pipeline.ts";
 
 const PROBE_SECONDS = 10;
@@ -19,7 +19,7 @@ const IS_RUNNING = `SELECT FROM pg_catalog.pg_stat_activity WHERE usename OPERAT
 
 /** Return the SQLSTATE of an error that the server has sent. */
 export const sqlstate = (error: unknown) =>
-    error instanceof Error && "severity" in error && "code" in error ? String(error.code) : undefined;
+    tryRead(() => (error instanceof Error && "severity" in error && "code" in error ? String(error.code) : undefined));
 
 export class Connection {
     readonly client: pg.PoolClient;

@@ -1,5 +1,5 @@
 // Turn payloads and options into one call of ruststream.publish for each task.
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 import type { Job } from "./job.ts";
 import { checkOptions, integer, interval, isRecord, isText, milliseconds, type Rule, TEXT } from "./options.ts";
 import { type Database, selectIds } from "./orm.ts";
@@ -23,7 +23,7 @@ const RULES: Record<keyof EnqueueOptions, Rule> = {
     delay: milliseconds(0, 1e13),
     runAt: [
         "a valid Date",
-        (date) => date instanceof Date && date.getUTCFullYear() > 0 && date.getUTCFullYear() < 10_000,
+        (date) => types.isDate(date) && date.getUTCFullYear() > 0 && date.getUTCFullYear() < 10_000,
     ],
     headers: ["an object of strings", (headers) => isRecord(headers) && Object.entries(headers).flat().every(isText)],
     partitionKey: TEXT,
@@ -41,9 +41,13 @@ const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json) AS t (queue pg_catalog.
         priority integer, delay interval, "runAt" pg_catalog.timestamptz, headers pg_catalog.jsonb,
         "partitionKey" pg_catalog.text, "uniqueKey" pg_catalog.text)`;
 
-/** Return true if a value survives JSON, apart from its members.  A Date would become a string, and NaN null. */
+/**
+ * Return true if a value survives JSON, apart from its members.  A Date would become a string, NaN null, and the result
+ * of JSON.rawJSON a number that JavaScript may be unable to hold.
+ */
 function fitsJson(value: unknown): boolean {
-    if (typeof value === "object") return value === null || Array.isArray(value) || isRecord(value);
+    if (value === null || Array.isArray(value)) return true;
+    if (typeof value === "object") return isRecord(value) && !JSON.isRawJSON(value);
     return typeof value === "boolean" || Number.isFinite(value) || isText(value);
 }
 

@@ -6,6 +6,7 @@ import type { Runner } from "./runner.ts";
 import { checkVersion, VersionMismatch } from "./version.ts";
 
 const INTERVAL = 10_000;
+const NEWS_DELAY = 500; // Changes within this time share a heartbeat.
 const HEARTBEAT = `SELECT ruststream.heartbeat($1, $2, $3, $4)
     FROM pg_catalog.set_config('synchronous_commit', 'off', true)`;
 
@@ -15,11 +16,16 @@ export async function startHeartbeats(control: Connections, runners: Runner[], o
     let beating: Promise<void> | undefined;
 
     async function send(isAlive: boolean) {
-        const reports = runners.map(({ job, claims, freeSlots, askedAt = Infinity }) => {
-            const tasks = [...claims].filter((claim) => claim.abort).map((claim) => claim.task.id);
+        const reports = runners.map((runner) => {
+            const { job, claims, running, stuck, askedAt = Infinity } = runner;
+            // status names the first task as an example of a stuck function.
+            const tasks = [...claims]
+                .filter((claim) => claim.abort || running.get(claim.key) === claim)
+                .sort((a, b) => Number(stuck.has(b)) - Number(stuck.has(a)))
+                .map((claim) => claim.task.id);
             // Do not vouch for a job whose round gets no answer.
             const serves = isAlive && performance.now() - askedAt < 3 * INTERVAL;
-            return [job.name, serves ? { slots: job.concurrency, free_slots: freeSlots, tasks } : null];
+            return [job.name, serves ? { ...runner.countSlots(), tasks } : null];
         });
         await control.query(HEARTBEAT, [...identity, Object.fromEntries(reports)], identity);
     }
@@ -39,7 +45,16 @@ export async function startHeartbeats(control: Connections, runners: Runner[], o
 
     await beat();
     const timer = setInterval(() => (beating ??= beat()), INTERVAL);
+    let news: NodeJS.Timeout | undefined;
+    function sendNews() {
+        if (beating) return void news?.refresh(); // That heartbeat may lack the change.
+        news = undefined;
+        beating = beat();
+    }
+    for (const { stuck } of runners) stuck.onChange = () => (news ??= setTimeout(sendNews, NEWS_DELAY));
     return async () => {
+        for (const { stuck } of runners) stuck.onChange = ignore;
+        clearTimeout(news);
         clearInterval(timer);
         await beating;
         await send(false).catch(ignore); // The rows expire anyway.

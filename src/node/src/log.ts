@@ -6,6 +6,7 @@ export type Logger = Record<"info" | "warn" | "error", (message: string) => unkn
 
 const LINES_PER_MINUTE = 5;
 const MAX_TEXT = 8000;
+const MAX_CAUSES = 20;
 
 export const ignore = () => undefined;
 
@@ -13,20 +14,39 @@ export const ignore = () => undefined;
 export const clip = (text: string) =>
     text.length > MAX_TEXT ? `${text.slice(0, MAX_TEXT / 2)} [...] ${text.slice(-MAX_TEXT / 2)}` : text;
 
-/** Return an error and its causes. The depth is limited, because causes can form a cycle. */
-export function withCauses(error: unknown, depth = 0): Error[] {
-    if (!(error instanceof Error)) return [new Error(typeof error === "string" ? error : inspect(error))];
-    const causes: unknown[] = [error.cause, ...(error instanceof AggregateError ? error.errors : [])];
-    return [error, ...causes.flatMap((cause) => (cause && depth < 5 ? withCauses(cause, depth + 1) : []))];
+/** Return undefined if a read throws. A handler can throw any value, such as a proxy or an object with getters. */
+export function tryRead<T>(read: () => T): T | undefined {
+    try {
+        return read();
+    } catch {
+        return undefined;
+    }
 }
 
-/** Describe an error and its causes. Omit the other properties, which may hold secrets. */
+/** Test runners such as Jest have several classes Error, so instanceof does not suffice. */
+const isError = (value: unknown): value is Error => Error.isError(value) || !!tryRead(() => value instanceof Error);
+
+/** Return a thrown value and its causes. Their number is limited, because a getter can invent causes for ever. */
+export function withCauses(error: unknown, found = new Set<unknown>()): Set<unknown> {
+    if (found.has(error) || found.size > MAX_CAUSES) return found;
+    found.add(error);
+    if (!isError(error)) return found;
+    const members = tryRead(() => (error instanceof AggregateError ? [...error.errors.slice(0, MAX_CAUSES)] : []));
+    for (const cause of [tryRead(() => error.cause), ...(members ?? [])]) if (cause) withCauses(cause, found);
+    return found;
+}
+
+function textOf(value: unknown, part: "message" | "stack") {
+    const shown = isError(value)
+        ? tryRead(() => value[part]) || tryRead(() => value.message) || tryRead(() => value.name) || "Error"
+        : value;
+    const text = typeof shown === "string" && shown ? shown : tryRead(() => inspect(shown));
+    return clip(text ?? "a value that cannot become a string");
+}
+
+/** Describe a thrown value and its causes, and never throw. Omit an error's other properties, which may be secret. */
 export const describe = (error: unknown, part: "message" | "stack") =>
-    clip(
-        withCauses(error)
-            .map((each) => each[part] || each.name)
-            .join(part === "stack" ? "\ncaused by " : ": "),
-    );
+    clip(Array.from(withCauses(error), (each) => textOf(each, part)).join(part === "stack" ? "\ncaused by " : ": "));
 
 export class Log {
     readonly #logger: Logger;

@@ -1,6 +1,6 @@
 // Adapters for the ORMs.  The package imports none of them, so it recognizes each by its methods.
 import type { Pool, QueryConfig } from "pg";
-import type { Task } from "./task.ts";
+import type { Task, Transaction } from "./task.ts";
 
 type Has<Method extends string> = Record<Method, (...parameters: never[]) => unknown>;
 
@@ -57,8 +57,8 @@ export async function selectIds(
     return (Array.isArray(result) ? result : result.rows).map((row) => row.id);
 }
 
-/** For the transaction of a task, the TaskPool whose savepoint is open. */
-const savepointOwners = new WeakMap<object, TaskPool>();
+/** In a task's transaction, the TaskPool whose savepoint is open.  It may come from another copy of the package. */
+const SAVEPOINT_OWNER = Symbol.for("pg-ruststream.savepointOwner");
 
 /** A pool, and also each of its connections.  Drizzle recognizes a pool by the name of its class. */
 class TaskPool {
@@ -77,9 +77,9 @@ class TaskPool {
     async end(): Promise<void> {}
 
     async query(query: string | QueryConfig, values?: unknown[]): Promise<unknown> {
-        const transaction = await this.#task.transaction();
+        const transaction: Transaction & { [SAVEPOINT_OWNER]?: TaskPool } = await this.#task.transaction();
         const text = typeof query === "string" ? query : query.text;
-        const owner = savepointOwners.get(transaction);
+        const owner = transaction[SAVEPOINT_OWNER];
         // A rollback of the savepoint would silently undo this statement too, and waiting for it could deadlock.
         if (owner && owner !== this) {
             throw new Error(
@@ -95,7 +95,7 @@ class TaskPool {
         const command = /^(begin|commit|rollback)\s*$/i.exec(text)?.[1]?.toLowerCase();
         if (!command) return transaction.query(query, values);
         if (command === "begin") {
-            savepointOwners.set(transaction, this);
+            transaction[SAVEPOINT_OWNER] = this;
             return transaction.query("SAVEPOINT ruststream_orm");
         }
         const release = () => transaction.query("RELEASE SAVEPOINT ruststream_orm");
@@ -107,7 +107,7 @@ class TaskPool {
                 if (command === "rollback") await rollBack();
                 else await release().catch((error) => rollBack().then(() => Promise.reject(error)));
             } finally {
-                savepointOwners.delete(transaction);
+                transaction[SAVEPOINT_OWNER] = undefined;
             }
         }
         return { command: command.toUpperCase(), rows: [], rowCount: null };

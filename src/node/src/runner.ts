@@ -6,9 +6,12 @@ import { Claim, type Claimed, presentLease, type Report } from "./claim.ts";
 import { type Connections, sqlstate } from "./connections.ts";
 import { SharedCommits } from "./deferred.ts";
 import type { Job } from "./job.ts";
-import { describe, type Log, withCauses } from "./log.ts";
+import { clip, describe, type Log, tryRead, withCauses } from "./log.ts";
+import { callHandler } from "./middleware.ts";
 import { Pace } from "./pace.ts";
 import type { Statement } from "./pipeline.ts";
+import type { Slots } from "./slots.ts";
+import { StuckFunctions } from "./stuck.ts";
 import { type Middleware, Outcome, type Task } from "./task.ts";
 import * as turns from "./turns.ts";
 
@@ -37,6 +40,9 @@ export interface Context {
     control: Connections;
     transactions: Connections;
     middleware: readonly Middleware[];
+    slots: Slots;
+    /** The milliseconds after which a function that ignores its signal loses its slot. By default, it never does. */
+    patience?: number;
     /** False while the schema has another version. */
     mayClaim: boolean;
     /** Called when the claim that was sent at this time has found no due task. */
@@ -51,9 +57,22 @@ export interface Context {
 const toJson = (value: unknown) =>
     JSON.stringify(value).replace(/[^ -~]/g, (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
+/** Copy the fields of an outcome. Return undefined for any other thrown value. */
+const readOutcome = (error: unknown) =>
+    tryRead(() => {
+        if (!(error instanceof Outcome)) return undefined;
+        const delay = error.delay === undefined ? undefined : `${error.delay.toFixed(3)} ms`;
+        return { action: `${error.action}`, delay, message: clip(`${error.message}`) };
+    });
+
 export class Runner {
     readonly job: Job;
     readonly claims = new Set<Claim>();
+    /** The tasks whose functions have not returned, by their keys. */
+    readonly running = new Map<string, Claim>();
+    readonly stuck: StuckFunctions;
+    /** The time of the last claim or start. */
+    servedAt = 0;
     /** True if a claim may find a task. */
     isDue = true;
     /** True while a call of ruststream.wait covers this job. */
@@ -65,7 +84,10 @@ export class Runner {
     readonly #shared: SharedCommits;
     readonly #pace = new Pace();
     #ready: Claim[] = [];
-    #running = 0;
+    /** The tasks that wait for a function with their key. Their leases keep the later tasks of that key in order. */
+    readonly #followers = new Set<Claim>();
+    /** The slots for the tasks of the claim that has no answer yet. */
+    #reserved = 0;
     #needsSlot = false;
     #isStopping = false;
     #roundAt = 0;
@@ -74,11 +96,31 @@ export class Runner {
     constructor(job: Job, context: Context) {
         this.job = job;
         this.#context = context;
+        this.stuck = new StuckFunctions(job, context.log, context.patience);
+        context.slots.users.push(this);
         this.#shared = new SharedCommits(job, context.transactions);
     }
 
-    get freeSlots() {
-        return this.#isStopping ? 0 : Math.max(this.job.concurrency - this.#running - this.#ready.length, 0);
+    get usedSlots() {
+        return this.running.size + this.#reserved;
+    }
+
+    get wantedSlots() {
+        const unused = this.job.concurrency - this.usedSlots;
+        return this.#mayClaim(performance.now()) ? unused : Math.min(unused, this.#ready.length);
+    }
+
+    /** Return the numbers for a heartbeat. */
+    countSlots() {
+        const { limit, free, areStuck } = this.#context.slots;
+        const slots = Math.min(this.job.concurrency, limit);
+        return { slots, free_slots: this.#freeSlots(free), stuck_slots: areStuck ? slots : this.stuck.size };
+    }
+
+    /** Return the number of slots for further tasks, if the job gets this many of the worker's free slots. */
+    #freeSlots(share: number) {
+        if (this.#isStopping) return 0;
+        return Math.max(Math.min(this.job.concurrency - this.running.size, share) - this.#ready.length, 0);
     }
 
     poll() {
@@ -89,11 +131,14 @@ export class Runner {
     /** Claim no more, and hand back the tasks that have not started. */
     stop() {
         this.#isStopping = true;
+        this.#ready.push(...this.#followers);
+        this.#followers.clear();
         this.wake();
     }
 
     interrupt() {
         for (const claim of this.claims) claim.abort?.(STOPPED);
+        this.stuck.giveUp();
     }
 
     /** Return after stop, when each task is settled, or when the connections are closed. */
@@ -103,7 +148,8 @@ export class Runner {
             this.wake = woken.resolve;
             const now = performance.now();
             this.#fillSlots();
-            if (!this.isWatched && now - this.#roundAt >= TICK) this.isDue = true;
+            // While the worker is full, idle jobs would stay due, so that no wait would ever cover them.
+            if (!this.isWatched && now - this.#roundAt >= TICK && this.#context.slots.free > 0) this.isDue = true;
             const room = this.#room(now);
             // Reconnect in a round without a claim, because the workers of other databases wait for the turn.
             const mustReconnect = room && this.#context.control.isUnreachable;
@@ -113,11 +159,14 @@ export class Runner {
             const isTime = claiming || this.#ready.length === 0 || now - this.#roundAt >= TICK;
             const reporting = isTime ? [...this.claims].filter((claim) => this.#hasNews(claim, now)) : [];
             if (claiming || mustReconnect || reporting.length > 0) {
+                if (claiming) [this.#reserved, this.servedAt] = [claiming.free, now];
                 const round = this.#round(reporting, claiming);
                 for (const claim of reporting) claim.renewal = round;
                 await round;
                 for (const claim of reporting) claim.renewal = undefined;
+                this.#reserved = 0;
                 if (claiming) turns.endTurn();
+                this.#context.slots.offer(this);
             } else {
                 const isIdle = this.isWatched && !this.isDue && this.claims.size === 0;
                 const timer = isIdle ? undefined : setTimeout(woken.resolve, TICK);
@@ -134,14 +183,20 @@ export class Runner {
         return claim.pausedUntil <= now && (claim.report !== undefined || (claim.isRenewable && claim.renewAt <= now));
     }
 
+    #mayClaim(now: number) {
+        if (!this.isDue || this.#isStopping || now < this.#claimAt || !this.#context.mayClaim) return false;
+        const { concurrency } = this.job;
+        // Finished tasks must not pile up behind slow commits.
+        const finished = this.claims.size - this.running.size - this.#ready.length;
+        return finished <= 2 * (concurrency + this.#pace.ahead(concurrency, now));
+    }
+
     /** Return the numbers of tasks to claim, if it is time for a claim. */
     #room(now: number) {
-        if (!this.isDue || this.#isStopping || now < this.#claimAt || !this.#context.mayClaim) return;
-        const { concurrency } = this.job;
-        const [free, waiting] = [this.freeSlots, this.#ready.length];
-        const target = this.#pace.ahead(concurrency, now);
-        // Finished tasks must not pile up behind slow commits.
-        if (this.claims.size - this.#running - waiting > 2 * (concurrency + target)) return;
+        if (!this.#mayClaim(now)) return;
+        const { slots } = this.#context;
+        const [free, waiting] = [this.#freeSlots(slots.shareOf(this)), this.#ready.length];
+        const target = this.#pace.ahead(Math.min(this.job.concurrency, slots.limit), now);
         const ahead = this.#needsSlot && free === 0 ? 0 : Math.max(target - waiting, 0);
         // Refill when half of the waiting tasks have started, so that claims stay large.
         return free + ahead > 0 && waiting <= ahead ? { free, ahead } : undefined;
@@ -180,7 +235,7 @@ export class Runner {
         const reports = reporting.map(({ task: { id, lease }, report, tries }) =>
             report ? { id, lease, tries, ...report } : { id, lease, action: "extend" },
         );
-        const running = room && [...this.claims].filter((claim) => !claim.report).map((claim) => claim.task.id);
+        const running = room && [...this.claims].flatMap(({ report, isLost, task }) => (report || isLost ? [] : task.id));
 
         const answer = await this.exchange(reports, room?.free, room?.ahead, running).catch((error: unknown) =>
             this.#pause(error),
@@ -199,7 +254,7 @@ export class Runner {
         }
         if (!answer || !room) return;
         for (const task of answer.tasks) {
-            const claim = new Claim(task);
+            const claim = new Claim(task, this.job.cron && task.headers?.includes('"scheduled-at":'));
             claim.setLease(task.lease, sentAt, answer.lease_ms);
             this.claims.add(claim);
             if (!answer.alone) this.#ready.push(claim);
@@ -227,9 +282,9 @@ export class Runner {
             claim.pausedUntil = performance.now() + PAUSE;
             return this.#context.log.add("warn", `cannot renew a lease of ${this.job.name}`, `${message}`);
         }
-        claim.isRenewable = false;
+        Object.assign(claim, { isRenewable: false, isLost: true });
         claim.abort?.(new Error(`the task was cancelled, or its lease is lost: ${message}`));
-        if (!this.#ready.includes(claim)) return;
+        if (!this.#followers.delete(claim) && !this.#ready.includes(claim)) return;
         this.#ready = this.#ready.filter((each) => each !== claim);
         this.#forget(claim);
     }
@@ -272,29 +327,42 @@ export class Runner {
     /** Start waiting tasks, and hand back those that have waited for too long. */
     #fillSlots() {
         for (let claim; (claim = this.#ready[0]); this.#ready.shift()) {
+            const previous = this.running.get(claim.key);
             if (this.#isStopping || performance.now() - claim.readyAt > MAX_WAIT) {
                 claim.report = { action: "unstarted" };
-            } else if (this.#running < this.job.concurrency && turns.mayStart(claim)) {
+            } else if (previous) {
+                this.#followers.add(claim);
+                previous.renewAt = 0; // Its lease must be lost, and a renewal then aborts its signal.
+            } else if (this.#hasSlotFor(claim) && turns.mayStart(claim)) {
                 void this.#occupySlot(claim);
             } else break;
         }
     }
 
+    #hasSlotFor(claim: Claim) {
+        const { slots } = this.#context;
+        if (this.running.size >= this.job.concurrency) return false;
+        return this.#reserved > 0 || (claim.readyAt === Infinity ? slots.free : slots.shareOf(this)) > 0;
+    }
+
     async #occupySlot(claim: Claim) {
-        const { middleware } = this.#context;
-        const call = async (task: Task, index = 0): Promise<void> => {
-            const wrap = middleware[index];
-            await (wrap ? wrap(task, () => call(task, index + 1)) : this.job.run(task));
-        };
-        const startedAt = performance.now();
-        this.#running++;
-        const writes = await this.#attempt(claim, call);
-        this.#running--;
+        const { middleware, log, slots } = this.#context;
+        const startedAt = (this.servedAt = performance.now());
+        this.#reserved = Math.max(this.#reserved - 1, 0);
+        this.running.set(claim.key, claim);
+        const writes = await this.#attempt(claim, (task) => callHandler(this.job, middleware, task, log));
+        this.running.delete(claim.key);
+        for (const follower of this.#followers) {
+            if (follower.key !== claim.key) continue;
+            this.#followers.delete(follower);
+            this.#ready.unshift(Object.assign(follower, { readyAt: Infinity }));
+        }
         this.#pace.noteDuration(performance.now() - startedAt);
         if (writes?.length === 0) claim.report = { action: "ack" };
         else if (writes) void this.#commitDeferred(claim, writes);
         this.#fillSlots();
         this.wake();
+        slots.offer(this);
     }
 
     async #commitDeferred(claim: Claim, writes: Statement[]) {
@@ -303,15 +371,19 @@ export class Runner {
         this.wake();
     }
 
-    /** Run a handler, and return its deferred writes unless the task has committed or failed. */
-    async #attempt(claim: Claim, handler: (task: Task) => unknown) {
+    /** Run a handler until it returns. Return its deferred writes, unless the task has committed or failed. */
+    async #attempt(claim: Claim, handler: (task: Task) => Promise<unknown>) {
         const startedAt = performance.now();
+        let call: Promise<unknown> | undefined;
         try {
-            const writes = await attempt(this.job, claim, this.#context.transactions, handler);
+            const writes = await attempt(this.job, claim, this.#context.transactions, (task) => (call = handler(task)));
             return writes === "committed" ? this.#complete(claim) : writes;
         } catch (error) {
             const duration = `${(performance.now() - startedAt).toFixed(3)} ms`;
-            claim.report = { ...this.#reportOf(claim, error), worker: WORKER, duration };
+            const report = { ...this.#reportOf(claim, error), worker: WORKER, duration };
+            // After the report, any worker may start this task or the next of its key, so the call must have returned.
+            if (call) await this.stuck.awaitReturn(claim, call, error !== STOPPED);
+            claim.report = report;
             return undefined;
         }
     }
@@ -323,16 +395,15 @@ export class Runner {
 
     #reportOf(claim: Claim, error: unknown): Report {
         if (error === STOPPED) return { action: "interrupted", reason: STOPPED.message };
-        const outcome = error instanceof Outcome ? error : undefined;
-        const action = outcome?.action ?? "failed";
-        const delay = outcome?.delay === undefined ? undefined : `${outcome.delay.toFixed(3)} ms`;
+        const outcome = readOutcome(error);
+        const { action = "failed", delay } = outcome ?? {};
         if (action === "snooze" || action === "discard")
             return { action, delay, reason: outcome?.message || undefined };
         const detail = describe(error, "stack");
         if (claim.unanswered > 0) claim.doubtfulFailure = { error, detail };
         else this.#noteFailure(claim, error, detail);
         // An ORM wraps the server's error in its own.
-        const code = withCauses(error).map(sqlstate).find(Boolean);
+        const code = Array.from(withCauses(error), sqlstate).find((each) => each && /^[0-9A-Z]{5}$/.test(each));
         // Use the server's words, but send them, because the server records a retry_after only if it has a reason.
         const reason = outcome?.message === "" ? `the handler returned ${action}` : describe(error, "message");
         return { action, delay, reason, sqlstate: code, detail };

@@ -23,7 +23,10 @@ export interface Transaction {
     query<Row extends QueryResultRow>(query: string | QueryConfig, values?: unknown[]): Promise<QueryResult<Row>>;
 }
 
-/** Surrounds each call of a handler. The ack follows when all middleware has returned. */
+/**
+ * Surrounds each call of a handler. The ack follows when all middleware has returned. If `next` rejects, the task
+ * fails, so a middleware can only replace that error, for example with Discard.
+ */
 export type Middleware = (task: Task, next: () => Promise<void>) => Promise<void>;
 
 /** A handler throws an outcome to undo its writes, and to choose what happens to the task. */
@@ -64,4 +67,17 @@ export class Discard extends Outcome {
 /** Make the task dead. It runs again only if you redrive it. */
 export class DeadLetter extends Outcome {
     readonly action = "dead_letter";
+}
+
+// A process can have two copies of this package, so let instanceof accept the outcomes of the other copy.
+for (const [name, kind] of Object.entries({ Outcome, Retry, Snooze, Discard, DeadLetter })) {
+    const brand = Symbol.for(`pg-ruststream.${name}`);
+    Object.defineProperty(kind.prototype, brand, { value: brand });
+    Object.defineProperty(kind, Symbol.hasInstance, {
+        value(this: unknown, value: unknown) {
+            // An application's subclass inherits this method, but has no brand of its own.
+            if (this !== kind) return Function.prototype[Symbol.hasInstance].call(this, value);
+            return Object(value)[brand] === brand;
+        },
+    });
 }

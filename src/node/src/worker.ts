@@ -4,9 +4,10 @@ import { Connections, sqlstate } from "./connections.ts";
 import { startHeartbeats } from "./heartbeat.ts";
 import { checkJobs, type Job } from "./job.ts";
 import { ignore, Log, type Logger } from "./log.ts";
-import { BOOLEAN, checkOptions, milliseconds, type Rule } from "./options.ts";
+import { BOOLEAN, checkOptions, integer, milliseconds, orInfinity, type Rule } from "./options.ts";
 import { type Context, Runner } from "./runner.ts";
 import { stopOnSignals } from "./signals.ts";
+import { Slots } from "./slots.ts";
 import type { Middleware } from "./task.ts";
 import { checkVersion } from "./version.ts";
 import { runSchedule, Watch } from "./watch.ts";
@@ -15,6 +16,8 @@ export interface WorkerOptions {
     /** The worker opens its own connections, with the settings of this pool. */
     pool: Pool;
     jobs: readonly Job[];
+    /** How many tasks of all jobs may run at the same time. The jobs share them fairly. The default is Infinity. */
+    concurrency?: number;
     /** The default is console. */
     logger?: Logger;
     /** The first one is the outermost. */
@@ -38,6 +41,7 @@ const hasMethods = (value: unknown, ...names: string[]) =>
 const RUN_RULES: Record<string, Rule> = {
     pool: ["a Pool of node-postgres", (pool) => hasMethods(pool, "connect") && "options" in Object(pool)],
     jobs: ["an array with at least one job", (jobs) => Array.isArray(jobs) && jobs.length > 0],
+    concurrency: orInfinity(integer(1)),
     logger: [
         "an object with the methods info, warn and error",
         (logger) => hasMethods(logger, "info", "warn", "error"),
@@ -62,7 +66,8 @@ async function open(options: WorkerOptions, hooks: Pick<Context, "onIdle"> & Par
     const log = new Log(logger);
     const control = new Connections(pool, CONTROL_CONNECTIONS, log);
     const transactions = new Connections(pool, pool.options.max, log);
-    const context = { log, control, transactions, middleware, mayClaim: true, ...hooks };
+    const slots = new Slots(options.concurrency);
+    const context = { log, control, transactions, middleware, slots, mayClaim: true, ...hooks };
     const runners = jobs.map((job) => new Runner(job, context));
     const close = () => [control, transactions].forEach((each) => each.close());
     try {
@@ -139,6 +144,7 @@ export async function runDueTasks(options: Omit<WorkerOptions, "grace" | "handle
     const emptyAt = new Map<Runner, number>();
     let settledAt = 0;
     const { context, runners, close } = await open(options, {
+        patience: 10_000, // A test may have a function that never returns.
         onError: drained.reject,
         onSettled: () => (settledAt = performance.now()),
         onCompleted: () => result.completed++,

@@ -37,6 +37,7 @@ AS $$
 DECLARE
 	lease_column pg_catalog.text := settings ->> 'locked_until_column';
 	time_column pg_catalog.text := settings ->> 'published_at_column';
+	key_column pg_catalog.text := settings ->> 'partition_key_column';
 	has_payload boolean := settings ? 'payload_column';
 	counts_attempts boolean := settings ? 'attempt_column';
 BEGIN
@@ -51,6 +52,7 @@ BEGIN
 		LATERAL (SELECT c.id, c.attempt, c.lease,
 			-- As texts, because a worker's parser may refuse one task's JSON, and must still read the result.
 			(CASE WHEN has_payload THEN c.payload ELSE c."row" END)::text AS payload, c.headers::text,
+			c."row" ->> key_column AS partition_key,
 			concat(
 				CASE WHEN ltrim(c.id, '0123456789abcdef-') = '' THEN c.id
 					ELSE ruststream_internal.percent_encoded(c.id) END,

@@ -88,7 +88,8 @@ WITH stall AS MATERIALIZED (
 -- A subscription has no row here if no heartbeat has come for a minute.
 heard AS MATERIALIZED (
 	SELECT o.subscription_id, count(*) FILTER (WHERE o.is_alive)::integer AS workers, max(o.rest) AS rest,
-		max(age(o.xid)) FILTER (WHERE o.is_alive AND o.rest > '0') AS rest_xid_age
+		max(age(o.xid)) FILTER (WHERE o.is_alive AND o.rest > '0') AS rest_xid_age,
+		bool_or(o.is_alive AND o.stuck_slots > 0) AS has_stuck_slots
 	FROM ruststream_internal.heartbeats() AS o GROUP BY 1),
 contested AS MATERIALIZED (TABLE ruststream_internal.visible_contested),
 retry_state AS MATERIALIZED (SELECT o AS state FROM ruststream_internal.view_retry_state AS o)
@@ -269,7 +270,8 @@ FROM ruststream_internal.visible_subscription AS s
 		postponed_until => (
 			SELECT o.run_at FROM ruststream.schedule AS o
 			WHERE s.kind = 'schedule' AND o.id = s.name AND o.run_at > ruststream_internal.shown_next_time(
-				o.schedule, o.time_zone, clock_timestamp() + interval '5 min'))) AS verdict (answer)
+				o.schedule, o.time_zone, clock_timestamp() + interval '5 min'))) AS judged (answer)
+	CROSS JOIN LATERAL ruststream_internal.status_stuck(s.id, judged.answer, heard.has_stuck_slots) AS verdict (answer)
 	-- One bad worker among good ones may cause no state, so a recent failure suffices.
 	CROSS JOIN LATERAL (
 		SELECT ruststream_internal.status_suspects(s.id, array_agg(h.at), array_agg(h.function), array_agg(h.worker))

@@ -197,6 +197,43 @@ BEGIN
 	END;
 END $$;
 
+/*
+ * Return the answer, amended if workers report functions that still run after their timeout or cancel.  Neither a
+ * timeout nor a cancel would help then, so this remedy replaces the usual one for "stalled".
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.status_stuck(
+	subscription_id integer, answer text[], has_stuck_slots boolean)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	worst pg_catalog.record;
+	explanation pg_catalog.text;
+BEGIN
+	IF has_stuck_slots IS NOT TRUE THEN
+		RETURN answer;
+	END IF;
+	SELECT h.host, h.pid, h.slots, h.stuck_slots, h.tasks[1] AS task,
+		bool_and(h.stuck_slots >= h.slots) OVER () AS is_stopped
+	INTO worst
+	FROM ruststream_internal.heartbeats() AS h WHERE h.subscription_id = $1 AND h.is_alive
+	ORDER BY h.stuck_slots DESC, h.started_at
+	LIMIT 1;
+	IF (worst.stuck_slots > 0) IS NOT TRUE THEN
+		RETURN answer;
+	END IF;
+	explanation := format('functions that ignore their signal still run after a timeout or cancel%s, and keep %s of %s '
+		'slots in worker %s on host %s: restart that worker, and let its functions return when their signal aborts',
+		', such as that of task ' || worst.task, worst.stuck_slots, worst.slots, worst.pid, worst.host);
+	RETURN CASE
+		WHEN answer[1] = 'stalled' OR worst.is_stopped AND answer[1] IN ('ok', 'degraded', 'behind')
+			THEN ARRAY['stalled', explanation]
+		WHEN answer[1] = 'ok' THEN ARRAY['degraded', explanation]
+		ELSE ARRAY[answer[1], concat_ws('; ', answer[2], explanation)]
+	END;
+END $$;
+
 -- Name the function and the worker that have most of these failures, among those within five minutes of the newest.
 CREATE OR REPLACE FUNCTION ruststream_internal.status_suspects(
 	subscription_id integer, times timestamptz[], functions text[], workers text[])

@@ -42,3 +42,5 @@ CREATE TABLE IF NOT EXISTS ruststream_internal.refused_row (
 COMMENT ON TABLE ruststream_internal.refused_row IS 'the tasks that cannot be claimed; ruststream.why explains them';
 
 ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS rate_limit_per_key integer;
+
+ALTER TABLE ruststream_internal.external_worker ADD COLUMN IF NOT EXISTS stuck_slots integer NOT NULL DEFAULT 0;

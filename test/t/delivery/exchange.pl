@@ -129,6 +129,7 @@ sub test_round
 			lease => undef,
 			payload => '1',
 			headers => '{"trace": "a"}',
+			partition_key => undef,
 			idempotency_key => '1@1893456000123'
 		},
 		"$edition: a task has its payload, headers and idempotency key");
