@@ -277,7 +277,7 @@ testEditions("handlers", async (t, pool, edition) => {
             running--;
         };
         const jobs = [];
-        for (const _ of numbers(3)) jobs.push(await newJob(pool, {}, handler, numbers(20)));
+        while (jobs.length < 3) jobs.push(await newJob(pool, {}, handler, numbers(20)));
         assert.deepEqual(await run(jobs, { concurrency: 1 }), { completed: 60, failures: [] });
         assert.equal(new Set(order.slice(0, 6)).size, 3);
         await assert.rejects(run(jobs, { concurrency: 0 }), /concurrency must be an integer from 1/);

@@ -41,13 +41,16 @@ const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json) AS t (queue pg_catalog.
         priority integer, delay interval, "runAt" pg_catalog.timestamptz, headers pg_catalog.jsonb,
         "partitionKey" pg_catalog.text, "uniqueKey" pg_catalog.text)`;
 
+// TypeScript 6 does not declare this function.
+const { isRawJSON } = JSON as unknown as { isRawJSON(value: unknown): boolean };
+
 /**
  * Return true if a value survives JSON, apart from its members.  A Date would become a string, NaN null, and the result
  * of JSON.rawJSON a number that JavaScript may be unable to hold.
  */
 function fitsJson(value: unknown): boolean {
     if (value === null || Array.isArray(value)) return true;
-    if (typeof value === "object") return isRecord(value) && !JSON.isRawJSON(value);
+    if (typeof value === "object") return isRecord(value) && !isRawJSON(value);
     return typeof value === "boolean" || Number.isFinite(value) || isText(value);
 }
 
