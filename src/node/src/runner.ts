@@ -235,7 +235,8 @@ export class Runner {
         const reports = reporting.map(({ task: { id, lease }, report, tries }) =>
             report ? { id, lease, tries, ...report } : { id, lease, action: "extend" },
         );
-        const running = room && [...this.claims].flatMap(({ report, isLost, task }) => (report || isLost ? [] : task.id));
+        const renewed = room && [...this.claims].filter((claim) => !claim.report && !claim.isLost);
+        const running = renewed?.map((claim) => claim.task.id);
 
         const answer = await this.exchange(reports, room?.free, room?.ahead, running).catch((error: unknown) =>
             this.#pause(error),
