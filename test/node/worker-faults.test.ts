@@ -259,7 +259,7 @@ testEditions("the worker's life", async (t, pool, edition) => {
         const { logger } = await start(t, pool, [job]);
         await until(async () => (await column(pool, "SELECT FROM pg_locks WHERE NOT granted")).length);
         t.mock.timers.tick(30_000);
-        await until(() => probes >= 3).finally(() => blocker.release(true));
+        await until(() => probes > 0).finally(() => blocker.release(true));
         await until(() => isFinished(job));
         assert.ok(logger.has("still waiting for the server: no answer for 30 s"));
         assert.deepEqual(await outcomes(pool, job), ["completed 1"]);

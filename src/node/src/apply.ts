@@ -1,13 +1,16 @@
 // Create or update the tables, subscriptions and schedules of jobs.
 import pg from "pg";
+import { takeOver } from "./clients.ts";
 import { toJson } from "./enqueue.ts";
 import { install } from "./install.ts";
 import { checkJobs, type Job, SCHEMA } from "./job.ts";
 import { interval } from "./options.ts";
 
 // Take the lock of the Python package, because its apply may install the plain edition too.  At a higher isolation
-// level, the transaction would not see the objects that the previous holder has created.
+// level, the transaction would not see the objects that the previous holder has created.  An installation takes
+// seconds, so lift a statement_timeout that is meant for the application's queries.  A lock_timeout stays.
 const BEGIN = `BEGIN ISOLATION LEVEL READ COMMITTED;
+    SET LOCAL statement_timeout = 0;
     SET LOCAL search_path = pg_catalog, pg_temp;
     SELECT pg_advisory_xact_lock(hashtext('ruststream_tasks.task'))`;
 
@@ -94,6 +97,7 @@ export async function apply(pool: pg.Pool, jobs: readonly Job[]): Promise<void> 
     // If the connection is lost, the statement fails too.  Without a listener, the event would end the process.
     client.on("error", () => {});
     try {
+        takeOver(client);
         await client.query(BEGIN);
         await install(client);
         await applySchema(client);

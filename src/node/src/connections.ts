@@ -7,15 +7,11 @@
 import { randomUUID } from "node:crypto";
 import type { Socket } from "node:net";
 import pg from "pg";
+import { liftTimeouts, newClient, OWN_TYPES, runHooks } from "./clients.ts";
 import { ignore, type Log, tryRead } from "./log.ts";
 import { Pipeline, type Statement } from "./pipeline.ts";
-
-const PROBE_SECONDS = 10;
-
-// A session that hides its statement may be ours. A wrapper of client.query may put a comment before our marker.
-const IS_RUNNING = `SELECT FROM pg_catalog.pg_stat_activity WHERE usename OPERATOR(pg_catalog.=) SESSION_USER
-  AND (state IS NULL AND datid IS NOT NULL OR state OPERATOR(pg_catalog.=) 'disabled'
-    OR state OPERATOR(pg_catalog.=) 'active' AND pg_catalog.strpos(query, $1) OPERATOR(pg_catalog.>) 0)`;
+import { Probe, PROBE_SECONDS } from "./probe.ts";
+import { Quota } from "./quota.ts";
 
 /** Return the SQLSTATE of an error that the server has sent. */
 export const sqlstate = (error: unknown) =>
@@ -24,7 +20,7 @@ export const sqlstate = (error: unknown) =>
 export class Connection {
     readonly client: pg.PoolClient;
     /** The texts and values that the application's hooks have sent. They may name custom settings. */
-    readonly setup: string[] = [];
+    setup: string[] = [];
     /**
      * Starts each of our statements, so that a probe finds it even behind a pooler. Without the semicolon,
      * pg_stat_statements would add entries for each connection, because it identifies a utility statement by its text.
@@ -42,7 +38,7 @@ export class Connection {
     }
 
     query(text: string, values?: unknown[]) {
-        return this.#source.watch(this, this.client.query(this.marker + text, values));
+        return this.#source.watch(this, this.client.query({ text: this.marker + text, values, types: OWN_TYPES }));
     }
 
     /**
@@ -77,54 +73,40 @@ export class Connections {
     /** True if the last request for a connection has failed. */
     isUnreachable = false;
     readonly log: Log;
-    readonly #options: pg.PoolConfig;
     readonly #pool: pg.Pool;
-    readonly #limit: number;
+    readonly #quota: Quota;
+    readonly #probe: Probe;
     readonly #all = new Map<pg.ClientBase, Connection>();
-    readonly #borrowers: unknown[] = [];
-    readonly #waiting = new Set<{ borrower: unknown; resolve(): void }>();
 
-    /** A borrower's first connection may exceed the limit, so that no job can block another. */
-    constructor(application: pg.Pool, limit: number, log: Log) {
-        const { options } = application;
+    /** Open at most `limit` connections, and the spare of quota.ts. Only a task's statements keep the timeouts. */
+    constructor(
+        application: pg.Pool,
+        limit: number,
+        log: Log,
+        { probe = new Probe(application), forTasks = true } = {},
+    ) {
         this.log = log;
-        this.#limit = limit;
-        this.#options = {
-            ...options,
-            password: options.password, // not enumerable
-            connectionTimeoutMillis: options.connectionTimeoutMillis || 10_000,
-            query_timeout: 0, // A slow claim could still commit.
-            pipeline: false,
-            allowExitOnIdle: false,
-        };
+        this.#quota = new Quota(limit);
+        this.#probe = probe;
         const onConnect = async (client: pg.ClientBase) => {
             const connection = new Connection(client as pg.PoolClient, this);
             this.#all.set(client, connection);
-            // The next statement reports a lost connection.
-            client.on("error", ignore).on("end", () => this.#all.delete(client));
-            const { query } = client;
-            client.query = ((...sent: [string | pg.QueryConfig, unknown?]) => {
-                const { text, values = sent[1] } = typeof sent[0] === "string" ? { text: sent[0] } : sent[0];
-                connection.setup.push(...[text, values].flat().flatMap((v) => (typeof v === "string" ? `'${v}` : [])));
-                return Reflect.apply(query, client, sent);
-            }) as typeof query;
-            await this.watch(connection, Promise.resolve(options.onConnect?.(client)));
-            const listeners = application.listeners("connect");
-            await this.watch(connection, Promise.all(listeners.map((each) => each.call(application, client))));
-            client.query = query;
+            client.on("end", () => this.#all.delete(client));
+            const sent = await this.watch(connection, runHooks(application, connection.client));
+            connection.setup = sent.map((text) => `'${text}`);
+            if (!forTasks) await this.watch(connection, liftTimeouts(client, sent));
         };
-        this.#pool = new pg.Pool({ ...this.#options, max: Infinity, onConnect }).on("error", ignore);
+        // The pool calls this with `new`, which an arrow function does not allow.
+        function Client() {
+            return newClient(application);
+        }
+        const { min, idleTimeoutMillis, maxUses, maxLifetimeSeconds } = application.options;
+        const options = { min, idleTimeoutMillis, maxUses, maxLifetimeSeconds, max: Infinity, onConnect };
+        this.#pool = new pg.Pool({ ...options, Client: Client as unknown as typeof pg.Client }).on("error", ignore);
     }
 
     async borrow(borrower: unknown): Promise<Connection> {
-        await new Promise<void>((resolve) => {
-            this.#waiting.add({ borrower, resolve });
-            this.#admit();
-        });
-        const onRelease = () => {
-            this.#borrowers.splice(this.#borrowers.indexOf(borrower), 1);
-            this.#admit();
-        };
+        const onRelease = await this.#quota.take(borrower);
         try {
             const client = await this.#pool.connect();
             this.isUnreachable = false;
@@ -136,15 +118,6 @@ export class Connections {
             this.isUnreachable = true;
             onRelease();
             throw error;
-        }
-    }
-
-    #admit() {
-        for (const waiter of this.#waiting) {
-            if (this.#borrowers.length >= this.#limit && this.#borrowers.includes(waiter.borrower)) continue;
-            this.#waiting.delete(waiter);
-            this.#borrowers.push(waiter.borrower);
-            waiter.resolve();
         }
     }
 
@@ -170,7 +143,7 @@ export class Connections {
                 logsAt += Math.min(logsAt, 600);
                 this.log.add("warn", "still waiting for the server", `no answer for ${seconds} s`);
             }
-            if (!(await this.#isLost(connection)) || !isWaiting) return;
+            if (!(await this.#probe.isLost(connection.marker)) || !isWaiting) return;
             this.log.add("warn", "connecting again", "the server has vanished, or has lost a statement");
             // The idle connections have probably had the same fate.
             for (const each of this.#all.values()) if (each === connection || !each.onRelease) each.destroy();
@@ -180,28 +153,6 @@ export class Connections {
         } finally {
             isWaiting = false;
             clearInterval(timer);
-        }
-    }
-
-    /**
-     * Return true if the server is unreachable, or does not run the connection's statement.
-     * Node cannot set TCP_USER_TIMEOUT, so TCP would need 15 minutes to notice a vanished server.
-     */
-    async #isLost({ marker }: Connection) {
-        const probe = new pg.Client({ ...this.#options, query_timeout: PROBE_SECONDS * 1000 }).on("error", ignore);
-        try {
-            const connecting = probe.connect();
-            (probe.connection.stream as Socket).unref();
-            await connecting;
-            // A full pooler does not answer the probe either.
-            return await probe.query(IS_RUNNING, [marker]).then(
-                ({ rows }) => rows.length === 0,
-                () => false,
-            );
-        } catch (error) {
-            return sqlstate(error) === undefined;
-        } finally {
-            void probe.end();
         }
     }
 

@@ -62,6 +62,7 @@ const SAVEPOINT_OWNER = Symbol.for("pg-ruststream.savepointOwner");
 
 /** A pool, and also each of its connections.  Drizzle recognizes a pool by the name of its class. */
 class TaskPool {
+    static readonly name = "TaskPool"; // A minifier renames the class.
     readonly #task: Task;
 
     constructor(task: Task) {

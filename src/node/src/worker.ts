@@ -5,6 +5,7 @@ import { startHeartbeats } from "./heartbeat.ts";
 import { checkJobs, type Job } from "./job.ts";
 import { ignore, Log, type Logger } from "./log.ts";
 import { BOOLEAN, checkOptions, integer, milliseconds, orInfinity, type Rule } from "./options.ts";
+import { Probe } from "./probe.ts";
 import { type Context, Runner } from "./runner.ts";
 import { stopOnSignals } from "./signals.ts";
 import { Slots } from "./slots.ts";
@@ -33,7 +34,9 @@ export interface Worker extends AsyncDisposable {
     stop(options?: { grace?: number }): Promise<void>;
 }
 
-const CONTROL_CONNECTIONS = 3; // for the wait, the claim, and the other rounds
+// For the wait, the claim, and the other rounds. With the probe and the two spares of quota.ts, a worker has at most
+// six connections more than the pool's max. The guide states that number.
+const CONTROL_CONNECTIONS = 3;
 const LAST_WAIT = 5000; // milliseconds after the grace, for aborted handlers and for the server
 
 const hasMethods = (value: unknown, ...names: string[]) =>
@@ -64,8 +67,9 @@ async function within(ms: number, promise: Promise<unknown>) {
 async function open(options: WorkerOptions, hooks: Pick<Context, "onIdle"> & Partial<Context>) {
     const { pool, jobs, logger = console, middleware = [] } = options;
     const log = new Log(logger);
-    const control = new Connections(pool, CONTROL_CONNECTIONS, log);
-    const transactions = new Connections(pool, pool.options.max, log);
+    const probe = new Probe(pool);
+    const control = new Connections(pool, CONTROL_CONNECTIONS, log, { probe, forTasks: false });
+    const transactions = new Connections(pool, pool.options.max, log, { probe });
     const slots = new Slots(options.concurrency);
     const context = { log, control, transactions, middleware, slots, mayClaim: true, ...hooks };
     const runners = jobs.map((job) => new Runner(job, context));

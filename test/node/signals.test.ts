@@ -1,0 +1,48 @@
+// Who ends the process after SIGTERM. The workers here are only their functions for a stop, so no server is needed.
+import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
+import { test } from "node:test";
+
+const MODULE = import.meta.resolve("../../src/node/src/signals.ts");
+
+/** Run a server that sends itself SIGTERM after this code. Return its output, and its exit status or signal. */
+function terminate(code) {
+    const script = `
+        import { writeSync } from "node:fs";
+        import { setTimeout as sleep } from "node:timers/promises";
+        const print = (text) => writeSync(1, text + " ");
+        async function startWorker(copy, ms = 0, isSettled = true) {
+            const { stopOnSignals } = await import("${MODULE}?" + copy);
+            let stopped;
+            const forget = stopOnSignals(() => (stopped ??= sleep(ms).then(() => (print(copy), forget(), isSettled))));
+        }
+        function waiting(signal) {
+            if (process.listeners(signal).length > 1) return;
+            print("cleanup");
+            process.off(signal, waiting).kill(process.pid, signal);
+        }
+        setInterval(() => {}, 1000);
+        ${code};
+        process.kill(process.pid, "SIGTERM");`;
+    const options = { encoding: "utf8", timeout: 60_000, killSignal: "SIGKILL" };
+    const { stdout, status, signal } = spawnSync(process.execPath, ["--input-type=module", "-e", script], options);
+    return `${stdout}${signal ?? status}`;
+}
+
+test("the process exits after the workers of all copies, with the worst status", () =>
+    assert.equal(terminate(`await startWorker("a", 0, false); await startWorker("b", 50)`), "a b 1"));
+
+test("a listener that waits for the others gets its turn after the workers", () =>
+    assert.equal(
+        terminate(`process.on("SIGTERM", waiting); await startWorker("a"); await startWorker("b", 50)`),
+        "a b cleanup SIGTERM",
+    ));
+
+test("the process exits if such a listener has left", () =>
+    assert.equal(terminate(`process.once("SIGTERM", waiting); await startWorker("a")`), "a 0"));
+
+test("the application's listener is called once, and decides when to exit", () => {
+    const listener = `() => (print("application"), setTimeout(() => process.exit(7), 100))`;
+    const code = `process.on("SIGTERM", waiting).on("SIGTERM", ${listener}); await startWorker("a")`;
+    assert.equal(terminate(code), "application a 7");
+});
