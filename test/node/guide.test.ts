@@ -1,40 +1,24 @@
-// Follow docs/node/node.md as a new user: pack the package, install it outside the checkout, and run the examples.
+// Follow docs/node/node.md as a new user: install the package from a checkout, and run the examples.
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { cp, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { cp, mkdir, mkdtemp, readFile, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, test } from "node:test";
-import { promisify } from "node:util";
-import pinned from "./libraries/package.json" with { type: "json" };
 import { apply, defineJob } from "../../src/node/src/index.ts";
+import { basics, blocks, env, newCheckout, shell as shellIn, top, writeExamples } from "./guide-tools.ts";
 import { asSuperuser, column, newPool, testEditions, until } from "./harness.ts";
 
-const top = join(import.meta.dirname, "../..");
 const home = await mkdtemp(join(tmpdir(), "guide"));
 const shop = join(home, "shop");
 after(() => rm(home, { recursive: true }));
 
-const pages = await Promise.all(["docs/node/node.md", "src/node/README.md"].map((page) => readFile(join(top, page))));
-const blocks = (language) =>
-    [...pages.join("").matchAll(/^```(\w*)\n(.*?)^```$/gms)].filter((b) => b[1] === language).map((b) => b[2]);
-const [install, firstTask, typeCheck, unitTests, grant, monitor, remove, ...untested] = blocks("sh");
+const pages = basics + (await readFile(join(top, "src/node/README.md"), "utf8"));
+// applications.test.ts runs the first command, which installs from a git URL.
+const [, fromFolder, setup, firstTask, typeCheck, unitTests, grant, monitor, remove, ...untested] = blocks(pages, "sh");
 
-// Without NODE_TEST_CONTEXT, the guide's "node --test" does not take itself for a part of this run.
-const env = {
-    ...process.env,
-    NODE_TEST_CONTEXT: undefined,
-    npm_config_audit: "false",
-    npm_config_prefer_offline: "true",
-};
-
-/** Run commands, and return their output.  npm gets the versions that the other tests use. */
-async function shell(script, cwd = shop) {
-    const pin = (word) => (pinned.dependencies[word] ? `${word}@${pinned.dependencies[word]}` : word);
-    const commands = script.replace(/^npm install .*/gm, (line) => line.split(" ").map(pin).join(" "));
-    return (await promisify(execFile)("bash", ["-e", "-c", `exec </dev/null\n${commands}`], { cwd, env })).stdout;
-}
+const shell = (script) => shellIn(script, shop);
 
 /** Run a worker until a condition on its output holds.  Then press Ctrl-C, and check that it exits normally. */
 async function runWorker(t, command, condition) {
@@ -48,21 +32,13 @@ async function runWorker(t, command, condition) {
     assert.deepEqual(await exit, [0, null]);
 }
 
-test("the archive installs into an empty project, with its types", async () => {
+test("a checkout installs into an empty project, with its types", async () => {
     assert.deepEqual(untested, []);
-    const checkout = join(home, "ruststream");
-    const filter = (path) =>
-        !/\/(node_modules|dist|build[^/.]*|python|ruststream\.sql\.js|.*\.(o|so|tgz))$/.test(path.slice(top.length));
-    for (const name of ["Makefile", "ruststream.control", "src"]) {
-        await cp(join(top, name), join(checkout, name), { recursive: true, filter });
-    }
-    await shell(install, home);
-    await rm(checkout, { recursive: true });
+    await newCheckout(join(home, "ruststream"));
+    await mkdir(shop);
+    await shell(fromFolder + setup);
 
-    const files = await readdir(join(shop, "node_modules/pg-ruststream"));
-    assert.deepEqual(files.sort(), ["LICENSE", "README.md", "dist", "package.json", "ruststream.sql.js"]);
-
-    for (const code of blocks("ts")) await writeFile(join(shop, /^\/\/ (\S+)\n/.exec(code)[1]), code);
+    await writeExamples(pages, shop);
     await cp(join(import.meta.dirname, "guide/types.ts"), join(shop, "types.ts"));
     await cp(join(import.meta.dirname, "guide/examples.ts"), join(shop, "check/examples.ts"));
     await shell("npm install drizzle-orm kysely @opentelemetry/api @opentelemetry/sdk-trace-node");

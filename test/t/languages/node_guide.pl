@@ -1,4 +1,4 @@
-# The guide for Node.js, with the archive of "npm pack".
+# The guide for Node.js, with the package of a checkout.
 use strict;
 use warnings;
 
