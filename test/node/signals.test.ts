@@ -38,8 +38,10 @@ test("a listener that waits for the others gets its turn after the workers", () 
         "a b cleanup SIGTERM",
     ));
 
-test("the process exits if such a listener has left", () =>
-    assert.equal(terminate(`process.once("SIGTERM", waiting); await startWorker("a")`), "a 0"));
+test("the process exits if such a listener has left", () => {
+    const listener = "(signal) => process.listenerCount(signal) > 0 || process.exit(7)";
+    assert.equal(terminate(`process.once("SIGTERM", ${listener}); await startWorker("a")`), "a 0");
+});
 
 test("the application's listener is called once, and decides when to exit", () => {
     const listener = `() => (print("application"), setTimeout(() => process.exit(7), 100))`;

@@ -72,6 +72,7 @@ export class DeadLetter extends Outcome {
 // A process can have two copies of this package, so let instanceof accept the outcomes of the other copy.
 for (const [name, kind] of Object.entries({ Outcome, Retry, Snooze, Discard, DeadLetter })) {
     const brand = Symbol.for(`pg-ruststream.${name}`);
+    Object.defineProperty(kind, "name", { value: name }); // A minifier renames the class.
     Object.defineProperty(kind.prototype, brand, { value: brand });
     Object.defineProperty(kind, Symbol.hasInstance, {
         value(this: unknown, value: unknown) {
