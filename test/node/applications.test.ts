@@ -72,24 +72,24 @@ function launch(t, command) {
 test("each way to install gives a package that has its script", async () => {
     assert.deepEqual(untested, []);
     await newCheckout(checkout);
-    await shell("git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm test", checkout);
+    await shell("git init -q; git add .; git -c user.name=test -c user.email=test@localhost commit -qm test", checkout);
     await cp(join(import.meta.dirname, "applications"), shop, { recursive: true });
     await shell(fromGit.replace(/git\+\S+/, `git+file://${checkout}`), shop);
     const files = await readdir(join(shop, "node_modules/pg-ruststream/src/node"));
     assert.deepEqual(files.filter((name) => name !== "README.md").sort(), ["dist", "ruststream.sql.js"]);
 
     const archive = await shell("npm pack --silent", join(checkout, "src/node"));
-    const sources = [`../ruststream/src/node/${archive.trim()}`, "../ruststream/src/node", "--install-links ../ruststream"];
-    for (const [index, source] of sources.entries()) {
+    const folder = "../ruststream/src/node";
+    for (const [index, source] of [`${folder}/${archive.trim()}`, folder, "--install-links ../ruststream"].entries()) {
         const project = join(home, `project${index}`);
         await mkdir(project);
         await shell("git clean -qfdx -e '*.tgz'", checkout);
-        await shell(
-            `npm init -y
-npm install --omit=dev ${source} pg
-node -e 'import("pg-ruststream").then(() => import(new URL("../ruststream.sql.js", import.meta.resolve("pg-ruststream"))))' --input-type=module`,
-            project,
+        await writeFile(
+            join(project, "check.mjs"),
+            `import "pg-ruststream";
+            await import(new URL("../ruststream.sql.js", import.meta.resolve("pg-ruststream")));`,
         );
+        await shell(`npm init -y\nnpm install --omit=dev ${source} pg\nnode check.mjs`, project);
     }
     await writeExamples(basics + applications, shop);
     await write("jobs.ts", jobsOf(1));
@@ -122,7 +122,7 @@ test("applications stop in order", async (t) => {
         try {
             await blocker.query("SELECT pg_advisory_lock(7)");
             await enqueue();
-            await until(async () => (await column(pool, "SELECT FROM pg_locks WHERE objid = 7 AND NOT granted")).length);
+            await until(async () => (await pool.query("SELECT FROM pg_locks WHERE NOT granted")).rowCount);
             child.kill("SIGTERM");
             await printed(/stopping/);
         } finally {
@@ -205,8 +205,8 @@ test("applications stop in order", async (t) => {
             console.log("started");`,
         );
         await shell(
-            `npx tsc --module nodenext --experimentalDecorators --emitDecoratorMetadata --rewriteRelativeImportExtensions \\
-                --types node --skipLibCheck --rootDir . --outDir built nest/main.ts`,
+            `npx tsc --module nodenext --experimentalDecorators --emitDecoratorMetadata \\
+                --rewriteRelativeImportExtensions --types node --skipLibCheck --rootDir . --outDir built nest/main.ts`,
             shop,
         );
         const program = launch(t, "node built/nest/main.js");
@@ -222,7 +222,7 @@ test("applications stop in order", async (t) => {
             import { invoice } from "../../../jobs.ts";
             export const POST = async () => Response.json(await invoice.enqueue(pool));`,
         );
-        const compilerOptions = { allowImportingTsExtensions: true, types: ["node"], moduleResolution: "bundler", module: "esnext" };
+        const compilerOptions = { allowImportingTsExtensions: true, types: ["node"], module: "preserve" };
         await write("next/tsconfig.json", JSON.stringify({ compilerOptions }));
         await shell("npx next build next", shop);
         const program = launch(t, "node node_modules/next/dist/bin/next start next --hostname 127.0.0.1 --port 0");

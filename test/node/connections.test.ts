@@ -53,7 +53,8 @@ test("a free connection goes to the borrower with the fewest, and equal ones tak
     const quota = new Quota(2);
     const releases = { a: [], b: [], c: [], d: [] };
     let order = "";
-    for (const name of "aaaabbcd") void quota.take(name).then((release) => (releases[name].push(release), (order += name)));
+    for (const name of "aaaabbcd")
+        void quota.take(name).then((release) => (releases[name].push(release), (order += name)));
     await nextTurn();
     assert.equal(order, "aab");
     for (const [name, expected] of Object.entries({ b: "aabc", a: "aabcd", c: "aabcdb", d: "aabcdb" })) {
@@ -85,7 +86,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         const blocker = await pool.connect();
         await blocker.query("SELECT pg_advisory_lock(7)");
         const answers = numbers(3).map(() => connections.query("SELECT pg_advisory_xact_lock(7)"));
-        await until(async () => (await column(pool, "SELECT FROM pg_locks WHERE objid = 7 AND NOT granted")).length === 3);
+        await until(async () => (await column(pool, "SELECT FROM pg_locks WHERE NOT granted")).length === 3);
         t.mock.timers.tick(20_000);
         await until(() => Client.ended > 0).finally(() => blocker.release(true));
         await Promise.all(answers);
@@ -142,7 +143,8 @@ testEditions("the worker's connections", async (t, pool, edition) => {
             { options: "--lock-timeout=1" },
             { onConnect: (client) => client.query("SET STATEMENT_TIMEOUT = 5000") },
         ]) {
-            const control = new Connections(newPool(t, database, options), 1, new Log(newLogger()), { forTasks: false });
+            const own = newPool(t, database, options);
+            const control = new Connections(own, 1, new Log(newLogger()), { forTasks: false });
             const { rows } = await control.query(STATE).finally(() => control.close());
             assert.equal(Object.values(rows[0])[0], "00", JSON.stringify(options));
         }
@@ -152,7 +154,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         const connectionString = `postgresql://app@/${database}?query_timeout=1&statement_timeout=300`;
         const own = newPool(t, database, { connectionString });
         const seen = [];
-        const handler = async (task) => seen.push(...(await column(await task.transaction(), "SHOW statement_timeout")));
+        const handler = async (task) => seen.push(await column(await task.transaction(), "SHOW statement_timeout"));
         const job = defineJob({ name: "timeouts", retryDelay: 0, run: handler });
         await apply(own, [job]);
         await job.enqueue(pool);
@@ -162,7 +164,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
             CREATE TRIGGER slow BEFORE UPDATE ON ${job.table} FOR EACH ROW WHEN (NEW.attempt > OLD.attempt)
                 EXECUTE FUNCTION slow()`);
         assert.equal((await run(own, job)).completed, 1);
-        assert.equal(seen.at(-1), "300ms");
+        assert.deepEqual(seen.at(-1), ["300ms"]);
     });
 
     await t.test("each task has the settings of the pool's verify, and a hook's wrapper stays", async (t) => {
@@ -170,7 +172,10 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         const own = newPool(t, database, {
             onConnect(client) {
                 const { query } = client;
-                client.query = (...values) => (values[0].text?.includes("hook.v") && wrapped++, query.apply(client, values));
+                client.query = (...values) => {
+                    if (values[0].text === "SHOW hook.v") wrapped++;
+                    return query.apply(client, values);
+                };
             },
             verify: (client, done) => client.query("SET hook.v = 'v'", done),
         });

@@ -43,6 +43,7 @@ export async function writeExamples(text, directory) {
 /** Make a checkout in which nothing is built.  It has no Makefile, because a user may lack make. */
 export async function newCheckout(path) {
     const filter = (source) => !/\/(node_modules|dist|ruststream\.sql\.js|.*\.tgz)$/.test(source.slice(top.length));
-    const names = [".gitignore", "LICENSE", "package.json", "ruststream.control", "src/node", "src/options.txt", "src/sql"];
-    for (const name of names) await cp(join(top, name), join(path, name), { recursive: true, filter });
+    const sources = ["src/node", "src/options.txt", "src/sql", "src/derive/sql"];
+    for (const name of [".gitignore", "LICENSE", "package.json", "ruststream.control", ...sources])
+        await cp(join(top, name), join(path, name), { recursive: true, filter });
 }

@@ -17,6 +17,8 @@ test("the package has the same script of the plain SQL edition as make", () => {
 
 test("the package.json at the top describes the package in src/node", () => {
     const moved = JSON.parse(JSON.stringify(atTop).replaceAll("src/node/", ""));
-    const shared = (each) => ({ ...each, description: "", private: true, devDependencies: {}, scripts: each.scripts.prepare });
-    assert.deepEqual(shared(moved), shared(manifest));
+    const { description, scripts } = moved;
+    const expected = { ...manifest, description, private: true, scripts };
+    delete expected.devDependencies;
+    assert.deepEqual([moved, scripts.prepare], [expected, manifest.scripts.prepare]);
 });
