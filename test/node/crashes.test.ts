@@ -1,8 +1,10 @@
-// A task that crashes its process costs each other task at most one attempt.
+// A task that crashes its process costs each other task at most two attempts.
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { apply, runDueTasks, Snooze } from "../../src/node/src/index.ts";
+import { cp, mkdtemp, rm, symlink } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { apply, defineJob, runDueTasks, Snooze } from "../../src/node/src/index.ts";
 import { column, testEditions, until } from "./harness.ts";
 import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
@@ -48,6 +50,16 @@ async function supervise(t, pool, jobs, isReady) {
     assert.fail("the worker keeps crashing");
 }
 
+/** Load the package once more, as an application does whose dependencies bring their own copy. */
+async function importCopy(t) {
+    const source = `${import.meta.dirname}/../../src/node`;
+    const copy = await mkdtemp(`${tmpdir()}/copy-`);
+    t.after(() => rm(copy, { recursive: true }));
+    await cp(source, copy, { recursive: true, filter: (path) => !path.endsWith("node_modules") });
+    await symlink(`${source}/node_modules`, `${copy}/node_modules`);
+    return import(`${copy}/src/index.ts`);
+}
+
 testEditions("crashes of the process", async (t, pool) => {
     await apply(pool, []);
     await pool.query("CREATE TABLE effect (job text, id int); CREATE TABLE may_crash ()");
@@ -55,21 +67,33 @@ testEditions("crashes of the process", async (t, pool) => {
     const create = (maxAttempts, payloads, run = () => {}) =>
         newJob(pool, { maxAttempts, lease: LEASE, retryDelay: 0 }, run, payloads);
 
-    await t.test("running tasks of each job lose one attempt, and only the cause is dead", async (t) => {
+    const loseAttempt = ({ name, table }) =>
+        pool.query(`SELECT ruststream.claim('${name}', 10); UPDATE ${table} SET locked_until = now()`);
+
+    await t.test("after an ordinary kill, the tasks start again together", async (t) => {
+        let started = 0;
+        const finish = Promise.withResolvers();
+        t.after(() => finish.resolve());
+        const job = await create(20, numbers(8), () => (started++, finish.promise));
+        await loseAttempt(job);
+        await start(t, pool, [job]);
+        await until(() => started === 8);
+    });
+
+    await t.test("running tasks of each job lose at most two attempts, and only the cause is dead", async (t) => {
         const waits = { waits: 1 };
         const own = await create(4, [waits, CRASHES, waits]);
-        const other = await create(2, [waits, waits, waits, {}]);
+        const other = await create(3, [waits, waits, waits, {}]);
         const { crashes } = await supervise(t, pool, [own, other], (starts) => starts.length === 6);
 
         assert.equal(crashes, 4);
-        assert.deepEqual(await outcomes(pool, own), ["completed 2", "dead 4", "completed 2"]);
-        assert.deepEqual((await outcomes(pool, other)).slice(0, 3), Array(3).fill("completed 2"));
-        assert.match((await outcomes(pool, other))[3], /^completed [12]$/);
+        assert.match((await outcomes(pool, own)).join(), /^completed [23],dead 4,completed [23]$/);
+        assert.match((await outcomes(pool, other)).join(), /^(completed [23],){3}completed [123]$/);
         assert.deepEqual(await effects(own), [1, 3]);
         assert.deepEqual(await effects(other), [1, 2, 3, 4]);
     });
 
-    await t.test("tasks of a backlog, which are claimed ahead, lose at most one attempt", async (t) => {
+    await t.test("tasks of a backlog, which are claimed ahead, lose at most two attempts", async (t) => {
         const payloads = numbers(150).map((n) => (n === 60 || n === 61 ? CRASHES : n === 62 ? { waits: 1 } : {}));
         const job = await create(3, payloads);
         // An earlier task may have waited for too long, and then starts only after these.
@@ -78,7 +102,7 @@ testEditions("crashes of the process", async (t, pool) => {
         const others = numbers(150).filter((n) => payloads[n] !== CRASHES);
         const found = await outcomes(pool, job);
         assert.deepEqual(
-            others.filter((n) => !/^completed [12]$/.test(found[n])),
+            others.filter((n) => !/^completed [123]$/.test(found[n])),
             [],
         );
         assert.deepEqual([found[60], found[61]], ["dead 3", "dead 3"]);
@@ -103,16 +127,24 @@ testEditions("crashes of the process", async (t, pool) => {
         assert.deepEqual(await effects(failing), []);
     });
 
-    await t.test("while a long task is repeated, new tasks run, but no other task of that crash", async (t) => {
+    await t.test("while a suspect runs long, new tasks run, but no other suspect of any copy of the package", async (t) => {
         const started = [];
         const finish = Promise.withResolvers();
         t.after(() => finish.resolve());
         const run = ({ payload }) => started.push(payload) === 1 && finish.promise;
-        const withLostTask = () => newJob(pool, { lease: 1000 }, run, ["lost"]);
-        const jobs = [await withLostTask(), await withLostTask()];
-        for (const { name, table } of jobs)
-            await pool.query(`SELECT ruststream.claim('${name}'); UPDATE ${table} SET locked_until = now()`);
-        await start(t, pool, jobs);
+        // Each copy applies and serves a job of the other one.
+        const copy = await importCopy(t);
+        const settings = { lease: 1000, maxAttempts: 2, run };
+        const jobs = [copy.defineJob({ name: "theirs", ...settings }), defineJob({ name: "ours", ...settings })];
+        await apply(pool, [jobs[0]]);
+        await copy.apply(pool, [jobs[1]]);
+        for (const job of jobs) {
+            await job.enqueue(pool, "lost");
+            await loseAttempt(job);
+        }
+        await start(t, pool, [jobs[0]]);
+        const worker = await copy.startWorker({ pool, jobs: [jobs[1]], logger: newLogger() });
+        t.after(() => worker.stop());
         const postponed = jobs.map(({ table }) => `SELECT FROM ${table} WHERE headers ? 'ruststream-released'`);
         await until(async () => started.length > 1 || (await column(pool, postponed.join(" UNION "))).length);
         for (const job of jobs) await job.enqueue(pool, "new");

@@ -191,11 +191,11 @@ testEditions("the worker", async (t, pool, edition) => {
         assert.ok(!logger.has("failed"), logger.lines.join("\n"));
     });
 
-    await t.test("a task that follows a crash runs alone in the process", async () => {
+    await t.test("a last attempt that follows a crash runs alone in the process", async () => {
         const events = [];
         const suspect = await newJob(
             pool,
-            {},
+            { maxAttempts: 2 },
             async () => {
                 await other.enqueue(pool, 0);
                 await pool.query("SELECT pg_sleep(0.3)");

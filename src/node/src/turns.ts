@@ -1,44 +1,50 @@
 /**
  * Let the jobs of this process claim one at a time, in the order of their requests.
  *
- * The server marks a task that follows a crash as alone. The process then starts no other task, so
- * that a second crash costs the others no attempt. Any claim may return such a task.
+ * The server marks a task that may have caused crashes as alone. The process then starts no other task, so
+ * that a further crash costs the others no attempt. Any claim may return such a task.
  */
 import type { Claim } from "./claim.ts";
 
 type Claimer = { wake(): void };
 
-const waiting = new Set<Claimer>();
-/** The unsettled task that has followed a crash. It may have outlasted its time alone. */
-let suspect: Claim | undefined;
-let isClaiming = false;
-/** Set while the suspect runs alone. */
-let alone: NodeJS.Timeout | undefined;
+/** A crash hits all copies of this package in the process, so they share this. Other versions must understand it. */
+type State = {
+    readonly waiting: Set<Claimer>;
+    isClaiming: boolean;
+    /** The unsettled task that the server has marked. It may have outlasted its time alone. */
+    suspect?: object | undefined;
+    /** Set while the suspect runs alone. */
+    alone?: NodeJS.Timeout | undefined;
+};
 
-const next = () => waiting.values().next().value;
+const SHARED = Symbol.for("pg-ruststream.turns");
+const state = ((globalThis as { [SHARED]?: State })[SHARED] ??= { waiting: new Set(), isClaiming: false });
+
+const next = () => state.waiting.values().next().value;
 
 /** Return true if the caller may claim now, and must then call endTurn. Otherwise wake it later. */
 export function takeTurn(claimer: Claimer) {
-    waiting.add(claimer);
-    if (isClaiming || alone || next() !== claimer) return false;
-    waiting.delete(claimer);
-    return (isClaiming = true);
+    state.waiting.add(claimer);
+    if (state.isClaiming || state.alone || next() !== claimer) return false;
+    state.waiting.delete(claimer);
+    return (state.isClaiming = true);
 }
 
 export function skipTurn(claimer: Claimer) {
-    if (waiting.delete(claimer)) next()?.wake();
+    if (state.waiting.delete(claimer)) next()?.wake();
 }
 
 export function endTurn() {
-    isClaiming = false;
+    state.isClaiming = false;
     next()?.wake();
 }
 
-export const mayStart = (claim: Claim) => !alone || suspect === claim;
+export const mayStart = (claim: Claim) => !state.alone || state.suspect === claim;
 
 function resume() {
-    clearTimeout(alone);
-    alone = undefined;
+    clearTimeout(state.alone);
+    state.alone = undefined;
     next()?.wake();
 }
 
@@ -47,14 +53,14 @@ function resume() {
  * still runs. The task must not start then, because either one could crash the other again.
  */
 export function runAlone(claim: Claim, leaseMs: number) {
-    if (suspect) return false;
-    suspect = claim;
-    alone = setTimeout(resume, leaseMs).unref();
+    if (state.suspect) return false;
+    state.suspect = claim;
+    state.alone = setTimeout(resume, leaseMs).unref();
     return true;
 }
 
 export function noteSettled(claim: Claim) {
-    if (suspect !== claim) return;
-    suspect = undefined;
+    if (state.suspect !== claim) return;
+    state.suspect = undefined;
     resume();
 }

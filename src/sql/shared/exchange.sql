@@ -24,6 +24,7 @@ DECLARE
 BEGIN
 	SELECT s.queue_settings || jsonb_build_object(
 		'max_attempts', s.max_attempts,
+		'workers_per_key', s.workers_per_key,
 		'lease_ms', floor(extract(epoch FROM s.lease) * 1000),
 		-- The server grants a claim of any size, so take at most one second of a rate limit.
 		'burst', ceil(s.rate_limit / extract(epoch FROM s.rate_period)),
@@ -106,7 +107,8 @@ BEGIN
 		END;
 	END IF;
 	RETURN json_build_object('results', results, 'tasks', tasks, 'lease_ms', settings -> 'lease_ms',
-		'alone', is_alone, 'needs_slot', needs_slot, 'wait_ms', wait_ms, 'error', error);
+		'workers_per_key', settings -> 'workers_per_key', 'alone', is_alone, 'needs_slot', needs_slot,
+		'wait_ms', wait_ms, 'error', error);
 END $$;
 
 /*

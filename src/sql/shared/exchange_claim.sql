@@ -5,7 +5,8 @@
  * rules limit the damage to the other tasks:
  *
  * - Only a first attempt may wait in a worker, and only if two more attempts remain.
- * - After a lost attempt, each further attempt of the task runs alone.  So the same task cannot harm it again.
+ * - Most crashes are no task's fault, so after one lost attempt a task starts together with others again.
+ * - After two lost attempts, each further attempt runs alone.  So does the last attempt of a task that has lost one.
  *
  * The signs of a lost attempt are an expired lease in the claimed row, and SQLSTATE 55R01 in ruststream.failure.  Both
  * are needed: that view keeps only the newest failures, and a hand-back or a claim of the same key clears the lease.
@@ -77,8 +78,8 @@ END $$;
  *
  *	running		the worker still runs an earlier attempt, whose lease has expired
  *	spent		the task has lost its last attempt, and must end
- *	alone		the task has lost an attempt, and may have caused that crash
- *	ordinary	its earlier attempts have failed in other ways
+ *	alone		the task has lost two attempts, or it has lost one and this is its last
+ *	ordinary	none of these
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.judge_retries(
 	subscription text, settings jsonb, running text[], retries jsonb)
@@ -89,6 +90,7 @@ AS $$
 DECLARE
 	max_attempts bigint := settings ->> 'max_attempts';
 	is_ordered boolean := settings -> 'is_ordered';
+	counts_attempts boolean := settings ? 'attempt_column';
 BEGIN
 	RETURN QUERY
 	WITH loss AS MATERIALIZED (
@@ -99,11 +101,15 @@ BEGIN
 		-- A reopened row keeps its attempt and its failures.  The claim that has recorded an expired lease has also
 		-- ended the task, so only a loss that a worker has recorded can be unsettled.
 		WHEN r.attempt > max_attempts AND (r.has_expired OR is_ordered OR l.reported = r.attempt - 1) THEN 'spent'
-		WHEN r.has_expired OR l.last IS NOT NULL THEN 'alone'
+		-- Without an attempt column, we cannot tell the first loss from the second.
+		WHEN NOT counts_attempts THEN 'alone'
+		WHEN l.lost >= CASE WHEN r.attempt >= max_attempts THEN 1 ELSE 2 END THEN 'alone'
 		ELSE 'ordinary' END
 	FROM jsonb_to_recordset(retries) AS r (place integer, id text, attempt bigint, has_expired boolean),
-		LATERAL (SELECT max(loss.attempt), max(loss.attempt) FILTER (WHERE loss.worker IS NOT NULL)
-			FROM loss WHERE loss.id = r.id AND loss.attempt < r.attempt) AS l (last, reported)
+		-- Both signs can show the same attempt, and a hand-back can make the view list it twice.
+		LATERAL (SELECT count(DISTINCT a.attempt), max(a.attempt) FILTER (WHERE a.worker IS NOT NULL)
+			FROM (SELECT loss.attempt, loss.worker FROM loss WHERE loss.id = r.id AND loss.attempt < r.attempt
+				UNION ALL SELECT r.attempt - 1, NULL WHERE r.has_expired) AS a) AS l (lost, reported)
 	ORDER BY r.place;
 END $$;
 
@@ -148,6 +154,47 @@ BEGIN
 END $$;
 
 /*
+ * Return how many of the "wanted" rows precede the first retry that would get no free slot.  This only reads, so it is
+ * much cheaper than a claim that is rolled back.  It is an estimate, and limit_claim still checks the claimed rows.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.count_before_retry(
+	subscription text, settings jsonb, free integer, wanted integer)
+RETURNS integer
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '10 ms'
+AS $$
+DECLARE
+	relation pg_catalog.regclass;
+	claim_order pg_catalog.text := concat_ws(', ', quote_ident(settings ->> 'priority_column'),
+		quote_ident(settings ->> 'retry_after_column'), quote_ident(settings ->> 'id_column'));
+	place integer;
+BEGIN
+	-- Even planning can run the code of a table's owner, and only claim can protect other roles from that.  A policy
+	-- needs the caller's path.  Partitions and shards are claimed in another order.
+	SELECT s.queue INTO relation FROM ruststream.subscriptions AS s JOIN pg_class AS c ON c.oid = s.queue
+	WHERE s.name = subscription AND s.owner = session_user AND s.owner = current_user
+		AND pg_get_userbyid(c.relowner) = s.owner AND NOT c.relrowsecurity AND c.relkind = 'r'
+		AND to_regclass('pg_catalog.pg_dist_partition') IS NULL;
+	IF NOT FOUND OR NOT settings ? 'attempt_column' THEN
+		RETURN wanted;
+	END IF;
+	-- Limit the rows before testing their time, or the scan would pass all delayed rows.
+	EXECUTE format('SELECT min(place) FROM (SELECT attempt, row_number() OVER () AS place FROM ('
+			'SELECT %1$I AS attempt, %2$s AS due FROM ONLY %3$s WHERE (%4$I IS NULL OR %4$I <= $1) %5$s %6$s '
+			'ORDER BY %7$s LIMIT $3) AS first WHERE due <= $1) AS due WHERE attempt > 1 AND place > $2',
+		settings ->> 'attempt_column', coalesce(quote_ident(settings ->> 'retry_after_column'), '$1'), relation,
+		settings ->> 'locked_until_column',
+		'AND ' || quote_ident(settings ->> 'processed_at_column') || ' IS NULL',
+		'AND ' || quote_ident(settings ->> 'group_column') || ' = ' || quote_literal(subscription), claim_order)
+	INTO place USING clock_timestamp(), free, wanted;
+	RETURN coalesce(place - 1, wanted);
+EXCEPTION
+	WHEN OTHERS THEN
+		RETURN wanted; -- If the error concerns the claim too, the claim explains it.
+END $$;
+
+/*
  * Claim the tasks of a round, and end those that have lost their last attempt.  is_empty means that no row was due.
  * The other results are those of exchange.  After an error, the caller must roll back.
  */
@@ -169,6 +216,10 @@ DECLARE
 	max_bytes CONSTANT integer := 64000000;
 	fitting integer;
 	started pg_catalog.timestamptz := pg_catalog.clock_timestamp();
+	-- When this session has last met a retry.  It only saves work, so a pooler may mix up the sessions.
+	hint CONSTANT pg_catalog.text := 'ruststream_session.retry_met_at';
+	epoch numeric := extract(epoch FROM started);
+	met_at numeric := nullif(pg_catalog.current_setting(hint, true), '');
 BEGIN
 	tasks := '{}';
 	is_alone := false;
@@ -176,6 +227,16 @@ BEGIN
 	-- A waiting task would hold its key or its group, or start later than its rate limit has planned.
 	needs_slot := coalesce(max_attempts < 3, false) OR is_limited OR (settings -> 'is_ordered')::boolean;
 	wanted := least(free::bigint + CASE WHEN needs_slot THEN 0 ELSE ahead END, (settings ->> 'burst')::numeric, 500);
+
+	-- A stream of first attempts does not pay for this look.  A new session knows nothing yet, so it looks for a while.
+	IF wanted > free AND coalesce(met_at, epoch) > epoch - 3 THEN
+		fitting := ruststream_internal.count_before_retry(subscription, settings, free, wanted);
+		needs_slot := fitting < wanted;
+		wanted := fitting;
+		IF needs_slot OR met_at IS NULL THEN
+			PERFORM set_config(hint, epoch::text, false);
+		END IF;
+	END IF;
 
 	-- Only the claimed rows show how many the worker may keep.  If they are too many, roll back, and claim fewer.
 	LOOP
@@ -218,7 +279,7 @@ BEGIN
 			RAISE SQLSTATE 'RSX01';
 		EXCEPTION
 			WHEN SQLSTATE 'RSX01' THEN
-				NULL;
+				PERFORM set_config(hint, epoch::text, false);
 			WHEN program_limit_exceeded THEN -- The payloads do not fit into one value.
 				IF wanted = 1 THEN
 					RAISE;
@@ -228,6 +289,7 @@ BEGIN
 	END LOOP;
 
 	is_alone := verdict.is_alone;
+	PERFORM set_config(hint, epoch::text, false);
 	FOR place IN 1 .. cardinality(claimed) LOOP
 		-- Never hand a spent task back, because that would clear its expired lease.
 		IF place = ANY (verdict.spent) THEN

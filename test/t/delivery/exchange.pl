@@ -100,6 +100,19 @@ sub crash
 	return;
 }
 
+# Let the first tasks lose two attempts.
+sub crash_twice
+{
+	my ($count) = @_;
+
+	foreach (1 .. 2)
+	{
+		claim($count);
+		crash();
+	}
+	return;
+}
+
 # Let the updates of "jobs" that meet a condition run a statement.
 sub on_update
 {
@@ -134,6 +147,7 @@ sub test_round
 		},
 		"$edition: a task has its payload, headers and idempotency key");
 	is("@$round{qw(lease_ms wait_ms)}", '3600000 0', "$edition: a round has the length of leases, and more may be due");
+	is($round->{workers_per_key}, 1, "$edition: a round has the limit for a key");
 
 	$round = round(
 		[
@@ -301,6 +315,21 @@ sub test_ahead
 	is(claimed(round([], 0, 3)), '4#1 needs_slot', "$edition: a retry is not claimed ahead");
 	is(claimed(round([], 1, 3)), '5#2 6#1', "$edition: it is the next task for a free slot");
 
+	# A sequence also counts the claims that are rolled back.  Rows of another group and delayed rows come first.
+	new_queue(0, '', 'groups => true');
+	$db->do(
+		q{CREATE SEQUENCE leases;
+		INSERT INTO jobs (id, group_name, attempt, priority, retry_after)
+		VALUES (-1, 'other', 2, -1, now()), (-2, 'jobs', 2, -1, now() + '1 h');
+		INSERT INTO jobs (id, group_name, attempt, retry_after)
+		SELECT i, 'jobs', CASE WHEN i <= 4 OR i % 10 = 0 THEN 2 ELSE 1 END, now() FROM generate_series(1, 40) AS i});
+	on_update('true', q{PERFORM nextval(''leases'')});
+	# Use new sessions, because on a slow machine an old one could forget that it has met a retry.
+	my @sizes = map { $db = connect_as('app'); scalar claim(2, 100) } 1 .. 4;
+	is( "@sizes, " . value('SELECT last_value FROM leases'),
+		'2 7 10 10, 29',
+		"$edition: a round claims no retry only to roll it back");
+
 	foreach my $case (
 		['max_attempts => 2'], ['rate_limit => 1000'],
 		[ 'rate_limit_per_key => 1000, fair => true', 'partition_key => true' ],
@@ -356,14 +385,34 @@ sub serve_with_crashes
 
 sub test_crashes
 {
-	new_queue(5, 'max_attempts => 3');
+	new_queue(5, 'max_attempts => 4');
 	is( serve_with_crashes(1),
-		'1#1 2#1 3#1 4#1 5#1, 1#2 alone, 2#2 alone, 3#2 alone, 3#3 alone, 4#2 alone, 5#2 alone',
-		"$edition: after a crash, each task runs alone");
+		'1#1 2#1 3#1 4#1 5#1, 1#2 2#2 3#2 4#2, 1#3 alone, 2#3 alone, 3#3 alone, 3#4 alone, 4#3 alone, 5#2',
+		"$edition: after one crash, tasks start together, and after two, each runs alone");
 	is(outcomes(), 'completed completed dead completed completed', "$edition: only the crashing task is dead");
-	is( failures(),
-		'1#1:55R01 2#1:55R01 3#1:55R01 3#2:55R01 3#3:55R01 4#1:55R01 5#1:55R01',
-		"$edition: it has cost the others one attempt each");
+	is( failures() =~ s/:55R01//gr,
+		'1#1 1#2 2#1 2#2 3#1 3#2 3#3 3#4 4#1 4#2 5#1',
+		"$edition: it has cost the others at most two attempts each");
+
+	new_queue(3, 'max_attempts => 2');
+	is( serve_with_crashes(0),
+		'1#1 2#1 3#1, 1#2 alone, 2#2 alone, 3#2 alone',
+		"$edition: a last attempt runs alone after one crash");
+
+	new_queue(2, 'max_attempts => 5');
+	send_reports(map { report($_, 'failed') } claim(2));
+	claim(2);
+	crash();
+	my $together = round([], 2);
+	is(claimed($together), '1#3 2#3', "$edition: an ordinary failure is no lost attempt");
+	send_reports(map { report($_, 'unstarted', delay => '1 h') } @{ $together->{tasks} });
+	crash();
+	$together = round([], 2);
+	is(claimed($together), '1#3 2#3', "$edition: nor is a hand-back");
+	$together = round([ map { report($_, 'failed') } @{ $together->{tasks} } ], 2);
+	is( claimed(round([ map { report($_, 'failed') } @{ $together->{tasks} } ], 2)),
+		'1#5 alone',
+		"$edition: an earlier crash counts for the last attempt");
 
 	new_queue(4, 'max_attempts => 2, rate_limit => 100');
 	serve_with_crashes(0);
@@ -388,14 +437,13 @@ sub test_crashes
 	unlike(serve_with_crashes(0), qr/3#3/, "$edition: a rate limit gives no further attempt behind a lone task");
 
 	new_queue(2, 'max_attempts => 5');
-	claim(1);
-	crash();
+	crash_twice(1);
 	send_reports(report(claim(1), 'unstarted'));
 	my $round = round([], 2);
-	is(claimed($round), '1#2 alone', "$edition: a hand-back does not hide a crash");
+	is(claimed($round), '1#3 alone', "$edition: a hand-back does not hide a crash");
 	send_reports(report($round->{tasks}[0], 'failed'));
 	is(claimed(round([], 2)), '2#1 needs_slot', "$edition: a claim stops before a task that must run alone");
-	is(claimed(round([], 2)), '1#3 alone', "$edition: an ordinary failure does not hide a crash either");
+	is(claimed(round([], 2)), '1#4 alone', "$edition: an ordinary failure does not hide a crash either");
 
 	new_queue(2, 'max_attempts => 2');
 	claim(1);
@@ -426,7 +474,9 @@ sub test_crashes
 	$round = round([], 1, 0, ['1']);
 	is(claimed($round) . $round->{error}{sqlstate} . failures(),
 		'55000', "$edition: a worker does not claim a task that it still runs");
-	is(claimed(round([], 1)), '1#2 alone', "$edition: without max_attempts, a task also runs alone after a crash");
+	is(claimed(round([], 1)), '1#2', "$edition: another worker claims it");
+	crash();
+	is(claimed(round([], 1)), '1#3 alone', "$edition: without max_attempts, a task also runs alone after two crashes");
 
 	new_queue(0, '', 'partition_key => true');
 	value($publish, 5);
@@ -544,13 +594,12 @@ sub test_session
 	}
 	my $role = $edition eq 'extension' ? 'worker' : 'member';
 	$db = connect_as($role);
-	claim(2);
-	crash();
+	crash_twice(2);
 	my @reports;
-	foreach my $expected ('1#2 alone', '2#2 alone', '')
+	foreach my $expected ('1#3 alone', '2#3 alone', '')
 	{
 		$db = connect_as($role);
-		my $round = round([ splice @reports ], 2);
+		my $round = round([ splice @reports ], 2, 1);
 		is(claimed($round) . ($round->{error}{message} // ''), $expected, "$edition: the fewest grants suffice");
 		@reports = map { report($_, 'ack') } @{ $round->{tasks} };
 	}
