@@ -172,7 +172,7 @@ testEditions("apply", async (t, pool, edition) => {
         assert.deepEqual(task.payload, payload);
         assert.equal(new Date(task.headers["scheduled-at"]).toISOString(), task.headers["scheduled-at"]);
         assert.equal((await runNow()).length, 1);
-        await pool.query("SELECT FROM ruststream.claim('tick')");
+        await pool.query("SELECT ruststream.settle('tick', id, lease => lease) FROM ruststream.claim('tick')");
         assert.equal((await runNow()).length, 2);
     });
 

@@ -236,12 +236,12 @@ testEditions("handlers", async (t, pool, edition) => {
     await once("a cancelled run of a cron does not meet the next run", async (t) => {
         const gates = newGates(t);
         const job = await newJob(pool, { cron: "0 0 29 2 *", lease: 3_600_000 }, gates.run);
-        const options = { headers: { "scheduled-at": "2030-01-01T00:00:00.000Z" } };
-        await job.enqueue(pool, "first", options);
+        const insert = `INSERT INTO ${job.table} (payload, partition_key) VALUES (to_jsonb($1::text), $2)`;
+        await pool.query(insert, ["first", job.scheduleName]);
         const { stop } = await start(t, pool, [job]);
         await until(() => gates.of("first"));
         await cancel(job, 1);
-        await job.enqueue(pool, "second", options);
+        await pool.query(insert, ["second", job.scheduleName]);
         await until(() => gates.of("first").signal.aborted);
         const stopped = stop();
         await until(async () => (await outcomes(pool, job))[1] === "waiting 0");

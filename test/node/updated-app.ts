@@ -14,7 +14,8 @@ async function run({ job, attempt, payload, transaction }) {
 
 const mail = defineJob({ name: "mail", maxAttempts: 3, retryDelay: 3_600_000, run });
 const sync = defineJob({ name: "sync", maxAttempts: 1, partitioned: true, run });
-const report = defineJob({ name: "report", cron: { schedule: "0 0 29 2 *", timeZone: "Asia/Tokyo", payload: 0 }, run });
+const cron = { schedule: "0 0 29 2 *", timeZone: "Asia/Tokyo", payload: 0 };
+const report = defineJob({ name: "report", maxAttempts: 5, cron, run });
 const jobs = [mail, sync, report];
 
 async function enqueue(n: number) {

@@ -1,7 +1,7 @@
 // Create or update the tables, subscriptions and schedules of jobs.
-import pg from "pg";
+import type pg from "pg";
 import { takeOver } from "./clients.ts";
-import { toJson } from "./enqueue.ts";
+import { addCronKey, applyCron, ONLY_CRON } from "./cron.ts";
 import { install } from "./install.ts";
 import { checkJobs, type Job, SCHEMA } from "./job.ts";
 import { interval } from "./options.ts";
@@ -21,7 +21,8 @@ const SCHEMA_STATE = `
 // A table cannot have the name of another job's index or sequence, such as invoice_pkey.
 const TABLE_STATE = `
     SELECT relkind IN ('i', 'I', 'S') AS "isTaken",
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'partition_key') AS partitioned,
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'partition_key') AS "hasKeys",
+        EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND conname = '${ONLY_CRON}') AS "onlyCronHasKey",
         EXISTS (SELECT FROM ruststream.subscriptions WHERE queue = c.oid) AS "isSubscribed"
     FROM pg_class AS c WHERE c.oid = to_regclass($1)`;
 
@@ -38,17 +39,24 @@ async function applySchema(client: pg.ClientBase): Promise<void> {
 async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
     const [existing] = (await client.query(TABLE_STATE, [job.table])).rows;
     if (existing?.isTaken) throw new Error("an index or a sequence has this name already. Give the job another name.");
-    if (existing?.partitioned === !job.partitioned)
+    if (existing && (existing.hasKeys && !existing.onlyCronHasKey) !== job.partitioned)
         throw new Error("partitioned cannot change. Give the job a new name.");
 
     // null keeps the stored level.  But a table outlives its settings if the edition is installed again.
     const isolation = existing?.isSubscribed ? null : "read committed";
     const retention = interval(job.retention);
-    await client.query(
-        `SELECT ruststream.create_queue($1, form => 'lease', unique_key => true, partition_key => $2, retention => $3,
-            isolation => $4)`,
-        [job.table, job.partitioned, retention, isolation],
-    );
+    const create = (hasKeys: boolean) =>
+        client.query(
+            `SELECT ruststream.create_queue($1, form => 'lease', unique_key => true, partition_key => $2,
+                retention => $3, isolation => $4)`,
+            [job.table, hasKeys, retention, isolation],
+        );
+    // The column stays if the cron is removed, because unfinished runs may need it.
+    const hasKeys = job.partitioned || existing?.hasKeys === true;
+    const needsCronKey = job.cron !== undefined && !hasKeys;
+    if (!existing) await create(hasKeys || needsCronKey);
+    if (needsCronKey) await addCronKey(client, job);
+    if (existing) await create(hasKeys || needsCronKey);
     // Unlike the public functions, the internal ones keep each option that the object lacks.  null means the default.
     const options = {
         max_attempts: job.maxAttempts,
@@ -58,32 +66,6 @@ async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
     };
     await client.query("SELECT ruststream_internal.subscribe($1, $2, NULL, $3)", [job.name, job.table, options]);
     await client.query("SELECT ruststream_internal.set_retention($1, $2)", [job.table, retention]);
-}
-
-/** Create, change or delete the schedule.  Its handler has the name of the job's table, and enqueues the task. */
-async function applyCron(client: pg.ClientBase, { name, table, scheduleName, cron }: Job): Promise<void> {
-    const handler = `${table}(timestamptz)`;
-    if (!cron) {
-        await client.query("SELECT ruststream.unschedule(name) FROM ruststream.schedules WHERE name = $1", [
-            scheduleName,
-        ]);
-        await client.query(`DROP FUNCTION IF EXISTS ${handler}`);
-        return;
-    }
-    // Skip a time while an earlier task has not started, so that tasks do not pile up while no worker runs.
-    const body = `
-        SELECT ruststream.publish('${table}', ${pg.escapeLiteral(toJson(name, cron.payload))}::jsonb,
-            headers => jsonb_build_object('scheduled-at',
-                to_char($1 AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"')))
-        WHERE NOT EXISTS (SELECT FROM ${table}
-            WHERE processed_at IS NULL AND attempt = 1 AND locked_until IS NULL AND headers ? 'scheduled-at')`;
-    await client.query(`CREATE OR REPLACE FUNCTION ${handler} RETURNS void
-        LANGUAGE sql SET search_path = pg_catalog, pg_temp AS ${pg.escapeLiteral(body)}`);
-    await client.query(
-        `SELECT ruststream_internal.schedule($1, $2, $3, $4, options => '{}', command => NULL,
-            catch_up => EXISTS (SELECT FROM ruststream.schedules WHERE name = $1 AND catch_up))`,
-        [scheduleName, cron.schedule, handler, cron.timeZone],
-    );
 }
 
 /**

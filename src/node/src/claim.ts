@@ -53,10 +53,9 @@ export class Claim {
     abort: ((reason: Error) => void) | undefined;
     leaseMs = 0;
 
-    constructor(task: Claimed, isCronRun = false) {
+    constructor(task: Claimed) {
         this.task = task;
-        if (typeof task.partition_key === "string") this.key = `key ${task.partition_key}`;
-        else this.key = isCronRun ? "cron" : task.id;
+        this.key = typeof task.partition_key === "string" ? `key ${task.partition_key}` : task.id;
     }
 
     setLease(lease: string, sentAt: number, leaseMs: number) {

@@ -19,7 +19,7 @@ export const SCHEMA = "ruststream_jobs";
 
 /** All durations are in milliseconds. */
 export interface JobSettings {
-    /** The attempts before a task is dead.  The default is 20, which last about 7 hours. */
+    /** The attempts before a task is dead.  The default is 20, which last about 7 hours, or 10 with cron. */
     maxAttempts: number;
     /** When an attempt fails, and its signal aborts.  The default is 15 minutes.  Infinity is allowed. */
     timeout: number;
@@ -47,7 +47,10 @@ export interface Cron<Payload> {
 
 export interface JobDefinition<Payload> extends Partial<JobSettings> {
     name: string;
-    /** Enqueue a task at these times.  Only a job without a payload may omit it, or pass a string alone. */
+    /**
+     * Enqueue a task at these times, unless the previous one is unfinished.  Only a job without a payload may omit the
+     * payload, or pass a string alone.
+     */
     cron?: undefined extends Payload ? Cron<Payload> | string : Cron<Payload> & { payload: Payload };
     run(task: Task<Payload>): unknown;
 }
@@ -82,6 +85,9 @@ const DEFAULTS: JobSettings = {
     partitioned: false,
 };
 
+// A cron skips its times while a run waits for a retry.  Ten attempts last less than ten minutes.
+const CRON_DEFAULTS: JobSettings = { ...DEFAULTS, maxAttempts: 10 };
+
 // A name has room for the suffixes of indexes and of the schedule, within PostgreSQL's 63 bytes.  It needs no escaping.
 const NAME = /^[A-Za-z][\w.:/-]{0,47}$/;
 
@@ -113,7 +119,7 @@ export function defineJob<Payload = void>(definition: JobDefinition<Payload>): J
         toJson(name, cron.payload);
     }
     const job: Job<Payload> = Object.freeze({
-        ...DEFAULTS,
+        ...(cron ? CRON_DEFAULTS : DEFAULTS),
         ...Object.fromEntries(Object.entries(definition).filter(([, value]) => value !== undefined)),
         name,
         run,

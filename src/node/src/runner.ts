@@ -255,7 +255,7 @@ export class Runner {
         }
         if (!answer || !room) return;
         for (const task of answer.tasks) {
-            const claim = new Claim(task, this.job.cron && task.headers?.includes('"scheduled-at":'));
+            const claim = new Claim(task);
             claim.setLease(task.lease, sentAt, answer.lease_ms);
             this.claims.add(claim);
             if (!answer.alone) this.#ready.push(claim);

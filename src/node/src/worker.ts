@@ -7,11 +7,12 @@ import { ignore, Log, type Logger } from "./log.ts";
 import { BOOLEAN, checkOptions, integer, milliseconds, orInfinity, type Rule } from "./options.ts";
 import { Probe } from "./probe.ts";
 import { type Context, Runner } from "./runner.ts";
+import { runDueSchedules, serveSchedules } from "./schedules.ts";
 import { stopOnSignals } from "./signals.ts";
 import { Slots } from "./slots.ts";
 import type { Middleware } from "./task.ts";
 import { checkVersion } from "./version.ts";
-import { runSchedule, Watch } from "./watch.ts";
+import { Watch } from "./watch.ts";
 
 export interface WorkerOptions {
     /** The worker opens its own connections, with the settings of this pool. */
@@ -99,6 +100,7 @@ export async function startWorker(options: WorkerOptions): Promise<Worker> {
     const signOff = await startHeartbeats(control, runners, (fits) => (context.mayClaim = fits));
     const finished = Promise.all(runners.map((runner) => runner.run()));
     void watch.run(control, runners);
+    void serveSchedules(control, runners);
 
     const graceOver = Promise.withResolvers<void>();
     let stopped: Promise<boolean> | undefined;
@@ -164,7 +166,7 @@ export async function runDueTasks(options: Omit<WorkerOptions, "grace" | "handle
     });
     let finished: Promise<unknown> = Promise.resolve();
     try {
-        for (const job of options.jobs) if (job.cron) await runSchedule(context.control, job);
+        await runDueSchedules(context.control, options.jobs);
         finished = Promise.all(runners.map((runner) => runner.run()));
         await drained.promise;
         return result;

@@ -65,9 +65,12 @@ sub run_cron
 	return;
 }
 
+# Return all tasks, without the partition key that apply gives to those of the cron.
 sub tasks
 {
-	return app(join ';', map { "SELECT * FROM ruststream_jobs.$_ ORDER BY id" } qw(mail sync report));
+	my $report = q{SELECT to_jsonb(r) - 'partition_key' FROM ruststream_jobs.report AS r ORDER BY id};
+
+	return app(join ';', $report, map { "SELECT * FROM ruststream_jobs.$_ ORDER BY id" } qw(mail sync));
 }
 
 # Return the subscriptions and the schedule, with the settings that the application chooses.
@@ -118,6 +121,7 @@ sub update
 	$node->safe_psql($database, 'ALTER EXTENSION ruststream UPDATE') if $edition eq 'extension';
 	application($current, 'apply');
 	is(tasks(), $before, "$database: the update and apply keep each task");
+	is(app('SELECT partition_key FROM ruststream_jobs.report'), 'report cron', "$database: .. the cron's has its key");
 	is(settings(), $settings, "$database: .. and the settings of the jobs");
 	like(failure_of($old, 'apply'), qr/update the package/, "$database: the old apply refuses the new schema");
 	is(app('SELECT ruststream.version()'), $version, "$database: .. which keeps its version");
