@@ -124,10 +124,16 @@ testEditions("deferred statements", async (t, pool, edition) => {
     });
 
     await testOnce("a task cannot undo or commit the writes of another", async () => {
-        const [SAVEPOINT, UNDO, COMMIT] = ["SAVEPOINT s", "ROLLBACK TO s", "COMMIT"].map((text) => `/**/ ${text}`);
-        await run(await enqueue([[WRITE], [SAVEPOINT, WRITE], [UNDO, COMMIT], ["/**/ ROLLBACK", WRITE, COMMIT]]));
-        assert.deepEqual(await effects(), [0, 1]);
-        assert.deepEqual(await outcomes(pool, job), ["completed 1", "completed 1", "dead 1", "dead 1"]);
+        const HIDINGS = ["/**/", "-- x\r", "/* /* */ SELECT */", "/*/ SELECT */", "; ", "/* x */ -- y\n\t"];
+        const lists = HIDINGS.flatMap((hiding) => [[WRITE], [WRITE, `${hiding}COMMIT`]]);
+        lists.push(["/**/ SAVEPOINT s", WRITE], ["/**/ ROLLBACK TO s"], ["/**/ ROLLBACK", WRITE, "/**/ COMMIT"]);
+        await run(await enqueue(lists));
+        const succeeds = (n) => n % 2 === 0 && n < lists.length - 1;
+        assert.deepEqual(await effects(), numbers(lists.length).filter(succeeds));
+        assert.deepEqual(
+            await outcomes(pool, job),
+            numbers(lists.length).map((n) => (succeeds(n) ? "completed 1" : "dead 1")),
+        );
     });
 
     for (const caught of ["OTHERS", "query_canceled"]) {

@@ -7,14 +7,14 @@ import type { Job } from "./job.ts";
 import { ignore } from "./log.ts";
 import { parseColumn } from "./payload.ts";
 import { type Statement, statement } from "./pipeline.ts";
-import { Session } from "./session.ts";
+import { Session, TRANSACTION_COMMAND } from "./session.ts";
 import type { Task, Transaction } from "./task.ts";
 
 export const STOPPED = new Error("the worker was stopped");
 
 const MAX_TIMER = 2 ** 31 - 1; // A longer timer would fire immediately.
 const IS_ABORTED = "25P02";
-const CONTROLS_TRANSACTION = /^\s*(abort|begin|commit|end|prepare|release|rollback|savepoint|start)\b/i;
+const CONTROLS_TRANSACTION = new RegExp(`^\\s*${TRANSACTION_COMMAND}`, "i");
 
 /**
  * Run a handler. If it has begun a transaction, commit that with the ack. Otherwise return its

@@ -6,7 +6,7 @@ import { type Connections, sqlstate } from "./connections.ts";
 import type { Job } from "./job.ts";
 import { ignore } from "./log.ts";
 import { bytesOf, MAX_BYTES, type Statement, takeFitting } from "./pipeline.ts";
-import { Session } from "./session.ts";
+import { Session, TRANSACTION_COMMAND } from "./session.ts";
 import type { Task } from "./task.ts";
 
 type Handler = (task: Task) => Promise<unknown>;
@@ -24,6 +24,9 @@ const NEXT_STATEMENT = { text: "SELECT ruststream_internal.continue_group('state
 const continueGroup = (step: "task" | "ack", { saved }: Session) => ({
     text: `SELECT ruststream_internal.continue_group('${step}', ${saved.settings})`,
 });
+// A nested comment could hide the first word, so it does not match.
+const SPACE = /\s|--[^\n\r]*[\n\r]|\/\*([^*/]|\*(?!\/)|\/(?!\*))*\*\//.source;
+const KEEPS_TRANSACTION = new RegExp(`^(${SPACE})*(?!${TRANSACTION_COMMAND})[a-z(]`, "i");
 const CANNOT_SHARE = "0A000";
 const TOO_SLOW = "57014";
 
@@ -80,8 +83,9 @@ export class SharedCommits {
         const entry: Entry = { claim, writes, resolve, bytes: writes.reduce((sum, each) => sum + bytesOf(each), 0) };
         // A running group finishes soon, so an abort only prevents the next try.
         claim.abort = (reason) => (entry.reason ??= reason);
-        if (entry.bytes > MAX_BYTES) resolve(false);
-        else this.#queue.push(entry);
+        const mayShare = entry.bytes <= MAX_BYTES && writes.every(({ text }) => KEEPS_TRANSACTION.test(text));
+        if (mayShare) this.#queue.push(entry);
+        else resolve(false);
         if (!this.#isFlushing) void this.#flush();
         if (await isCommitted) return true;
 

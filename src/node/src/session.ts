@@ -31,6 +31,8 @@ const GUARD = `DECLARE ruststream_guard CURSOR WITH HOLD
 const TO_SAVEPOINT = /\s+((work|transaction)\s+)?to\b/.source;
 const MAY_ROLL_BACK = new RegExp(`(^|[;/\\r\\n])[ \\t\\f\\v]*(abort|rollback)\\b(?!${TO_SAVEPOINT})`, "i");
 const RECOVERS = new RegExp(`^\\s*rollback${TO_SAVEPOINT}`, "i");
+/** The pattern of the first word of a statement that controls a transaction. */
+export const TRANSACTION_COMMAND = /(abort|begin|commit|end|prepare|release|rollback|savepoint|start)\b/.source;
 
 /** This fails if a statement has ended the transaction, even if another one has begun. */
 const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };

@@ -1,13 +1,14 @@
 /*
  * Let the deferred statements of several tasks share a transaction, as if each task had its own.
  *
- * A worker outside the server begins a transaction, and declares the cursor ruststream_guard, which makes COMMIT fail.
- * In one round trip, it then calls begin_group(), and continue_group() after each statement.  In a second round trip,
- * it calls continue_group('ack', ...), acks the tasks and commits.  After an error it rolls back, and the task that had
- * the error commits alone.
+ * A worker outside the server begins a transaction.  In one round trip, it calls begin_group(), and continue_group()
+ * after each statement.  In a second round trip, it calls continue_group('ack', ...), acks the tasks and commits.
+ * After an error it rolls back, and the task that had the error commits alone.
  *
- * The worker has three more duties:
+ * The worker has these duties too:
  *
+ * - It sends each statement in the extended protocol, and none whose first word controls a transaction.  A cursor that
+ *   makes COMMIT fail would not survive a reset, and declaring it again would cost more than the reset.
  * - It parses each statement again, except a task's first, because literals and types depend on the task's settings.
  * - It keeps a round trip small enough for the socket's buffer.  Otherwise a blocked worker could delay a statement
  *   beyond the time limit, and the server would not notice a disconnect behind the unread data.
@@ -96,7 +97,6 @@ RETURNS void
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	guard pg_catalog.refcursor := 'ruststream_guard';
 	state pg_catalog.text[] := pg_catalog.current_setting('ruststream_session.group');
 	mode pg_catalog.text := state[1];
 	time_limit pg_catalog.text := state[2];
@@ -125,12 +125,8 @@ BEGIN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = 'a task that sets statement_timeout cannot share a commit';
 	END IF;
-	-- A rollback, also to a savepoint of an earlier task, has removed the guard.
-	IF step OPERATOR(pg_catalog.=) 'statement' THEN
-		MOVE FORWARD 0 IN guard;
-	ELSE
+	IF step OPERATOR(pg_catalog.=) 'task' THEN
 		SET CONSTRAINTS ALL IMMEDIATE;
-		CLOSE guard;
 	END IF;
 	-- If a statement or a trigger has caught our timeout, the deadline has passed too.
 	IF pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1000
@@ -163,7 +159,4 @@ BEGIN
 			SET CONSTRAINTS ALL DEFERRED;
 		END IF;
 	END IF;
-	-- PL/pgSQL has a DECLARE of its own.
-	EXECUTE 'DECLARE ruststream_guard CURSOR WITH HOLD '
-		'FOR SELECT pg_catalog.current_setting(''a handler must not commit'')';
 END $$;
