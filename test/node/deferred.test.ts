@@ -1,4 +1,4 @@
-// Deferred statements: a shared commit gives the results of separate ones, and harms nobody when it is slow.
+// Deferred statements: a shared commit gives the results of separate ones, and gives up if it is slow.
 import assert from "node:assert/strict";
 import { isDeepStrictEqual } from "node:util";
 import { Connections } from "../../src/node/src/connections.ts";
@@ -10,7 +10,7 @@ import { asSuperuser, column, editions, newPool, pg, testEditions, until } from 
 import { newLogger, numbers, outcomes, scaleClock, start } from "./worker-tools.ts";
 
 const WRITE = "INSERT INTO effect (n) VALUES ($1)";
-/** The number of generated databases for each mode of the constraints. */
+/** The least number of generated databases for each mode of the constraints. Set MODEL_SEEDS for a longer search. */
 const SEEDS = Number(process.env.MODEL_SEEDS ?? 1);
 const TASKS = 24;
 

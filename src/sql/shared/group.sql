@@ -73,12 +73,13 @@ BEGIN
 		set_config('ruststream_session.group', ARRAY[
 			mode,
 			limit_ms || 'ms',
-			(now_ms + limit_ms)::bigint::text,
-			(now_ms + deadlock_ms / 2)::bigint::text,
+			(now_ms + limit_ms)::bigint::text, -- the deadline of the statements
+			(now_ms + deadlock_ms / 2)::bigint::text, -- the deadline for the start of the acks
 			timeout_ms::text,
 			current_setting('synchronous_commit'),
 			(pg_stat_get_xact_tuples_inserted('pg_trigger'::regclass)
-				+ pg_stat_get_xact_tuples_updated('pg_trigger'::regclass))::text]::text, true);
+				+ pg_stat_get_xact_tuples_updated('pg_trigger'::regclass))::text,
+			current_setting('client_connection_check_interval')]::text, true);
 END $$;
 
 /*
@@ -101,6 +102,7 @@ DECLARE
 	mode pg_catalog.text := state[1];
 	time_limit pg_catalog.text := state[2];
 	deadline_ms pg_catalog.float8 := state[3];
+	-- The other items are read only if a step needs them.  See begin_group() for their order.
 	ignored pg_catalog.text; -- an assignment costs less than PERFORM
 BEGIN
 	IF step OPERATOR(pg_catalog.=) 'ack' THEN
@@ -139,7 +141,7 @@ BEGIN
 
 	ignored := ruststream_internal.reset_session(saved OPERATOR(pg_catalog.||) ARRAY[
 		['statement_timeout', time_limit],
-		['client_connection_check_interval', pg_catalog.current_setting('client_connection_check_interval')],
+		['client_connection_check_interval', state[8]],
 		['ruststream_session.group', pg_catalog.current_setting('ruststream_session.group')]]);
 	IF mode OPERATOR(pg_catalog.<>) 'alone' THEN
 		-- A new constraint has had the group's mode instead of its own.  Each deferrable one has a trigger, and the
