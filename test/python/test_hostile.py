@@ -1,8 +1,10 @@
 """Handlers, errors and rows that must neither stop a worker nor go unrecorded."""
 
 import asyncio
+import dataclasses
 import functools
 import sys
+from decimal import Decimal
 
 import psycopg
 import pytest
@@ -22,6 +24,18 @@ class Falsy(Exception):
 
 class Foreign(Exception):
     sqlstate = "not a state"
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise self.args[0] if self.args else Unprintable()
+
+    __repr__ = __str__
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen(Exception):
+    pass
 
 
 @pytest.mark.parametrize("form", ["", ", form => 'lease'"], ids=["locks", "leases"])
@@ -80,6 +94,46 @@ def test_the_decode_policy_settles_unreadable_rows(
     db.until(f"count(*) = 2 FROM q WHERE outcome = '{outcome}'")
     assert len(db.failures()) == 2 * attempts
     assert all(each.startswith("the row cannot be ") for each in db.failures())
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["def", "async"])
+def test_an_unprintable_or_frozen_error_fails_only_its_task(db, work, is_async):
+    errors = [Unprintable(), Unprintable(SystemExit()), Frozen()]
+
+    def fail(number):
+        raise errors[number]
+
+    async def fail_async(number):
+        fail(number)
+
+    failing = pg_ruststream.task(fail_async if is_async else fail, max_attempts=1)
+    work()
+    failing.enqueue_many(db.connection, [(n,) for n in range(len(errors))])
+    db.until(EMPTY)
+    assert len(db.dead()) == len(errors)
+
+
+def test_a_large_number_is_not_rounded(db, work):
+    numbers = "9007199254740993, 9007199254740993.0, -12345678901234567.89, 0.10, 1e21"
+    db.execute(f"""
+        SELECT ruststream.subscribe('q', ruststream.create_queue('q', 'lease'), NULL);
+        SELECT ruststream.publish('q', '[{numbers}, 9007199254740994.00]');
+        SELECT ruststream.publish('q', to_jsonb(ARRAY[100.0 / 3, 1e400 + 0.5]))
+        """)
+    seen = []
+    pg_ruststream.handler("q")(lambda row: seen.extend(row["payload"]))
+    work()
+    db.until("count(*) = count(outcome) FROM q")
+    assert [(type(each), each) for each in seen] == [
+        (int, 9007199254740993),
+        (Decimal, 9007199254740993),
+        (Decimal, Decimal("-12345678901234567.89")),
+        (float, 0.1),
+        (int, 10**21),
+        (float, 9007199254740994),
+        (float, 100 / 3),
+        (Decimal, Decimal(f"{10**400}.5")),
+    ]
 
 
 def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
