@@ -127,7 +127,7 @@ testEditions("crashes of the process", async (t, pool) => {
         assert.deepEqual(await effects(failing), []);
     });
 
-    await t.test("while a suspect runs long, new tasks run, but no other suspect of any copy of the package", async (t) => {
+    await t.test("while a suspect runs long, new tasks run, but no other suspect, even of another copy", async (t) => {
         const started = [];
         const finish = Promise.withResolvers();
         t.after(() => finish.resolve());
