@@ -271,6 +271,12 @@ sub test_cases
 		"SELECT count(duration) $failures AND id IN ('$id', '$panic') AND worker LIKE '%:$worker->{KIDS}[0]{PID}'",
 		'2', 'a failure names its worker and its duration');
 
+	foreach my $case ([ 'nil pointer', 'methods panic' ], [ 'exit', 'Goexit' ])
+	{
+		$id = $publish->($case->[0]);
+		$becomes->("SELECT message ~ '$case->[1]' $failures AND id = '$id'", 't', "$case->[0] fails only its task");
+	}
+
 	is($sql->('SELECT count(*) FROM report'), '0', 'these handlers have committed nothing');
 	$becomes->(
 		q{SELECT count(*) FILTER (WHERE state = 'active' AND query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
@@ -586,6 +592,37 @@ SQL
 	return;
 }
 
+# A handler that ignores a cancel keeps its key.  This is a rule of the worker, so one edition suffices.
+sub test_keys
+{
+	my $database = 'go_plain';
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $becomes = sub { return wait_for($node, $_[0], $_[2], $_[1], $database) };
+	my $output = '';
+
+	$sql->(<<'SQL');
+SELECT ruststream.subscribe('keyed', ruststream.create_queue('keyed', form => 'lease', partition_key => true),
+	handler => NULL, lease => '3 s', workers_per_key => 2);
+INSERT INTO keyed (id, partition_key, payload) SELECT i, 'a', '"nap"' FROM generate_series(1, 3) AS i;
+SQL
+	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
+	my $worker = IPC::Run::start(
+		[ @CASES, 3_600_000, 'keyed' ], '<', \undef, '>&', \$output,
+		init => sub { chdir $directory or die $! },
+		IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
+	$worker->pump until $output =~ /^started 1$/m && $output =~ /^started 2$/m;
+	$sql->(q{SELECT ruststream.cancel('keyed', 1)});
+	$becomes->('SELECT locked_until IS NOT NULL FROM keyed WHERE id = 3', 't', 'a cancel frees a key in the server');
+	$sql->(q{INSERT INTO keyed (id, partition_key, payload) VALUES (4, 'b', '"nap"')});
+	$worker->pump until $output =~ /^started 4$/m && $output =~ /task 1 of keyed ignores its context/;
+	unlike($output, qr/^started 3$/m, 'but the cancelled handler keeps the key in its worker');
+	$becomes->(q{SELECT state FROM ruststream.status WHERE subscription = 'keyed'}, 'degraded', 'status shows it');
+	$worker->signal('USR2');
+	$becomes->('SELECT outcome FROM keyed WHERE id = 3', 'completed', 'the next task follows when it has returned');
+	$worker->kill_kill;
+	return;
+}
+
 my $source = source_dir() . '/examples/workers/go';
 my @files = map { slurp_file($_) } glob("$source/*.*");
 my @shown = slurp_file("$source/README.md") =~ /^```\w+\n(.*?)^```$/msg;
@@ -600,5 +637,6 @@ test_cases();
 test_dispatcher($_) foreach sort keys %install;
 test_subscriptions($_) foreach sort keys %install;
 test_attempts($_) foreach sort keys %install;
+test_keys();
 
 done_testing();

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
+	"runtime"
 	"runtime/debug"
 	"strings"
 	"syscall"
@@ -48,6 +49,10 @@ func handle(ctx context.Context, task *Task) error {
 		return Outcome{Action: "dead_letter", Reason: "odd\x00"}
 	case "panic":
 		panic("no stock")
+	case "nil pointer":
+		return (*os.PathError)(nil)
+	case "exit":
+		runtime.Goexit()
 	case "cause":
 		return terse{fmt.Errorf("no address: %w", syscall.ECONNREFUSED)}
 	case "wrapped":
