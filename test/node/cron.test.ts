@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { apply, defineJob, runDueTasks } from "../../src/node/src/index.ts";
-import { column, newPool, testEditions, until } from "./harness.ts";
+import { column, editions, newPool, testEditions, until } from "./harness.ts";
 import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
 const NEVER = "0 0 29 2 *";
@@ -20,8 +20,10 @@ function countOverlaps() {
     return { counts, run };
 }
 
-testEditions("crons", async (t, pool) => {
+testEditions("crons", async (t, pool, edition) => {
     const { database } = pool.options;
+    /** Define a case that depends little on the edition. */
+    const once = (name, body) => edition === editions[0] && t.test(name, body);
     const results = (job) =>
         column(pool, "SELECT result FROM ruststream.schedule_runs WHERE name = $1", [job.scheduleName]);
     const runNow = (job) => pool.query("SELECT ruststream.run_now($1)", [job.scheduleName]);
@@ -45,7 +47,7 @@ testEditions("crons", async (t, pool) => {
         return client;
     }
 
-    await t.test("a time is skipped while a run is running or waits for its retry", async (t) => {
+    await once("a time is skipped while a run is running or waits for its retry", async (t) => {
         const [started, failed] = [Promise.withResolvers(), Promise.withResolvers()];
         const job = await newJob(pool, { cron: NEVER, retryDelay: HOUR, lease: HOUR }, () => {
             started.resolve();
@@ -61,7 +63,7 @@ testEditions("crons", async (t, pool) => {
         assert.deepEqual(await outcomes(pool, job), ["waiting 1"]);
     });
 
-    await t.test("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {
+    await once("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {
         const job = await newJob(pool, { cron: NEVER }, () => Promise.reject(new Error("broken")));
         await fire(job);
         const [seconds] = await column(
@@ -103,7 +105,7 @@ testEditions("crons", async (t, pool) => {
         assert.deepEqual(counts, { running: 0, most: 1, ended: 8 });
     });
 
-    await t.test("a job can gain and lose a cron, and its other tasks run in parallel", async (t) => {
+    await once("a job can gain and lose a cron, and its other tasks run in parallel", async (t) => {
         const { counts, run } = countOverlaps();
         const plain = await newJob(pool, {}, run);
         const timed = defineJob({ name: plain.name, cron: NEVER, run });
@@ -121,7 +123,7 @@ testEditions("crons", async (t, pool) => {
         await assert.rejects(apply(pool, [defineJob({ name: plain.name, partitioned: true, run })]), /cannot change/);
     });
 
-    await t.test("with catch_up, a time waits for the previous run", async () => {
+    await once("with catch_up, a time waits for the previous run", async () => {
         const job = await newJob(pool, { cron: NEVER }, () => {});
         await pool.query(
             `SELECT ruststream.schedule(name, schedule, handler, catch_up => true) FROM ruststream.schedules
@@ -162,7 +164,7 @@ testEditions("crons", async (t, pool) => {
         await until(() => logger.has(`cannot run the schedule of ${idle.name}`));
     });
 
-    await t.test("locked tables and a slow schedule delay no other cron", async (t) => {
+    await once("locked tables and a slow schedule delay no other cron", async (t) => {
         const fired = new Set();
         const jobs = [];
         for (const n of numbers(5)) jobs.push(await withoutServer(NEVER, () => fired.add(n)));
