@@ -9,7 +9,7 @@ import { apply, defineJob, runDueTasks } from "../../src/node/src/index.ts";
 import { Log } from "../../src/node/src/log.ts";
 import { Probe } from "../../src/node/src/probe.ts";
 import { Quota } from "../../src/node/src/quota.ts";
-import { column, newPool, pg, testEditions, until } from "./harness.ts";
+import { column, editions, newPool, pg, testEditions, until } from "./harness.ts";
 import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
 const { PGHOST, PGPORT } = process.env;
@@ -72,11 +72,11 @@ testEditions("the worker's connections", async (t, pool, edition) => {
     const run = (pool, job) => runDueTasks({ pool, jobs: [job], logger: newLogger() });
     const isDone = async (job) => (await outcomes(pool, job)).every((each) => each === "completed 1");
     // These cases reach no code of an edition.
-    const oneEdition = { skip: edition === "plain" && process.env.EDITIONS !== "plain" };
+    const inOneEdition = (name, body) => edition === editions[0] && t.test(name, body);
     await apply(pool, []);
 
     // This comes first, because the mock cannot clear the real timers of a worker that has just stopped.
-    await t.test("slow statements share one probe, which has the pool's class", oneEdition, async (t) => {
+    await inOneEdition("slow statements share one probe, which has the pool's class", async (t) => {
         t.mock.timers.enable({ apis: ["setInterval"] });
         const Client = countingClients();
         // This is how pg.native passes its class.
@@ -93,7 +93,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         assert.equal(Client.most, 4);
     });
 
-    await t.test("many jobs share max and six more", oneEdition, async (t) => {
+    await inOneEdition("many jobs share max and six more", async (t) => {
         const release = Promise.withResolvers();
         let [started, open, mostOpen] = [0, 0, 0];
         async function run(task) {
@@ -116,7 +116,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         assert.ok(Client.most <= 8, `${Client.most} connections`);
     });
 
-    await t.test("new connections have the pool's present password", oneEdition, async (t) => {
+    await inOneEdition("new connections have the pool's present password", async (t) => {
         let password = "first";
         const port = await newGate(t, (given) => given === password);
         const own = newPool(t, database, { host: "127.0.0.1", port, password, maxUses: 1 });
@@ -133,7 +133,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         assert.equal(await new Probe(newPool(t, database, failing)).isLost("no such marker"), false);
     });
 
-    await t.test("the worker's own statements ignore the pool's timeouts", oneEdition, async (t) => {
+    await inOneEdition("the worker's own statements ignore the pool's timeouts", async (t) => {
         const url = `postgresql://app@/${database}?`;
         const STATE = "SELECT current_setting('statement_timeout') || current_setting('lock_timeout'), pg_sleep(0.02)";
         for (const options of [
