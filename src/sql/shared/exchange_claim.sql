@@ -194,6 +194,32 @@ EXCEPTION
 		RETURN wanted; -- If the error concerns the claim too, the claim explains it.
 END $$;
 
+-- Return the claimed tasks that limit_claim lets the worker keep.  End the spent ones, and hand back the rest.
+CREATE OR REPLACE FUNCTION ruststream_internal.keep_claimed(
+	path text, subscription text, max_attempts integer, claimed json[], kept integer, spent integer[],
+	OUT tasks json[])
+RETURNS json[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	tasks := '{}';
+	FOR place IN 1 .. cardinality(claimed) LOOP
+		-- Never hand a spent task back, because that would clear its expired lease.
+		IF place = ANY (spent) THEN
+			-- This SQLSTATE tells settle that the claim has recorded the failure already.
+			PERFORM ruststream_internal.apply_reports(path, subscription, max_attempts, jsonb_build_array(
+				jsonb_build_object('id', claimed[place] ->> 'id', 'lease', claimed[place] ->> 'lease',
+					'action', 'dead_letter', 'sqlstate', '55R01',
+					'reason', 'attempt is above max_attempts: a worker crashed, or the task was moved or reopened')));
+		ELSIF place > kept THEN
+			PERFORM ruststream_internal.write_report(path, subscription, 'unstarted', claimed[place]::jsonb);
+		ELSE
+			tasks := tasks || claimed[place];
+		END IF;
+	END LOOP;
+END $$;
+
 /*
  * Claim the tasks of a round, and end those that have lost their last attempt.  is_empty means that no row was due.
  * The other results are those of exchange.  After an error, the caller must roll back.
@@ -290,18 +316,5 @@ BEGIN
 
 	is_alone := verdict.is_alone;
 	PERFORM set_config(hint, epoch::text, false);
-	FOR place IN 1 .. cardinality(claimed) LOOP
-		-- Never hand a spent task back, because that would clear its expired lease.
-		IF place = ANY (verdict.spent) THEN
-			-- This SQLSTATE tells settle that the claim has recorded the failure already.
-			PERFORM ruststream_internal.apply_reports(path, subscription, max_attempts, jsonb_build_array(
-				jsonb_build_object('id', claimed[place] ->> 'id', 'lease', claimed[place] ->> 'lease',
-					'action', 'dead_letter', 'sqlstate', '55R01',
-					'reason', 'attempt is above max_attempts: a worker crashed, or the task was moved or reopened')));
-		ELSIF place > verdict.kept THEN
-			PERFORM ruststream_internal.write_report(path, subscription, 'unstarted', claimed[place]::jsonb);
-		ELSE
-			tasks := tasks || claimed[place];
-		END IF;
-	END LOOP;
+	tasks := ruststream_internal.keep_claimed(path, subscription, max_attempts, claimed, verdict.kept, verdict.spent);
 END $$;
