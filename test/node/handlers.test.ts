@@ -104,6 +104,11 @@ testEditions("handlers", async (t, pool, edition) => {
     const untilStatus = (job, pattern) => until(async () => pattern.test(await column(pool, STATUS, [job.name])));
     t.beforeEach(() => pool.query("DELETE FROM effect"));
 
+    // This takes eleven seconds, so the other cases run meanwhile.
+    const hanging = { timeout: 1, maxAttempts: 1, concurrency: 1 };
+    const hang = ({ payload }) => payload === "hangs" && new Promise(() => {});
+    const givenUp = edition === editions[0] && run([await newJob(pool, hanging, hang, ["hangs", "returns"])]);
+
     await once("a middleware can replace an error, but cannot hide it", async () => {
         let late;
         const ways = {
@@ -220,6 +225,21 @@ testEditions("handlers", async (t, pool, edition) => {
         await untilStatus(job, /^ok/);
     });
 
+    await once("a key runs up to workers_per_key functions, including a cancelled one", async (t) => {
+        const gates = newGates(t);
+        const job = await newJob(pool, { partitioned: true, lease: 3_600_000 }, gates.run);
+        await pool.query("SELECT ruststream.alter_subscription($1, workers_per_key => 2)", [job.name]);
+        await job.enqueueMany(pool, ["a1", "a2", "a3"], { partitionKey: "a" });
+        await start(t, pool, [job]);
+        await until(() => gates.of("a1") && gates.of("a2"));
+        await cancel(job, 1);
+        await until(() => gates.of("a1").signal.aborted);
+        assert.deepEqual(gates.started, ["a1", "a2"]);
+        gates.of("a2").resolve();
+        await until(() => gates.of("a3"));
+        gates.open();
+    });
+
     await t.test("a function that has lost its lease does not meet its own retry", async (t) => {
         const gates = newGates(t);
         const job = await newJob(pool, { lease: 3_600_000 }, gates.run, ["a"]);
@@ -233,9 +253,21 @@ testEditions("handlers", async (t, pool, edition) => {
         await until(async () => (await outcomes(pool, job)).join() === "completed 2,completed 1");
     });
 
+    await t.test("a stuck run stops its cron, so the job is stalled although workers have slots", async (t) => {
+        const gates = newGates(t);
+        const job = await newJob(pool, { cron: "0 0 29 2 *", timeout: 50 }, gates.run, ["enqueued"]);
+        await start(t, pool, [job]);
+        await start(t, pool, [job]);
+        await untilStatus(job, /^degraded: .* task 1,/);
+        await pool.query("SELECT ruststream.run_now($1)", [job.scheduleName]);
+        await untilStatus(job, /^stalled: .* stops the cron: restart that worker/);
+        gates.open();
+    });
+
     await once("a cancelled run of a cron does not meet the next run", async (t) => {
         const gates = newGates(t);
         const job = await newJob(pool, { cron: "0 0 29 2 *", lease: 3_600_000 }, gates.run);
+        await pool.query("SELECT ruststream.alter_subscription($1, workers_per_key => 2)", [job.name]);
         const insert = `INSERT INTO ${job.table} (payload, partition_key) VALUES (to_jsonb($1::text), $2)`;
         await pool.query(insert, ["first", job.scheduleName]);
         const { stop } = await start(t, pool, [job]);
@@ -281,5 +313,10 @@ testEditions("handlers", async (t, pool, edition) => {
         assert.deepEqual(await run(jobs, { concurrency: 1 }), { completed: 60, failures: [] });
         assert.equal(new Set(order.slice(0, 6)).size, 3);
         await assert.rejects(run(jobs, { concurrency: 0 }), /concurrency must be an integer from 1/);
+    });
+
+    await once("runDueTasks gives up on a function that never returns", async () => {
+        const { completed, failures } = await givenUp;
+        assert.deepEqual([completed, failures.map(({ error }) => error.name)], [1, ["TimeoutError"]]);
     });
 });

@@ -27,7 +27,7 @@ export const presentLease = (table: string, id: string, attempt: string) => `
 
 export class Claim {
     readonly task: Claimed;
-    /** A worker runs only one function with this key at a time, even if the server has revoked a lease. */
+    /** A worker limits the running functions with this key, even if the server has revoked a lease. */
     readonly key: string;
     /** Since this time, the task waits for a slot. Infinity if it has the right to the next one. */
     readyAt = performance.now();

@@ -20,7 +20,7 @@ export async function startHeartbeats(control: Connections, runners: Runner[], o
             const { job, claims, running, stuck, askedAt = Infinity } = runner;
             // status names the first task as an example of a stuck function.
             const tasks = [...claims]
-                .filter((claim) => claim.abort || running.get(claim.key) === claim)
+                .filter((claim) => claim.abort || running.has(claim))
                 .sort((a, b) => Number(stuck.has(b)) - Number(stuck.has(a)))
                 .map((claim) => claim.task.id);
             // Do not vouch for a job whose round gets no answer.

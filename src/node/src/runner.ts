@@ -28,6 +28,7 @@ type Answer = {
     results: Result[];
     tasks: Claimed[];
     lease_ms: number;
+    workers_per_key: number;
     alone: boolean;
     needs_slot: boolean;
     wait_ms: number | null;
@@ -68,8 +69,8 @@ const readOutcome = (error: unknown) =>
 export class Runner {
     readonly job: Job;
     readonly claims = new Set<Claim>();
-    /** The tasks whose functions have not returned, by their keys. */
-    readonly running = new Map<string, Claim>();
+    /** The tasks whose functions have not returned. */
+    readonly running = new Set<Claim>();
     readonly stuck: StuckFunctions;
     /** The time of the last claim or start. */
     servedAt = 0;
@@ -89,6 +90,7 @@ export class Runner {
     /** The slots for the tasks of the claim that has no answer yet. */
     #reserved = 0;
     #needsSlot = false;
+    #workersPerKey = 1;
     #isStopping = false;
     #roundAt = 0;
     #claimAt = 0;
@@ -114,7 +116,16 @@ export class Runner {
     countSlots() {
         const { limit, free, areStuck } = this.#context.slots;
         const slots = Math.min(this.job.concurrency, limit);
-        return { slots, free_slots: this.#freeSlots(free), stuck_slots: areStuck ? slots : this.stuck.size };
+        return {
+            slots,
+            free_slots: this.#freeSlots(free),
+            stuck_slots: areStuck ? slots : this.stuck.size,
+            stops_cron: [...this.running].some((claim) => this.stuck.has(claim) && this.#isOfCron(claim)),
+        };
+    }
+
+    #isOfCron(claim: Claim) {
+        return claim.task.partition_key === this.job.scheduleName;
     }
 
     /** Return the number of slots for further tasks, if the job gets this many of the worker's free slots. */
@@ -262,6 +273,7 @@ export class Runner {
             else if (turns.runAlone(claim, answer.lease_ms)) this.#ready.unshift(claim);
             else claim.report = { action: "unstarted", delay: `${answer.lease_ms} ms` };
         }
+        this.#workersPerKey = answer.workers_per_key;
         this.#needsSlot = answer.needs_slot || answer.tasks.length === 0;
         this.#fillSlots();
         if (answer.error) return this.#pause(new Error(answer.error.message));
@@ -328,16 +340,24 @@ export class Runner {
     /** Start waiting tasks, and hand back those that have waited for too long. */
     #fillSlots() {
         for (let claim; (claim = this.#ready[0]); this.#ready.shift()) {
-            const previous = this.running.get(claim.key);
+            const blockers = this.#blockersOf(claim);
             if (this.#isStopping || performance.now() - claim.readyAt > MAX_WAIT) {
                 claim.report = { action: "unstarted" };
-            } else if (previous) {
+            } else if (blockers.length > 0) {
                 this.#followers.add(claim);
-                previous.renewAt = 0; // Its lease must be lost, and a renewal then aborts its signal.
+                // One of their leases must be lost, and a renewal then aborts that signal.
+                for (const blocker of blockers) blocker.renewAt = 0;
             } else if (this.#hasSlotFor(claim) && turns.mayStart(claim)) {
                 void this.#occupySlot(claim);
             } else break;
         }
+    }
+
+    /** Return the running tasks that this one must wait for. The server does not count those without a lease. */
+    #blockersOf(claim: Claim) {
+        const sameKey = [...this.running].filter((each) => each.key === claim.key);
+        const limit = this.#isOfCron(claim) ? 1 : this.#workersPerKey;
+        return sameKey.length >= limit ? sameKey : sameKey.filter((each) => each.task.id === claim.task.id);
     }
 
     #hasSlotFor(claim: Claim) {
@@ -350,10 +370,10 @@ export class Runner {
         const { middleware, log, slots } = this.#context;
         const startedAt = (this.servedAt = performance.now());
         this.#reserved = Math.max(this.#reserved - 1, 0);
-        this.running.set(claim.key, claim);
+        this.running.add(claim);
         const writes = await this.#attempt(claim, (task) => callHandler(this.job, middleware, task, log));
-        this.running.delete(claim.key);
-        for (const follower of this.#followers) {
+        this.running.delete(claim);
+        for (const follower of [...this.#followers].reverse()) {
             if (follower.key !== claim.key) continue;
             this.#followers.delete(follower);
             this.#ready.unshift(Object.assign(follower, { readyAt: Infinity }));

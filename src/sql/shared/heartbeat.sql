@@ -30,6 +30,7 @@ BEGIN
 		WHERE e.value <> 'null' AND (e.value ->> 'slots' ~ '^[0-9]{1,9}$' AND e.value ->> 'free_slots' ~ '^[0-9]{1,9}$'
 			AND jsonb_typeof(e.value -> 'tasks') = 'array' AND coalesce(e.value ->> 'rest_ms', '0') ~ '^[0-9]{1,8}$'
 			AND coalesce(e.value ->> 'stuck_slots', '0') ~ '^[0-9]{1,9}$'
+			AND jsonb_typeof(coalesce(e.value -> 'stops_cron', 'false')) = 'boolean'
 			AND jsonb_typeof(coalesce(e.value -> 'sessions', '{}')) = 'object'
 			AND jsonb_typeof(coalesce(e.value -> 'missing_functions', '[]')) = 'array') IS NOT TRUE;
 		IF NOT FOUND THEN
@@ -73,13 +74,13 @@ BEGIN
 		is_new := is_new OR NOT FOUND;
 		INSERT INTO ruststream_internal.external_worker (
 			subscription_id, seen_at, host, pid, started_at, slots, free_slots, running, tasks,
-			session_pids, session_tasks, missing_functions, rest, stuck_slots)
+			session_pids, session_tasks, missing_functions, rest, stuck_slots, stops_cron)
 		SELECT one.id, now + one.rest, host, pid, started_at, (one.report ->> 'slots')::integer,
 			(one.report ->> 'free_slots')::integer, jsonb_array_length(one.report -> 'tasks'),
 			ARRAY(SELECT jsonb_array_elements_text(one.report -> 'tasks') LIMIT 1000),
 			array_agg(t.value::integer), array_agg(t.key),
 			ARRAY(SELECT DISTINCT jsonb_array_elements_text(one.report -> 'missing_functions') LIMIT 100), one.rest,
-			coalesce((one.report ->> 'stuck_slots')::integer, 0)
+			coalesce((one.report ->> 'stuck_slots')::integer, 0), one.report @> '{"stops_cron": true}'
 		-- A pooler invents process ids, which can be any number.
 		FROM (SELECT * FROM jsonb_each_text(one.report -> 'sessions') AS e WHERE e.value ~ '^[0-9]{1,9}$' LIMIT 1000)
 			AS t;
@@ -100,7 +101,8 @@ SELECT w.subscription_id, s.name AS subscription, w.host, w.pid, w.slots, w.free
 	CASE WHEN s.is_member THEN w.tasks END AS tasks, w.started_at, w.seen_at - w.rest AS seen_at,
 	w.seen_at > statement_timestamp() - interval '30 s' AS is_alive,
 	w.session_pids, CASE WHEN s.is_member THEN w.session_tasks END AS session_tasks,
-	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions, w.rest, w.xid, w.stuck_slots
+	CASE WHEN s.is_member THEN w.missing_functions END AS missing_functions, w.rest, w.xid,
+	w.stuck_slots, w.stops_cron
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL (
 		SELECT o.*, o.xmin AS xid FROM ruststream_internal.external_worker AS o

@@ -214,18 +214,19 @@ BEGIN
 	IF has_stuck_slots IS NOT TRUE THEN
 		RETURN answer;
 	END IF;
-	SELECT h.host, h.pid, h.slots, h.stuck_slots, h.tasks[1] AS task,
-		bool_and(h.stuck_slots >= h.slots) OVER () AS is_stopped
+	SELECT h.host, h.pid, h.slots, h.stuck_slots, h.stops_cron, h.tasks[1] AS task,
+		h.stops_cron OR bool_and(h.stuck_slots >= h.slots) OVER () AS is_stopped
 	INTO worst
 	FROM ruststream_internal.heartbeats() AS h WHERE h.subscription_id = $1 AND h.is_alive
-	ORDER BY h.stuck_slots DESC, h.started_at
+	ORDER BY h.stops_cron DESC, h.stuck_slots DESC, h.started_at
 	LIMIT 1;
 	IF (worst.stuck_slots > 0) IS NOT TRUE THEN
 		RETURN answer;
 	END IF;
 	explanation := format('functions that ignore their signal still run after a timeout or cancel%s, and keep %s of %s '
-		'slots in worker %s on host %s: restart that worker, and let its functions return when their signal aborts',
-		', such as that of task ' || worst.task, worst.stuck_slots, worst.slots, worst.pid, worst.host);
+		'slots in worker %s on host %s%s: restart that worker, and let its functions return when their signal aborts',
+		', such as that of task ' || worst.task, worst.stuck_slots, worst.slots, worst.pid, worst.host,
+		CASE WHEN worst.stops_cron THEN ', which stops the cron' END);
 	RETURN CASE
 		WHEN answer[1] = 'stalled' OR worst.is_stopped AND answer[1] IN ('ok', 'degraded', 'behind')
 			THEN ARRAY['stalled', explanation]

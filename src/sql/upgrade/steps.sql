@@ -43,4 +43,6 @@ COMMENT ON TABLE ruststream_internal.refused_row IS 'the tasks that cannot be cl
 
 ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS rate_limit_per_key integer;
 
-ALTER TABLE ruststream_internal.external_worker ADD COLUMN IF NOT EXISTS stuck_slots integer NOT NULL DEFAULT 0;
+ALTER TABLE ruststream_internal.external_worker
+	ADD COLUMN IF NOT EXISTS stuck_slots integer NOT NULL DEFAULT 0,
+	ADD COLUMN IF NOT EXISTS stops_cron boolean NOT NULL DEFAULT false;
