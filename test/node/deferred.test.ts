@@ -62,7 +62,7 @@ testEditions("deferred statements", async (t, pool, edition) => {
     }
 
     const DEFECTS = {
-        "resets only the settings": ["reset_session(saved OPERATOR", "restore_settings(saved OPERATOR"],
+        "omits the reset": ["ruststream_internal.reset_session(saved OPERATOR", "(saved OPERATOR"],
         "leaves the constraints immediate": ["SET CONSTRAINTS ALL DEFERRED;", "NULL;"],
     };
     for (const [name, [right, wrong]] of Object.entries(DEFECTS)) {

@@ -335,7 +335,7 @@ testEditions("the worker", async (t, pool, edition) => {
         const levels = [];
         for (const level of ["remote_apply", "off"]) {
             const results = await pool.query(`SET synchronous_commit = local;
-                SELECT ruststream_internal.restore_settings(saved) FROM ruststream_internal.save_settings() AS saved,
+                SELECT ruststream_internal.reset_session(saved) FROM ruststream_internal.save_settings() AS saved,
                     set_config('synchronous_commit', CASE WHEN saved IS NOT NULL THEN '${level}' END, true);
                 SHOW synchronous_commit; RESET ALL`);
             levels.push(results[2].rows[0].synchronous_commit);

@@ -3,8 +3,8 @@
  * reset.c
  *	  Clean the session of a worker outside the server after a task.
  *
- * Workers call these functions once per task.  In PL/pgSQL, they would take a fifth of the
- * server's time.  They do only what their caller could do with SQL commands.
+ * Workers call reset_session once per task.  In PL/pgSQL, it would take a fifth of the
+ * server's time.  It does only what its caller could do with SQL commands.
  *
  * Twin: src/sql/plain/delivery/base/restore_settings.sql
  *
@@ -29,7 +29,6 @@
 #include "utils/guc.h"
 #include "utils/portal.h"
 
-RS_FUNCTION_INFO(rs_sql_restore_settings);
 RS_FUNCTION_INFO(rs_sql_reset_session);
 
 /* False if no PREPARE has run since deallocate_prepared. */
@@ -94,29 +93,16 @@ deallocate_prepared(void)
 	may_have_prepared = false;
 }
 
-/* Refuse the call where the server would refuse CLOSE, DISCARD or RESET. */
-static void
-check_call(const char *name)
-{
-	PreventCommandIfParallelMode(name);
-	if (InSecurityRestrictedOperation())
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("cannot execute %s within security-restricted operation", name),
-				errhint("Call it in a statement of its own."));
-}
-
-Datum
-rs_sql_restore_settings(PG_FUNCTION_ARGS)
-{
-	check_call("restore_settings");
-	restore_settings(PG_GETARG_ARRAYTYPE_P(0));
-	PG_RETURN_TEXT_P(cstring_to_text(namespace_search_path));
-}
-
 Datum
 rs_sql_reset_session(PG_FUNCTION_ARGS)
 {
-	check_call("reset_session");
+	/* Refuse the call where the server would refuse CLOSE, DISCARD or RESET. */
+	PreventCommandIfParallelMode("reset_session");
+	if (InSecurityRestrictedOperation())
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("cannot execute reset_session within security-restricted operation"),
+				errhint("Call it in a statement of its own."));
+
 	if (may_have_prepared)
 		deallocate_prepared();
 	PortalHashTableDeleteAll();
