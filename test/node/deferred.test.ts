@@ -10,6 +10,7 @@ import { asSuperuser, column, editions, newPool, pg, testEditions, until } from 
 import { newLogger, numbers, outcomes, scaleClock, start } from "./worker-tools.ts";
 
 const WRITE = "INSERT INTO effect (n) VALUES ($1)";
+const HOUR = "INSERT INTO effect VALUES (extract(hour FROM timestamptz '2030-01-01 12:00' AT TIME ZONE 'UTC'))";
 /** The least number of generated databases for each mode of the constraints. Set MODEL_SEEDS for a longer search. */
 const SEEDS = Number(process.env.MODEL_SEEDS ?? 1);
 const TASKS = 24;
@@ -81,9 +82,35 @@ testEditions("deferred statements", async (t, pool, edition) => {
     }
 
     await testOnce("a repeated text has the time zone of its own task", async () => {
-        const HOUR = "INSERT INTO effect VALUES (extract(hour FROM timestamptz '2030-01-01 12:00' AT TIME ZONE 'UTC'))";
         await run(await enqueue([1, 2, 3].map((hours) => [`SET LOCAL TIME ZONE ${hours}`, HOUR])));
         assert.deepEqual(await effects(), [9, 10, 11]);
+    });
+
+    await t.test("a write that changes the meaning of the next statement affects only its task", async (t) => {
+        await pool.query(`CREATE TABLE command (text text);
+            CREATE FUNCTION obey() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE NEW.text; RETURN NULL; END';
+            CREATE TRIGGER obey BEFORE INSERT ON command FOR EACH ROW EXECUTE FUNCTION obey()`);
+        t.after(() => pool.query("DROP TABLE command; DROP FUNCTION obey"));
+        const inTrigger = (command) => `INSERT INTO command VALUES ('${command}')`;
+        await run(await enqueue([1, 2].map((hours) => [inTrigger(`SET LOCAL TIME ZONE ${hours}`), HOUR])));
+        // The type real would round the number.
+        const staging = await enqueue(Array(2).fill([]));
+        function stage({ payload, defer }) {
+            defer(inTrigger(`CREATE TEMP TABLE staged (n ${["real", "int"][payload]})`));
+            defer("WITH s AS (INSERT INTO staged VALUES ($1) RETURNING n) INSERT INTO effect TABLE s", [2 ** 24 + 1]);
+        }
+        await run({ ...staging, run: stage });
+        assert.deepEqual(await effects(), [10, 11, 2 ** 24, 2 ** 24 + 1]);
+    });
+
+    await testOnce("a group parses each repeated write once", async () => {
+        const COUNT = `INSERT INTO effect SELECT max(generic_plans + custom_plans) FROM pg_prepared_statements
+            WHERE statement ~ 'custom_plans'`;
+        // A slow machine shares fewer commits.
+        await until(async () => {
+            await run(await enqueue(Array(3).fill(["DELETE FROM effect WHERE false", COUNT])));
+            return (await effects()).includes(2);
+        });
     });
 
     await t.test("a constraint that a task creates has its own mode", async () => {

@@ -21,12 +21,14 @@ type Entry = {
 
 const BEGIN_GROUP = "SELECT ruststream_internal.begin_group($1, $2)";
 const NEXT_STATEMENT = { text: "SELECT ruststream_internal.continue_group('statement')" };
+const NEXT_REUSED = { text: "SELECT ruststream_internal.continue_group('reuse')" };
 const continueGroup = (step: "task" | "ack", { saved }: Session) => ({
     text: `SELECT ruststream_internal.continue_group('${step}', ${saved.settings})`,
 });
 // A nested comment could hide the first word, so it does not match.
 const SPACE = /\s|--[^\n\r]*[\n\r]|\/\*([^*/]|\*(?!\/)|\/(?!\*))*\*\//.source;
 const KEEPS_TRANSACTION = new RegExp(`^(${SPACE})*(?!${TRANSACTION_COMMAND})[a-z(]`, "i");
+const ONLY_WRITES = new RegExp(`^(?!.*set_config)(${SPACE})*(delete|insert|merge|update|with)\\b`, "is");
 const CANNOT_SHARE = "0A000";
 const TOO_SLOW = "57014";
 
@@ -49,6 +51,20 @@ function isInTime(request: Promise<void>) {
             clearTimeout(timer);
             resolve(true);
         });
+    });
+}
+
+/**
+ * Put the server's check between the statements of a task. Parsing them for each task would double the server's work,
+ * so do that only after a statement that is likely to change a setting. The check finds the other changes.
+ */
+function withChecks(writes: Statement[]) {
+    let isFresh = false;
+    return writes.flatMap((write, index) => {
+        const previous = writes[index - 1];
+        if (!previous) return write;
+        isFresh ||= !ONLY_WRITES.test(previous.text);
+        return isFresh ? [NEXT_STATEMENT, { ...write, isFresh }] : [NEXT_REUSED, write];
     });
 }
 
@@ -185,10 +201,7 @@ export class SharedCommits {
         const timeout = Math.ceil(Math.min(this.#job.timeout, MAX_TIMEOUT));
         const begin = { text: BEGIN_GROUP, values: [`${entries.length}`, `${timeout}`] };
         const nextTask = continueGroup("task", session);
-        const tasks = entries.map(({ writes }) => [
-            ...writes.flatMap((write, index) => (index === 0 ? write : [NEXT_STATEMENT, { ...write, isFresh: true }])),
-            nextTask,
-        ]);
+        const tasks = entries.map(({ writes }) => [...withChecks(writes), nextTask]);
         await session.connection.send([begin, ...tasks.flat()], (failed, error) => {
             if (failed === 0 && sqlstate(error) === CANNOT_SHARE) this.#noteRefusal(error as DatabaseError);
             onError(tasks.findIndex((statements) => (failed -= statements.length) <= 0));

@@ -9,7 +9,8 @@
  *
  * - It sends each statement in the extended protocol, and none whose first word controls a transaction.  A cursor that
  *   makes COMMIT fail would not survive a reset, and declaring it again would cost more than the reset.
- * - It parses each statement again, except a task's first, because literals and types depend on the task's settings.
+ * - It reuses a parsed statement only as a task's first, or after the step 'reuse'.  It parses each other one again,
+ *   because literals and the types of parameters depend on the task's settings and temporary tables.
  * - It keeps a round trip small enough for the socket's buffer.  Otherwise a blocked worker could delay a statement
  *   beyond the time limit, and the server would not notice a disconnect behind the unread data.
  * - It disconnects if the first round trip takes too long, because a function can catch our timeout and continue.
@@ -35,8 +36,20 @@ BEGIN
 		WHERE c.condeferrable AND c.connamespace <> 'ruststream_internal'::regnamespace);
 END $$;
 
+-- Return a hash of the settings that decide what a statement's text means.  A SET clause would hide the search path.
+CREATE OR REPLACE FUNCTION ruststream_internal.parser_settings()
+RETURNS bigint
+LANGUAGE sql STABLE
+RETURN pg_catalog.hashtextextended(pg_catalog.concat_ws(' ', CURRENT_USER,
+	pg_catalog.current_setting('array_nulls'), pg_catalog.current_setting('backslash_quote'),
+	pg_catalog.current_setting('client_encoding'), pg_catalog.current_setting('DateStyle'),
+	pg_catalog.current_setting('IntervalStyle'), pg_catalog.current_setting('lc_monetary'),
+	pg_catalog.current_setting('search_path'), pg_catalog.current_setting('standard_conforming_strings'),
+	pg_catalog.current_setting('TimeZone'), pg_catalog.current_setting('timezone_abbreviations'),
+	pg_catalog.current_setting('transform_null_equals'), pg_catalog.current_setting('xmloption')), 0);
+
 /*
- * Begin a group of this many tasks, each of which has this timeout.
+ * Begin a group of this many tasks, each of which has this timeout.  Omit the last argument.
  *
  * The tasks together lock rows in no order, so the group must give up before the application would detect a deadlock
  * with it.  So no statement starts after a quarter of deadlock_timeout, and none runs for longer than that.  The limit
@@ -46,7 +59,8 @@ END $$;
  * initial modes again, unless all have the same one.
  * Errors: 0A000 no tasks can share a commit in this database.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.begin_group(tasks integer, timeout_ms integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.begin_group(
+	tasks integer, timeout_ms integer, parser_settings bigint DEFAULT ruststream_internal.parser_settings())
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -79,7 +93,8 @@ BEGIN
 			current_setting('synchronous_commit'),
 			(pg_stat_get_xact_tuples_inserted('pg_trigger'::regclass)
 				+ pg_stat_get_xact_tuples_updated('pg_trigger'::regclass))::text,
-			current_setting('client_connection_check_interval')]::text, true);
+			current_setting('client_connection_check_interval'),
+			parser_settings::text]::text, true);
 END $$;
 
 /*
@@ -87,6 +102,7 @@ END $$;
  * save_settings().  The steps are:
  *
  *   statement   another statement of the same task.  This needs no saved settings
+ *   reuse       the same, but the statement may have been parsed for an earlier task
  *   task        end the task as its own transaction would.  Call this after the last task too
  *   ack         end the group, and limit the time of the acks
  *
@@ -136,6 +152,21 @@ BEGIN
 	THEN
 		RAISE query_canceled USING MESSAGE = 'the tasks of a shared commit took too long';
 	ELSIF step OPERATOR(pg_catalog.=) 'statement' THEN
+		RETURN;
+	ELSIF step OPERATOR(pg_catalog.=) 'reuse' THEN
+		IF ruststream_internal.parser_settings() OPERATOR(pg_catalog.<>) state[9]::pg_catalog.int8 THEN
+			RAISE object_not_in_prerequisite_state USING
+				MESSAGE = 'a task that changes the settings of the parser cannot reuse a statement';
+		-- Most sessions have no temporary schema, and so need no query.
+		ELSIF pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.<>) 0 THEN
+			PERFORM FROM pg_catalog.pg_depend AS d
+			WHERE d.refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass
+				AND d.refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema();
+			IF FOUND THEN
+				RAISE object_not_in_prerequisite_state USING
+					MESSAGE = 'a task that has temporary objects cannot reuse a statement';
+			END IF;
+		END IF;
 		RETURN;
 	END IF;
 
