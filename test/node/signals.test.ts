@@ -32,11 +32,13 @@ function terminate(code) {
 test("the process exits after the workers of all copies, with the worst status", () =>
     assert.equal(terminate(`await startWorker("a", 0, false); await startWorker("b", 50)`), "a b 1"));
 
-test("a listener that waits for the others gets its turn after the workers", () =>
-    assert.equal(
-        terminate(`process.on("SIGTERM", waiting); await startWorker("a"); await startWorker("b", 50)`),
-        "a b cleanup SIGTERM",
-    ));
+test("a listener that waits for the others gets its turn after the workers, also if it is bound", () => {
+    const listen = `process.on("SIGTERM", (waiting = waiting.bind()))`;
+    assert.equal(terminate(`${listen}; await startWorker("a"); await startWorker("b", 50)`), "a b cleanup SIGTERM");
+});
+
+test("the process exits if two listeners wait for each other", () =>
+    assert.equal(terminate(`process.on("SIGTERM", waiting).on("SIGTERM", waiting); await startWorker("a")`), "a 0"));
 
 test("the process exits if such a listener has left", () => {
     const listener = "(signal) => process.listenerCount(signal) > 0 || process.exit(7)";
@@ -47,4 +49,9 @@ test("the application's listener is called once, and decides when to exit", () =
     const listener = `() => (print("application"), setTimeout(() => process.exit(7), 100))`;
     const code = `process.on("SIGTERM", waiting).on("SIGTERM", ${listener}); await startWorker("a")`;
     assert.equal(terminate(code), "application a 7");
+});
+
+test("so does a listener from once, even if it counts the listeners of another event", () => {
+    const listener = `() => setTimeout(() => process.exit(7), 100 + process.listenerCount("exit"))`;
+    assert.equal(terminate(`process.once("SIGTERM", ${listener}); await startWorker("a")`), "a 7");
 });

@@ -5,35 +5,57 @@ const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 const ECHO = 1000; // milliseconds
 const stops = new Set<Stop>();
 let signalledAt: number | undefined;
-let isExiting = false;
+/** The last signal, its other listeners, and how often these have asked who else listens. */
+let last: { signal: NodeJS.Signals; others: unknown[]; questions: number };
 
 /**
- * Return true for a listener that counts the listeners, as signal-exit does, in order to exit only as the last one.
- * Node has no interface for that, so look for the call in the source. Minifiers keep the names of Node's methods.
+ * Count those questions, until the returned function is called. A listener such as signal-exit's asks in order to exit
+ * only as the last one. Node has no other sign that a listener is waiting for ours.
  */
-const waitsForOthers = (listener: unknown) => /\b(listenerCount|listeners|rawListeners)\(/.test(String(listener));
+function countQuestions() {
+    const { listenerCount, listeners, rawListeners } = process;
+    const originals = { listenerCount, listeners, rawListeners };
+    for (const [name, original] of Object.entries(originals)) {
+        Reflect.set(process, name, (...values: unknown[]) => {
+            if (values[0] === last.signal) last.questions++;
+            return Reflect.apply(original, process, values);
+        });
+    }
+    // Node asks too, whenever a listener leaves.
+    const onRemoval = (event: unknown) => event === last.signal && last.questions--;
+    process.on("removeListener", onRemoval);
+    return () => Object.assign(process, originals).off("removeListener", onRemoval);
+}
 
 /**
  * A further Ctrl-C ends the grace. One signal to a process group can arrive twice, because a launcher such as
  * "npm start" passes on its own copy.
  */
-async function onSignal(signal: NodeJS.Signals) {
-    // Our listener has replaced Node's exit. An application that listens too decides when to exit.
-    const others = process.listeners(signal).filter((listener) => listener !== onSignal);
-    const mustExit = !isExiting && others.every(waitsForOthers);
-    isExiting ||= mustExit;
-    signalledAt ??= performance.now();
-    const grace = signal === "SIGINT" && performance.now() > signalledAt + ECHO ? 0 : undefined;
+function onSignal(signal: NodeJS.Signals) {
+    last = { signal, others: process.listeners(signal).filter((listener) => listener !== onSignal), questions: 0 };
+    if (signalledAt === undefined) void stopAndExit();
+    else if (signal === "SIGINT" && performance.now() > signalledAt + ECHO) for (const stop of stops) void stop(0);
+}
+
+async function stopAndExit() {
+    signalledAt = performance.now();
+    const stopCounting = countQuestions();
     const areSettled: boolean[] = [];
     // Another worker may finish its start meanwhile.
-    while (stops.size > 0) areSettled.push(...(await Promise.all([...stops].map((stop) => stop(grace)))));
+    while (stops.size > 0) areSettled.push(...(await Promise.all([...stops].map((stop) => stop()))));
+    stopCounting();
     signalledAt = undefined;
-    if (!mustExit) return;
-    isExiting = false;
+
+    // Our listener has replaced Node's exit. A listener that waits for no other is the application's, and decides.
+    const { signal, others, questions } = last;
+    if (questions < others.length) return;
     // Our listener is gone now. Repeat the signal for those that have waited for it, because they may clean up.
-    const haveWaited = others.some((listener) => process.listeners(signal).includes(listener));
-    if (haveWaited) process.emit(signal, signal);
-    else process.exit(areSettled.includes(false) ? 1 : undefined);
+    if (process.listeners(signal).some((listener) => others.includes(listener))) {
+        process.emit(signal, signal);
+        // If several remain, they are waiting for each other.
+        if (process.listenerCount(signal) <= 1) return;
+    }
+    process.exit(areSettled.includes(false) ? 1 : undefined);
 }
 
 function register(stop: Stop) {
