@@ -1,6 +1,7 @@
 // The worker's connections: their number, who gets the next one, and what they take from the application's pool.
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { createRequire } from "node:module";
 import { connect, createServer } from "node:net";
 import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -9,6 +10,7 @@ import { apply, defineJob, runDueTasks } from "../../src/node/src/index.ts";
 import { Log } from "../../src/node/src/log.ts";
 import { Probe } from "../../src/node/src/probe.ts";
 import { Quota } from "../../src/node/src/quota.ts";
+import { Watch } from "../../src/node/src/watch.ts";
 import { column, editions, newPool, pg, testEditions, until } from "./harness.ts";
 import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
@@ -131,6 +133,46 @@ testEditions("the worker's connections", async (t, pool, edition) => {
         assert.equal(await new Probe(own).isLost("no such marker"), true);
         const failing = { host: "127.0.0.1", port, password: () => Promise.reject(new Error("no token")) };
         assert.equal(await new Probe(newPool(t, database, failing)).isLost("no such marker"), false);
+    });
+
+    await inOneEdition("a deferred value has the pg.defaults of the pool's copy of node-postgres", async (t) => {
+        const require = createRequire(new URL("../../src/node/", import.meta.url));
+        for (const path of Object.keys(require.cache)) delete require.cache[path];
+        const copy = require("pg");
+        copy.defaults.parseInputDatesAsUTC = true;
+        const own = new copy.Pool({ database, user: "app" });
+        t.after(() => own.end());
+        const date = Object.assign(new Date(0), { getHours: () => 7 }); // as in another time zone
+        const job = await newJob(own, {}, (task) => task.defer("INSERT INTO moment VALUES ($1)", [date]), [0]);
+        await own.query("CREATE TABLE moment (at timestamp)");
+        await run(own, job);
+        assert.deepEqual(await column(own, "SELECT at::text FROM moment"), ["1970-01-01 00:00:00"]);
+    });
+
+    await inOneEdition("a worker warns if a running one has another function for its job", async (t) => {
+        const job = await newJob(pool, {}, () => {});
+        const reloaded = defineJob({ name: job.name, run() {} });
+        const workers = [];
+        for (const each of [job, job, reloaded]) workers.push(await start(t, pool, [each]));
+        await Promise.all(workers.map(({ stop }) => stop()));
+        workers.push(await start(t, pool, [job]));
+        const warned = workers.map(({ logger }) => logger.has("stop the previous worker"));
+        assert.deepEqual(warned, [false, false, true, false]);
+    });
+
+    await inOneEdition("two blocked schedules and the wait leave a connection for the rounds", async (t) => {
+        const control = new Connections(pool, 3, new Log(newLogger()));
+        t.after(() => control.close());
+        for (const _ of numbers(2)) await control.borrow("schedules");
+        const query = t.mock.method(control, "query");
+        // This wait never returns.
+        query.mock.mockImplementationOnce((_text, _values, borrower = control) =>
+            control.borrow(borrower).then(() => new Promise(() => {})),
+        );
+        void new Watch().run(control, [{ job: { name: "idle" } }]);
+        let isAnswered = false;
+        void control.query("SELECT").then(() => (isAnswered = true));
+        await until(() => isAnswered);
     });
 
     await inOneEdition("the worker's own statements ignore the pool's timeouts", async (t) => {

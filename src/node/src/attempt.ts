@@ -6,7 +6,7 @@ import { type Connections, sqlstate } from "./connections.ts";
 import type { Job } from "./job.ts";
 import { ignore } from "./log.ts";
 import { parseColumn } from "./payload.ts";
-import { type Statement, statement } from "./pipeline.ts";
+import type { Statement } from "./pipeline.ts";
 import { Session, TRANSACTION_COMMAND } from "./session.ts";
 import type { Task, Transaction } from "./task.ts";
 
@@ -104,7 +104,7 @@ export async function attempt(
                 throw new TypeError("defer takes the text of one statement, and an array of at most 65,535 values");
             if (CONTROLS_TRANSACTION.test(sql))
                 throw new TypeError("a deferred statement must not control the transaction, which other tasks share");
-            writes.push(statement(sql, values));
+            writes.push(connections.statement(sql, values));
         },
     };
 

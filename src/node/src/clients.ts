@@ -1,7 +1,9 @@
 /** Give the worker's clients the class, settings and hooks of the application's pool, except its timeouts. */
 import { promisify } from "node:util";
 import pg from "pg";
-import { ignore } from "./log.ts";
+// @ts-expect-error: node-postgres exports this module without types.
+import utils from "pg/lib/utils.js";
+import { ignore, tryRead } from "./log.ts";
 
 /** The parts of a pool and a client that the types of node-postgres omit. */
 type Pool = pg.Pool & { Client?: typeof pg.Client };
@@ -46,6 +48,19 @@ export function newClient(application: Pool): pg.Client {
     liftQueryTimeout(client); // A slow claim could still commit.
     // The next statement reports a lost connection.
     return client.on("error", ignore);
+}
+
+/**
+ * Return the function with which the pool's clients convert a parameter. A linked checkout imports its own copy of
+ * node-postgres, which lacks the application's pg.defaults. Only a query that is being sent reveals that function.
+ */
+export function findConverter({ Client = pg.Client }: Pool) {
+    let convert: (value: unknown) => string | Buffer | null = utils.prepareValue;
+    const bind = ({ valueMapper = convert }) => (convert = valueMapper);
+    const wire = { parse: ignore, bind, describe: ignore, execute: ignore, sync: ignore };
+    // The queries of pg-native have no such method.
+    tryRead(() => new (Reflect.get(Client, "Query"))("SELECT").prepare(wire));
+    return convert;
 }
 
 /** Run the pool's hooks for a new client, and return the texts and values that they have sent. */

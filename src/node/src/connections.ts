@@ -7,7 +7,7 @@
 import { randomUUID } from "node:crypto";
 import type { Socket } from "node:net";
 import pg from "pg";
-import { liftTimeouts, newClient, OWN_TYPES, runHooks } from "./clients.ts";
+import { findConverter, liftTimeouts, newClient, OWN_TYPES, runHooks } from "./clients.ts";
 import { ignore, type Log, tryRead } from "./log.ts";
 import { Pipeline, type Statement } from "./pipeline.ts";
 import { Probe, PROBE_SECONDS } from "./probe.ts";
@@ -76,6 +76,7 @@ export class Connections {
     readonly #pool: pg.Pool;
     readonly #quota: Quota;
     readonly #probe: Probe;
+    readonly #convert: ReturnType<typeof findConverter>;
     readonly #all = new Map<pg.ClientBase, Connection>();
 
     /** Open at most `limit` connections, and the spare of quota.ts. Only a task's statements keep the timeouts. */
@@ -88,6 +89,7 @@ export class Connections {
         this.log = log;
         this.#quota = new Quota(limit);
         this.#probe = probe;
+        this.#convert = findConverter(application);
         const onConnect = async (client: pg.ClientBase) => {
             const connection = new Connection(client as pg.PoolClient, this);
             this.#all.set(client, connection);
@@ -103,6 +105,12 @@ export class Connections {
         const { min, idleTimeoutMillis, maxUses, maxLifetimeSeconds } = application.options;
         const options = { min, idleTimeoutMillis, maxUses, maxLifetimeSeconds, max: Infinity, onConnect };
         this.#pool = new pg.Pool({ ...options, Client: Client as unknown as typeof pg.Client }).on("error", ignore);
+    }
+
+    /** Convert the values now, so that later changes have no effect, and a bad one fails its own task. */
+    statement(text: string, values: readonly unknown[]): Statement {
+        const converted = values.map((value) => this.#convert(value));
+        return { text, values: converted.map((value) => (Buffer.isBuffer(value) ? Buffer.from(value) : value)) };
     }
 
     async borrow(borrower: unknown): Promise<Connection> {

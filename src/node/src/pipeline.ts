@@ -5,8 +5,6 @@
  * sends a Sync after each statement instead, so each remaining one would log an error in the server.
  */
 import pg from "pg";
-// @ts-expect-error: node-postgres exports this module without types.
-import utils from "pg/lib/utils.js";
 
 export type Statement = {
     text: string;
@@ -19,14 +17,6 @@ export type Statement = {
 export const MAX_BYTES = 64 * 1024;
 /** The most that the protocol, our marker and the following check add to a statement. */
 const OVERHEAD = 150;
-
-/** Convert the values now, so that later changes have no effect, and a bad one fails its own task. */
-export const statement = (text: string, values: readonly unknown[]): Statement => ({
-    text,
-    values: values
-        .map((value) => utils.prepareValue(value))
-        .map((value) => (Buffer.isBuffer(value) ? Buffer.from(value) : value)),
-});
 
 export const bytesOf = ({ text, values = [] }: Statement) =>
     values.reduce((sum, value) => sum + 6 + Buffer.byteLength(value ?? ""), OVERHEAD + Buffer.byteLength(text));

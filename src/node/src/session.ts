@@ -5,7 +5,7 @@ import { type Claim, presentLease } from "./claim.ts";
 import { type Connection, type Connections, sqlstate } from "./connections.ts";
 import type { Job } from "./job.ts";
 import { describe, ignore } from "./log.ts";
-import { bytesOf, type Statement, statement, takeFitting } from "./pipeline.ts";
+import { bytesOf, type Statement, takeFitting } from "./pipeline.ts";
 
 const DESCRIBE = `SELECT pg_catalog.pg_backend_pid() AS pid, pg_catalog.version() AS server,
   EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname OPERATOR(pg_catalog.=) 'ruststream')
@@ -70,8 +70,8 @@ function ackStatements(job: Job, claims: Claim[]): Statement[] {
     return [...(known ? [ackAll(job, known)] : []), ...renewed.map((claim) => ackRenewed(job, claim))];
 }
 
-async function prepare(connection: Connection): Promise<() => Promise<Saved>> {
-    await connection.send([{ text: LIFT_TIMEOUT_IF_SET }, statement(FIND_SETTINGS, [connection.setup])]);
+async function prepare(connection: Connection, connections: Connections): Promise<() => Promise<Saved>> {
+    await connection.send([{ text: LIFT_TIMEOUT_IF_SET }, connections.statement(FIND_SETTINGS, [connection.setup])]);
     const { pid, server, anyRoleMayReset } = (await connection.query(DESCRIBE)).rows[0];
     // A pooler invents the process id that the driver knows.
     const isShared = !("processID" in connection.client) || connection.client.processID !== Number(pid);
@@ -110,7 +110,7 @@ export class Session {
             let connection;
             try {
                 connection = await connections.borrow(borrower);
-                const begin = beginners.get(connection) ?? (await prepare(connection));
+                const begin = beginners.get(connection) ?? (await prepare(connection, connections));
                 beginners.set(connection, begin);
                 return new Session(connection, await begin());
             } catch (error) {

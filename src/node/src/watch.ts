@@ -22,7 +22,8 @@ export class Watch {
                 await new Promise<void>((resolve) => (this.wake = resolve));
                 continue;
             }
-            const due: string[] = await control.query(WAIT, [names]).then(
+            // As a borrower of its own, the wait leaves the spare connection to the rounds.
+            const due: string[] = await control.query(WAIT, [names], this).then(
                 ({ rows }) => rows[0].due,
                 (error: unknown) => {
                     if (!control.isClosed) control.log.add("warn", "cannot wait for tasks", describe(error, "message"));

@@ -6,6 +6,7 @@ import { checkJobs, type Job } from "./job.ts";
 import { ignore, Log, type Logger } from "./log.ts";
 import { BOOLEAN, checkOptions, integer, milliseconds, orInfinity, type Rule } from "./options.ts";
 import { Probe } from "./probe.ts";
+import { noteWorker } from "./reloads.ts";
 import { type Context, Runner } from "./runner.ts";
 import { runDueSchedules, serveSchedules } from "./schedules.ts";
 import { stopOnSignals } from "./signals.ts";
@@ -97,6 +98,7 @@ export async function startWorker(options: WorkerOptions): Promise<Worker> {
     const watch = new Watch();
     const { context, runners, close } = await open(options, { onIdle: () => watch.wake() });
     const { log, control } = context;
+    const forgetWorker = noteWorker(options.pool, options.jobs, log);
     const signOff = await startHeartbeats(control, runners, (fits) => (context.mayClaim = fits));
     const finished = Promise.all(runners.map((runner) => runner.run()));
     void watch.run(control, runners);
@@ -107,6 +109,7 @@ export async function startWorker(options: WorkerOptions): Promise<Worker> {
     /** Return true if all tasks were settled or handed back. */
     async function shutDown() {
         log.add("info", "stopping", "running tasks may finish");
+        forgetWorker();
         for (const runner of runners) runner.stop();
         await graceOver.promise;
         for (const runner of runners) runner.interrupt();
