@@ -111,10 +111,10 @@ test("the worker's hazards", async (t) => {
         assert.deepEqual(await effects(), [2]);
     });
 
-    await t.test("a deferred DEALLOCATE does not fail the next task", async () => {
+    await t.test("a deferred DEALLOCATE fails neither its task nor the next", async () => {
         const handler = async ({ payload, defer, transaction }) => {
             await transaction();
-            if (payload === 1) defer("DEALLOCATE ALL");
+            if (payload === 1) for (const text of ["DEALLOCATE ALL", "SELECT"]) defer(text);
         };
         const job = await newJob(pool, { concurrency: 1, maxAttempts: 1 }, handler, numbers(3));
         assert.deepEqual(await run([job]), { completed: 3, failures: [] });

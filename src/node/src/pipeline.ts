@@ -9,7 +9,7 @@ import pg from "pg";
 export type Statement = {
     text: string;
     values?: (string | Buffer | null)[];
-    /** Parse the text even if it is repeated, because an earlier statement may have changed its meaning. */
+    /** Parse the text even if it is repeated, because an earlier statement may change or deallocate it. */
     isFresh?: boolean;
 };
 

@@ -35,7 +35,7 @@ const RECOVERS = new RegExp(`^\\s*rollback${TO_SAVEPOINT}`, "i");
 export const TRANSACTION_COMMAND = /(abort|begin|commit|end|prepare|release|rollback|savepoint|start)\b/.source;
 
 /** This fails if a statement has ended the transaction, even if another one has begun. */
-const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard" };
+const CHECK_GUARD = { text: "MOVE 0 IN ruststream_guard", isFresh: true };
 /** Deferred triggers must run before a reset, so that they see the settings of their task. */
 const CHECK_CONSTRAINTS = { text: "SET CONSTRAINTS ALL IMMEDIATE" };
 const ENDED = "a handler must not commit or roll back its transaction: use a savepoint";
