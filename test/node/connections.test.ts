@@ -163,7 +163,7 @@ testEditions("the worker's connections", async (t, pool, edition) => {
     await inOneEdition("two blocked schedules and the wait leave a connection for the rounds", async (t) => {
         const control = new Connections(pool, 3, new Log(newLogger()));
         t.after(() => control.close());
-        for (const _ of numbers(2)) await control.borrow("schedules");
+        await Promise.all(numbers(2).map(() => control.borrow("schedules")));
         const query = t.mock.method(control, "query");
         // This wait never returns.
         query.mock.mockImplementationOnce((_text, _values, borrower = control) =>

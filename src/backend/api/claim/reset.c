@@ -30,6 +30,7 @@
 #include "utils/portal.h"
 
 RS_FUNCTION_INFO(rs_sql_reset_session);
+RS_FUNCTION_INFO(rs_sql_restore_settings);
 
 /* False if no PREPARE has run since deallocate_prepared. */
 static bool may_have_prepared = true;
@@ -112,4 +113,11 @@ rs_sql_reset_session(PG_FUNCTION_ARGS)
 	LockReleaseSession(USER_LOCKMETHOD);
 	restore_settings(PG_GETARG_ARRAYTYPE_P(0));
 	PG_RETURN_VOID();
+}
+
+/* Only version 0.4 declares this function.  pg_upgrade needs the symbol for that declaration. */
+Datum
+rs_sql_restore_settings(PG_FUNCTION_ARGS)
+{
+	elog(ERROR, "restore_settings was removed in version 0.5");
 }
