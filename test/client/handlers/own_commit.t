@@ -440,8 +440,10 @@ sub check_receivers
 	}
 	else
 	{
-		# The tag links the system's SQLite.  Compiling the driver's own copy would take a minute.
-		build('go', '-modcacherw -tags libsqlite3');
+		# The tag links the system's SQLite.  Compiling the driver's own copy would take a minute.  Optimizing
+		# Go's library, and collecting the compiler's garbage, would take as long.
+		local $ENV{GOGC} = 800;
+		build('go', q{-modcacherw -tags libsqlite3 -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w'});
 		check_receiver("$place/go/receiver", qr/save the credit: .*amount/);
 	}
 	kill_receiver();
