@@ -21,6 +21,7 @@ function terminate(code) {
             print("cleanup");
             process.off(signal, waiting).kill(process.pid, signal);
         }
+        const application = () => (print("application"), setTimeout(() => process.exit(7), 100));
         setInterval(() => {}, 1000);
         ${code};
         process.kill(process.pid, "SIGTERM");`;
@@ -45,9 +46,26 @@ test("the process exits if such a listener has left", () => {
     assert.equal(terminate(`process.once("SIGTERM", ${listener}); await startWorker("a")`), "a 0");
 });
 
+test("a listener that is prepended after the worker's start counts too", () => {
+    const started = `await startWorker("a"); process`;
+    assert.equal(terminate(`${started}.prependListener("SIGTERM", waiting)`), "a cleanup SIGTERM");
+    assert.equal(terminate(`${started}.prependOnceListener("SIGTERM", application)`), "application a 7");
+});
+
+test("a listener that hides and waits for the others, as that of tsx does, changes nothing", () => {
+    const hide = `const { listenerCount, listeners } = process;
+        const hidden = (signal) => process.listenerCount(signal) > 0 || process.exit(143);
+        process.on("SIGTERM", hidden);
+        process.listenerCount = (event) => listenerCount.call(process, event) - Number(event === "SIGTERM");
+        process.listeners = (event) => listeners.call(process, event).filter((each) => each !== hidden)`;
+    const run = (listen) => terminate(`${hide}; ${listen}; await startWorker("a")`);
+    assert.equal(run(""), "a 0");
+    assert.equal(run(`process.on("SIGTERM", application)`), "application a 7");
+    assert.equal(run(`process.once("SIGTERM", application)`), "application a 7");
+});
+
 test("the application's listener is called once, and decides when to exit", () => {
-    const listener = `() => (print("application"), setTimeout(() => process.exit(7), 100))`;
-    const code = `process.on("SIGTERM", waiting).on("SIGTERM", ${listener}); await startWorker("a")`;
+    const code = `process.on("SIGTERM", waiting).on("SIGTERM", application); await startWorker("a")`;
     assert.equal(terminate(code), "application a 7");
 });
 

@@ -1,4 +1,6 @@
 /** Stop the workers of this process on SIGTERM and SIGINT. */
+import { EventEmitter } from "node:events";
+
 type Stop = (grace?: number) => Promise<boolean>;
 
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
@@ -8,8 +10,11 @@ let signalledAt: number | undefined;
 /** The last signal, its other listeners, and how often these have asked who else listens. */
 let last: { signal: NodeJS.Signals; others: unknown[]; questions: number };
 
+/** Return all listeners. tsx hides its own from process.listeners, but it asks too. */
+const listenersOf = (signal: NodeJS.Signals) => EventEmitter.prototype.listeners.call(process, signal);
+
 /**
- * Count those questions, until the returned function is called. A listener such as signal-exit's asks in order to exit
+ * Count the questions, until the returned function is called. A listener such as signal-exit's asks in order to exit
  * only as the last one. Node has no other sign that a listener is waiting for ours.
  */
 function countQuestions() {
@@ -32,7 +37,7 @@ function countQuestions() {
  * "npm start" passes on its own copy.
  */
 function onSignal(signal: NodeJS.Signals) {
-    last = { signal, others: process.listeners(signal).filter((listener) => listener !== onSignal), questions: 0 };
+    last = { signal, others: listenersOf(signal).filter((listener) => listener !== onSignal), questions: 0 };
     if (signalledAt === undefined) void stopAndExit();
     else if (signal === "SIGINT" && performance.now() > signalledAt + ECHO) for (const stop of stops) void stop(0);
 }
@@ -58,13 +63,27 @@ async function stopAndExit() {
     process.exit(areSettled.includes(false) ? 1 : undefined);
 }
 
+/** Return to the front after the application has prepended a listener. Node adds that one only after this event. */
+function onNewListener(event: unknown) {
+    const signal = SIGNALS.find((each) => each === event);
+    if (!signal) return;
+    queueMicrotask(() => {
+        if (listenersOf(signal).indexOf(onSignal) > 0) process.off(signal, onSignal).prependListener(signal, onSignal);
+    });
+}
+
 function register(stop: Stop) {
-    // Come first, so that we still see the application's listeners from `once`.
-    if (stops.size === 0) for (const signal of SIGNALS) process.prependListener(signal, onSignal);
+    // Come first, so that we see all questions, and the application's listeners from `once`.
+    if (stops.size === 0) {
+        for (const signal of SIGNALS) process.prependListener(signal, onSignal);
+        process.on("newListener", onNewListener);
+    }
     stops.add(stop);
     return () => {
         stops.delete(stop);
-        if (stops.size === 0) for (const signal of SIGNALS) process.off(signal, onSignal);
+        if (stops.size > 0) return;
+        for (const signal of SIGNALS) process.off(signal, onSignal);
+        process.off("newListener", onNewListener);
     };
 }
 
