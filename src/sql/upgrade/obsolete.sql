@@ -9,8 +9,9 @@ DECLARE
 BEGIN
 	FOR command IN
 		SELECT format('DROP %s %s', CASE m.kind WHEN 'TABLE' THEN 'VIEW' ELSE m.kind END, string_agg(m.identity, ', '))
-		FROM ruststream_internal.upgraded_member AS m
-			JOIN ruststream_internal.old_member AS o USING (kind, identity, version)
+		-- A join could evaluate one of these views again for each row of the other.
+		FROM (SELECT kind, identity, version FROM ruststream_internal.upgraded_member WHERE version IS NOT NULL
+			INTERSECT SELECT kind, identity, version FROM ruststream_internal.old_member) AS m
 		GROUP BY m.kind ORDER BY m.kind = 'ROUTINE'
 	LOOP
 		EXECUTE command;
