@@ -31,9 +31,7 @@ GRANT SELECT ON ruststream_internal.source, ruststream_internal.derived, ruststr
 
 DO $$
 DECLARE
-	name pg_catalog.text;
-BEGIN
-	FOREACH name IN ARRAY
+	names pg_catalog.text[] :=
 		-- The views and the command line read these.  They return only what their caller may see.
 		'{advice, state_for_reader, view_metrics}'::text[]
 
@@ -42,8 +40,8 @@ BEGIN
 		|| '{add_source, check_access, check_table, failure_id, flush_changes, follower, function_of,
 			has_tables, may_follow, missing_index, on_change, record_change, redefine, refuse_derived,
 			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_changes,
-			resolve_name, unambiguous_name, unsubscribe_from, upstream, watched}'
-	LOOP
-		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
-	END LOOP;
+			resolve_name, unambiguous_name, unsubscribe_from, upstream, watched}';
+BEGIN
+	EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC',
+		(SELECT string_agg(format('ruststream_internal.%I', name), ', ') FROM unnest(names) AS name));
 END $$;

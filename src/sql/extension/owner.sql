@@ -9,10 +9,13 @@ DECLARE
 	command pg_catalog.text;
 BEGIN
 	FOR command IN SELECT format('ALTER %s %s OWNER TO %I', o.type, o.identity, owner)
-		FROM pg_extension AS e JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid),
+		FROM pg_extension AS e JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid)
+			JOIN (SELECT tableoid, oid, relowner FROM pg_class UNION ALL SELECT tableoid, oid, proowner FROM pg_proc
+				UNION ALL SELECT tableoid, oid, evtowner FROM pg_event_trigger) AS m (class, id, role)
+				ON (m.class, m.id) = (d.classid, d.objid),
 			pg_identify_object(d.classid, d.objid, 0) AS o
 		WHERE e.extname = '@EXTENSION@' AND d.deptype = 'e' AND owner <> current_user
-			AND d.classid IN ('pg_class'::regclass, 'pg_proc'::regclass, 'pg_event_trigger'::regclass)
+			AND pg_get_userbyid(m.role) <> owner
 	LOOP
 		EXECUTE command;
 	END LOOP;
