@@ -17,6 +17,8 @@ DECLARE
 	is_new boolean;
 	prepared pg_catalog.record;
 	propagation pg_catalog.text := pg_catalog.current_setting('citus.enable_ddl_propagation', true);
+	body pg_catalog.text;
+	space integer;
 BEGIN
 	-- Several instances of an application may run this file at the same time.
 	PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('ruststream'), pg_catalog.hashtext('install'));

@@ -6,23 +6,25 @@
 -- Revoke the privileges that new objects have got by default.  Older objects keep the grants of the user.
 -- In a new installation, the schemas count as new even if an administrator has created them.
 FOR command IN
-	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s CASCADE',
-		o.object, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))
+	SELECT format('REVOKE ALL ON %s %s FROM %s CASCADE',
+		o.kind, string_agg(DISTINCT o.name, ', '), coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))
 	FROM (
-		SELECT n.oid, 'SCHEMA ' || n.nspname, n.nspowner, n.nspacl FROM pg_namespace AS n WHERE n.oid = ANY (schemas)
+		SELECT n.oid, 'SCHEMA', n.nspname::text, n.nspowner, n.nspacl
+		FROM pg_namespace AS n WHERE n.oid = ANY (schemas)
 		UNION ALL
-		SELECT c.oid, 'TABLE ' || c.oid::regclass, c.relowner, c.relacl
+		SELECT c.oid, 'TABLE', c.oid::regclass::text, c.relowner, c.relacl
 		FROM pg_class AS c WHERE c.relnamespace = ANY (schemas)
 		UNION ALL
-		SELECT p.oid, 'ROUTINE ' || p.oid::regprocedure, p.proowner, coalesce(p.proacl, acldefault('f', p.proowner))
+		SELECT p.oid, 'ROUTINE', p.oid::regprocedure::text, p.proowner, coalesce(p.proacl, acldefault('f', p.proowner))
 		FROM pg_proc AS p WHERE p.pronamespace = ANY (schemas)
 		UNION ALL
-		SELECT t.oid, 'TYPE ' || t.oid::regtype, t.typowner, coalesce(t.typacl, acldefault('T', t.typowner))
+		SELECT t.oid, 'TYPE', t.oid::regtype::text, t.typowner, coalesce(t.typacl, acldefault('T', t.typowner))
 		FROM pg_type AS t WHERE t.typnamespace = ANY (schemas) AND t.typelem = 0
 			-- Skip the row types of relations, as extension/revoke.sql does.
 			AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = t.typrelid AND c.relkind <> 'c')
-	) AS o (id, object, owner, acl) CROSS JOIN aclexplode(o.acl) AS g
+	) AS o (id, kind, name, owner, acl) CROSS JOIN aclexplode(o.acl) AS g
 	WHERE g.grantee <> o.owner AND o.id <> ALL (old_objects)
+	GROUP BY o.kind, g.grantee
 LOOP
 	EXECUTE command;
 END LOOP;
@@ -38,10 +40,12 @@ END $install$;
 
 	-- A tool that replaces placeholders also changes our strings, and the result may still be valid SQL.  Line ends and
 	-- indentation may differ.  The message includes the remedy, because Knex does not print hints.
-	IF pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(pg_catalog.translate(
-			(SELECT p.prosrc FROM pg_catalog.pg_proc AS p
-				WHERE p.oid OPERATOR(pg_catalog.=) 'ruststream_internal.install(boolean)'::pg_catalog.regprocedure),
-			pg_catalog.concat(' ', pg_catalog.chr(9), pg_catalog.chr(10), pg_catalog.chr(13)), ''), 'UTF8')), 'hex')
+	SELECT p.prosrc INTO body FROM pg_catalog.pg_proc AS p
+	WHERE p.oid OPERATOR(pg_catalog.=) 'ruststream_internal.install(boolean)'::pg_catalog.regprocedure;
+	FOREACH space IN ARRAY ARRAY[32, 9, 10, 13] LOOP -- translate() would take several times as long
+		body := pg_catalog.replace(body, pg_catalog.chr(space), '');
+	END LOOP;
+	IF pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(body, 'UTF8')), 'hex')
 		OPERATOR(pg_catalog.<>) '@CHECKSUM@'
 	THEN
 		RAISE data_exception USING
