@@ -28,7 +28,7 @@ BEGIN
 	-- Split before each "[[" and "]]".
 	FOREACH piece IN ARRAY string_to_array(replace(replace(template, '[[', E'\1[['), ']]', E'\1]]'), E'\1') LOOP
 		IF starts_with(piece, '[[') THEN
-			name := split_part(substr(piece, 3), ':', 1);
+			name := substr(split_part(piece, ':', 1), 3);
 			piece := substr(piece, length(name) + 4);
 			IF hidden > 0
 				OR starts_with(name, '!') <> (coalesce(parts -> ltrim(name, '!'), 'null') IN ('null', 'false'))
@@ -43,9 +43,14 @@ BEGIN
 			kept := kept || piece;
 		END IF;
 	END LOOP;
-	kept := regexp_replace(kept, E' (=|<>|<=|>=|<|>|\\+|-|\\|\\|) ', E' OPERATOR(pg_catalog.\\1) ', 'g');
+	-- A regular expression with a group would be much slower.
+	FOREACH name IN ARRAY ARRAY['=', '<>', '<=', '>=', '<', '>', '+', '-', '||'] LOOP
+		kept := replace(kept, ' ' || name || ' ', ' OPERATOR(pg_catalog.' || name || ') ');
+	END LOOP;
 	kept := regexp_replace(kept, E'(?<=[ (\t])[a-z_]+\\(', E'pg_catalog.\\&', 'g');
-	kept := regexp_replace(kept, '::(text|int8|jsonb?|regclass|timestamptz|tid)', E'::pg_catalog.\\1', 'g');
+	FOREACH name IN ARRAY ARRAY['text', 'int8', 'json', 'regclass', 'timestamptz', 'tid'] LOOP -- json covers jsonb
+		kept := replace(kept, '::' || name, '::pg_catalog.' || name);
+	END LOOP;
 	-- Split at the braces.  Every second piece is then the name of a part.
 	RETURN (SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END, '' ORDER BY t.n)
 		FROM unnest(string_to_array(replace(kept, '}', '{'), '{')) WITH ORDINALITY AS t (piece, n));
@@ -241,7 +246,7 @@ BEGIN
 	IF inspected.s <> s THEN
 		s := ruststream_internal.store_subscription(inspected.s);
 	END IF;
-	FOR function IN SELECT * FROM ruststream_internal.templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
+	FOR function IN SELECT * FROM ruststream_internal.templates(parts) LOOP
 		-- The table may have columns with the names of our variables.  A session keeps the plans for the fields of a
 		-- row variable until the function is replaced, so the body must change with the types of the columns.
 		PERFORM ruststream_internal.define(format('%s_%s', function.name, s.id), function.signature,
