@@ -35,11 +35,12 @@ BEGIN
 			WHEN 'pg_type'::regclass THEN command.objid
 			WHEN 'pg_class'::regclass THEN (
 				SELECT c.reltype FROM pg_class AS c WHERE c.oid = command.objid AND NOT c.relispartition) END;
+		CONTINUE WHEN NOT FOUND;
 		-- A row that this transaction has written has no positive age.
 		RETURN QUERY SELECT t.oid, t.typname, NULL::name FROM pg_type AS t WHERE t.oid = named.oid AND age(t.xmin) <= 0;
 		-- A changed column of a table is also changed in its partitions and children.
 		RETURN QUERY SELECT c.reltype, c.relname, a.attname
-		FROM pg_attribute AS a, unnest(ruststream_internal.tree(a.attrelid)) AS m (id)
+		FROM pg_attribute AS a, unnest(ruststream_internal.tree(named.typrelid)) AS m (id)
 			JOIN pg_class AS c ON c.oid = m.id
 		WHERE a.attrelid = named.typrelid AND a.attnum > 0 AND age(a.xmin) <= 0;
 	END LOOP;
@@ -89,6 +90,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.follow_types()
 RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE

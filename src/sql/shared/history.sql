@@ -30,6 +30,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.missing_history_indexes(queue rus
 RETURNS TABLE (purpose text, definition text)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	is_ended pg_catalog.text := quote_ident(queue.processed_at_column) || ' IS NOT NULL';

@@ -11,14 +11,16 @@
 CREATE OR REPLACE FUNCTION ruststream_internal.options()
 RETURNS TABLE (
 	number bigint, name text, type text, default_value text, allowed text[], functions text[], for_schedules text)
-LANGUAGE sql IMMUTABLE ROWS 20
+LANGUAGE plpgsql IMMUTABLE ROWS 20
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT row_number() OVER (), o.name, o.type, o.default_value, o.allowed::text[], o.functions::text[], o.for_schedules
-FROM (VALUES
+BEGIN
+	RETURN QUERY SELECT row_number() OVER (), o.name, o.type, o.default_value, o.allowed::text[], o.functions::text[],
+		o.for_schedules
+	FROM (VALUES
 	-- @OPTIONS@
-) AS o (name, type, default_value, allowed, functions, for_schedules);
-$$;
+	) AS o (name, type, default_value, allowed, functions, for_schedules);
+END $$;
 
 /*
  * Return a subscription with the given options, where null means "not given".  Other options get their defaults if

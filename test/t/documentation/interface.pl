@@ -140,7 +140,7 @@ append_to_file("$input/rows.sql", "\t-- \@OPTIONS\@\n");
 my ($rows) = run_command([ 'awk', '-f', "$source/src/options.awk", "$input/options.txt", "$input/rows.sql" ]);
 $node->safe_psql('postgres', 'CREATE DATABASE trial');
 $node->safe_psql('trial',
-	editable_script() =~ s/^\t\('group_name', 'text'.*?(?=\n\) AS o \(name, type)/$rows/msr =~
+	editable_script() =~ s/^\t\('group_name', 'text'.*?(?=\n\t\) AS o \(name, type)/$rows/msr =~
 	  s/(?=-- The options, in any order)/$new_column, /r);
 my (undef, $shown, $refused) = $node->psql('trial', <<'SQL');
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
