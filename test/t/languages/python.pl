@@ -12,8 +12,8 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $elsewhere = join '|',
-  qw(causes children debounce drain poller process resets resting roles schedules silence situations slow updates);
+my $elsewhere = join '|', qw(causes children debounce django_writes drain poller process resets resting roles schedules
+  silence situations slow updates);
 run_pytest(grep { !/test_(?:$elsewhere)/ } glob(source_dir() . '/test/python/test_*.py'));
 
 if (long_run())
