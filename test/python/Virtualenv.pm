@@ -16,8 +16,8 @@ my $PACKAGE = abs_path(dirname(__FILE__) . '/../../src/python');
 # Install the requirements that the environment's list does not have yet.  pip would take seconds to do nothing.
 sub install_once
 {
-	my ($directory, @requirements) = @_;
-	my @pip = ("$directory/bin/python", qw(-m pip install --quiet --disable-pip-version-check));
+	my ($base, $directory, @requirements) = @_;
+	my @pip = ($base, qw(-m pip --python), $directory, qw(install --quiet --disable-pip-version-check));
 
 	open(my $list, '+>>', "$directory/installed.txt") or die "installed.txt: $!\n";
 	seek($list, 0, 0);
@@ -40,8 +40,12 @@ sub shared_python
 
 	open(my $lock, '>', "$directory.lock") or die "python.lock: $!\n";
 	flock($lock, LOCK_EX) or die "python.lock: $!\n";
-	-e "$directory/bin/pip" or system($base, qw(-m venv), $directory) == 0 or die "$base cannot create $directory\n";
-	install_once($directory, $PACKAGE, 'psycopg[binary]', 'pytest', @requirements);
+	if (!-e "$directory/bin/python")
+	{
+		# A pip of its own would take seconds to install and compile.
+		system($base, qw(-m venv --without-pip), $directory) == 0 or die "$base cannot create $directory\n";
+	}
+	install_once($base, $directory, $PACKAGE, 'psycopg[binary]', 'pytest', @requirements);
 	close $lock;
 	return "$directory/bin/python";
 }
