@@ -145,7 +145,15 @@ def misbehave(how):
         transaction.on_commit(lambda: 1 / 0)
 
 
-class Tasks(TestCase):
+class Resumed(TestCase):
+    """Resume a copied database once per class, because each test would roll that back."""
+
+    @classmethod
+    def setUpTestData(cls):
+        run_pending()
+
+
+class Tasks(Resumed):
     def test_enqueue_is_part_of_the_transaction(self):
         with transaction.atomic():
             write.enqueue("undone")
@@ -319,9 +327,8 @@ class Tasks(TestCase):
             on_change(Product, fields=["price"])(print)
 
 
-class Imports(TestCase):
+class Imports(Resumed):
     def setUp(self):
-        run_pending()
         self.root = Path(self.enterContext(TemporaryDirectory()))
         self.enterContext(patch("sys.path", [*sys.path, str(self.root)]))
         self.enterContext(patch("shop.__path__", [str(self.root / "shop")]))

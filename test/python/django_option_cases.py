@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 from asgiref.sync import async_to_sync
 from django.db import connection
-from django.test import TestCase, TransactionTestCase
-from django_cases import enqueue_run, query, texts, write
+from django.test import TransactionTestCase
+from django_cases import Resumed, enqueue_run, query, texts, write
 from shop.models import Product
 from shop.tasks import task
 
@@ -49,7 +49,7 @@ def tidy(context, days=30):
     return days
 
 
-class Options(TestCase):
+class Options(Resumed):
     def kept_writes(self, **given):
         """Run a failing task of each kind, and return the writes that have stayed."""
         self.enterContext(patch.dict(write.get_backend().options, given, clear=True))

@@ -7,9 +7,9 @@ from unittest.mock import patch
 from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TransactionTestCase
 from django.utils import timezone
-from django_cases import migrate, query, task_id, texts, write
+from django_cases import Resumed, migrate, query, task_id, texts, write
 from shop.tasks import task
 
 import pg_ruststream
@@ -86,10 +86,7 @@ def deliver_once():
         run_pending()
 
 
-class Results(TestCase):
-    def setUp(self):
-        run_pending()
-
+class Results(Resumed):
     def test_success(self):
         past = timezone.now() - timedelta(hours=1)
         options = dict(queue_name="mail", priority=3, partition_key=1, run_after=past)
