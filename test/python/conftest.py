@@ -40,6 +40,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "long: only the long run has this test")
     config.addinivalue_line("markers", "both_editions: of security or the one commit")
     config.addinivalue_line("markers", "other_edition: only the release run has it")
+    config.addinivalue_line("markers", "fresh_workers: workers do not use prefork.py")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -137,16 +138,20 @@ class Database:
         """Return the queue of each dead task."""
         return self.tasks("group_name", "outcome = 'dead'")
 
-    def until(self, condition, pause=0.02):
-        """Wait until a function or a SQL expression is true."""
-        deadline = time.monotonic() + PATIENCE
+    def until(self, condition, pause=None):
+        """Wait until a function or a SQL expression is true.
+
+        By default, the pauses grow with the wait, or a busy machine would get more queries.
+        """
+        started_at = time.monotonic()
         while not (
             condition()
             if callable(condition)
             else self.column(f"SELECT {condition}")[0]
         ):
-            assert time.monotonic() < deadline, (condition, self.failures())
-            time.sleep(pause)
+            waited = time.monotonic() - started_at
+            assert waited < PATIENCE, (condition, self.failures())
+            time.sleep(pause or min(0.02 + waited / 10, 0.2))
 
 
 @pytest.fixture

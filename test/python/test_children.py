@@ -13,6 +13,7 @@ import urllib.request
 from contextlib import ExitStack, contextmanager, suppress
 from unittest.mock import Mock
 
+import prefork
 import psutil
 import psycopg
 import pytest
@@ -20,6 +21,8 @@ from conftest import PATIENCE, apply_app
 
 import pg_ruststream
 from pg_ruststream.worker.dispatcher import Dispatcher
+
+pytestmark = pytest.mark.fresh_workers
 
 long = pytest.mark.long
 # For rules in which the editions take no part.
@@ -59,23 +62,33 @@ def crash():
 
 
 class Application:
-    """A module in a directory, and the workers that serve it."""
+    """A module in a directory, and the workers that serve it.
 
-    def __init__(self, db, url, directory):
+    If the test is about a worker's signals, exit or imports, the worker must be fresh:
+    a new interpreter instead of a fork from prefork.py.
+    """
+
+    def __init__(self, db, url, directory, has_fresh_workers=False):
         self.db, self.url, self.directory = db, url, directory
+        self.has_fresh_workers = has_fresh_workers
         self.processes = []
         (directory / "notes").touch()
 
-    def command(self, name, *options):
+    def start(self, arguments, is_fresh, **variables):
+        """Start "python -m" in the directory, with further environment variables."""
         with open(self.directory / "log", "a") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "pg_ruststream", name, "app", *options],
-                cwd=self.directory,
-                env={**os.environ, "DATABASE_URL": self.url},
-                stderr=log,
-            )
+            options = dict(cwd=self.directory, env=os.environ | variables, stderr=log)
+            if is_fresh:
+                command = [sys.executable, "-m", *arguments]
+                process = subprocess.Popen(command, **options)
+            else:
+                process = prefork.start(*arguments, **options)
         self.processes.append(process)
         return process
+
+    def command(self, name, *options):
+        arguments = ["pg_ruststream", name, "app", *options]
+        return self.start(arguments, self.has_fresh_workers, DATABASE_URL=self.url)
 
     def define(self, code):
         (self.directory / "app.py").write_text(PRELUDE + textwrap.dedent(code))
@@ -109,8 +122,8 @@ class Application:
 
 
 @pytest.fixture
-def app(db, url, tmp_path):
-    application = Application(db, url, tmp_path)
+def app(db, url, tmp_path, request):
+    application = Application(db, url, tmp_path, "fresh_workers" in request.keywords)
     yield application
     for process in application.processes:
         process.kill()

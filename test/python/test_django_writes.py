@@ -136,6 +136,7 @@ def test_max_attempts_of_the_backend_allows_retries(db, project):
 
 
 @extension
+@pytest.mark.fresh_workers
 def test_a_snooze_and_a_shutdown_start_a_task_again(db, project):
     define(project)
     project.shell("blocking.enqueue('snooze'); blocking.enqueue('shutdown')")

@@ -280,6 +280,7 @@ def body(n):
 """
 
 
+@pytest.mark.fresh_workers
 def test_the_instrumentation_of_threads_stays(project: Any, seen: Any) -> None:
     """Sentry and OpenTelemetry extend these methods, maybe after our import."""
     project.define(INSTRUMENTED)

@@ -2,12 +2,11 @@
 
 import os
 import re
-import subprocess
-import sys
 from datetime import UTC, datetime
 from importlib.resources import files
 from pathlib import Path
 
+import prefork
 import psycopg
 import pytest
 from conftest import PATIENCE
@@ -105,15 +104,14 @@ def project(tmp_path):
 
     def run(database, role, *arguments):
         env = dict(PGDATABASE=database, PGUSER=role, DJANGO_SETTINGS_MODULE="settings")
-        done = subprocess.run(
-            [sys.executable, "-m", *arguments],
-            cwd=tmp_path,
-            env=os.environ | env,
-            timeout=PATIENCE,
-            capture_output=True,
-            text=True,
-        )
-        return done.stderr if done.returncode else "done"
+        with open(tmp_path / "log", "w") as log:
+            process = prefork.start(
+                *arguments, cwd=tmp_path, env=os.environ | env, stderr=log
+            )
+        try:
+            return (tmp_path / "log").read_text() if process.wait(PATIENCE) else "done"
+        finally:
+            process.kill()
 
     return run
 

@@ -190,7 +190,7 @@ def test_a_worker_is_in_a_crash_loop(python):
 
 
 def test_one_task_always_fails_in_a_quiet_queue(sql):
-    sql.until("now() > published_at + '70 s' FROM poison")
+    sql.until("now() > published_at + '70 s' FROM poison", pause=1)
     assert sql.status("poison") == "degraded"
 
 

@@ -55,7 +55,7 @@ class Site:
         connection.execute("""CREATE TABLE done (n int);
             SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL)""")
         self.db = Database(connection)
-        self.app = Application(self.db, self.url, directory)
+        self.app = Application(self.db, self.url, directory, has_fresh_workers=True)
         self.app.define(code)
         self.relay = Relay(connection.info)
         self.relay.start()

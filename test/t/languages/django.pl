@@ -12,6 +12,7 @@ use RuststreamTest;
 use Test::More;
 
 my $python = python_with(django_requirements(), 'tblib');
+my @forked = forked_python($python, 'django');
 my $node = new_node('django', preload => 'views', extension => 0, conf => 'max_prepared_transactions = 1');
 my $directory = source_dir() . '/examples/django';
 
@@ -28,9 +29,12 @@ sub start
 	local $ENV{PYTHONPATH} = source_dir() . '/test/python';
 	my $output = '';
 
+	# A worker gets signals.
+	my @python = (grep { $_ eq 'ruststream_worker' } @arguments) ? $python : @forked;
+
 	# Django's tests copy a database, which must then have no session.
 	$node->close_sessions;
-	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output,
+	return IPC::Run::start([ @python, @arguments ], '<', \undef, '>&', \$output,
 		init => sub { chdir $directory or die $! }), \$output;
 }
 

@@ -13,6 +13,7 @@ use RuststreamTest;
 use Test::More;
 
 my $python = python_with(django_requirements(), 'tblib', 'pytest-django>=4.14,<5');
+my @forked = forked_python($python, 'django');
 my $node = new_node(
 	'databases',
 	preload => 'views',
@@ -39,9 +40,12 @@ sub start
 	local %ENV = (%ENV, PGUSER => 'app', PGDATABASE => 'shop', DJANGO_SETTINGS_MODULE => 'settings', %$variables);
 	my $output = '';
 
+	# A worker gets signals.
+	my @python = (grep { $_ eq 'ruststream_worker' } @arguments) ? $python : @forked;
+
 	# Django's tests copy a database, which must then have no session.
 	$node->close_sessions;
-	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output,
+	return IPC::Run::start([ @python, @arguments ], '<', \undef, '>&', \$output,
 		init => sub { chdir $project or die $! }), \$output;
 }
 

@@ -27,7 +27,7 @@ with psycopg.connect(os.environ["DATABASE_URL"]) as connection:
 PYTHON
 
 my ($version) = slurp_file(source_dir() . '/ruststream.control') =~ /^default_version = '(.*)'/m;
-my $python = python_with('sqlalchemy[asyncio]>=2.1,<3', django_requirements());
+my @python = forked_python(python_with('sqlalchemy[asyncio]>=2.1,<3', django_requirements()), qw(django sqlalchemy));
 my $node = new_node('python_updates', extension => 0);
 my $database;
 
@@ -44,7 +44,7 @@ sub failure_of
 	local $ENV{PYTHONPATH} = join ':', $package || (), source_dir() . '/test/python';
 
 	my $output;
-	return IPC::Run::run([ $python, @arguments ], '<', \undef, '>&', \$output) ? '' : "failed: $output";
+	return IPC::Run::run([ @python, @arguments ], '<', \undef, '>&', \$output) ? '' : "failed: $output";
 }
 
 sub python

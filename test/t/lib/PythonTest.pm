@@ -7,6 +7,7 @@ use warnings;
 use Exporter 'import';
 use File::Basename qw(dirname);
 use FindBin ();
+use IPC::Open2 qw(open2);
 use IPC::Run ();
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
@@ -14,7 +15,7 @@ use Test::More;
 use lib dirname(__FILE__) . '/../../python';
 use Virtualenv qw(shared_python);
 
-our @EXPORT = qw(adapt_to_plain django_requirements python_with run_pytest);
+our @EXPORT = qw(adapt_to_plain django_requirements forked_python python_with run_pytest);
 
 sub django_requirements { return 'django>=6.1,<7'; }
 
@@ -26,6 +27,30 @@ sub python_with
 	# Python would import the extension's ruststream.so from the source tree.
 	chdir dirname(dirname($python)) or die $!;
 	return $python;
+}
+
+# The input of each server of prefork.py, by its pid.  Closing it ends the server.
+my %fork_servers;
+
+END
+{
+	local $?;
+	close $_ for values %fork_servers;
+	waitpid($_, 0) for keys %fork_servers;
+}
+
+# Return a command that replaces $python, and need not import psycopg or these further groups of libraries.  It passes
+# no signals on; see test/python/prefork.py.
+sub forked_python
+{
+	my ($python, @groups) = @_;
+	my $program = source_dir() . '/test/python/prefork.py';
+
+	# PostgreSQL would inherit a pipe of IPC::Run, and keep it open.
+	my $pid = open2(my $output, my $input, $python, $program, 'serve', 'psycopg', @groups);
+	$fork_servers{$pid} = $input;
+	chomp(my $path = <$output> // die "prefork.py has not started\n");
+	return $python, '-S', $program, 'run', $path;
 }
 
 # Return the markers that choose the tests.  The long run has all tests that the main run does not have, except for
