@@ -410,9 +410,8 @@ sub test_crashes
 	$together = round([], 2);
 	is(claimed($together), '1#3 2#3', "$edition: nor is a hand-back");
 	$together = round([ map { report($_, 'failed') } @{ $together->{tasks} } ], 2);
-	is( claimed(round([ map { report($_, 'failed') } @{ $together->{tasks} } ], 2)),
-		'1#5 alone',
-		"$edition: an earlier crash counts for the last attempt");
+	is(claimed(round([ map { report($_, 'failed') } @{ $together->{tasks} } ], 2)),
+		'1#5 alone', "$edition: an earlier crash counts for the last attempt");
 
 	new_queue(4, 'max_attempts => 2, rate_limit => 100');
 	serve_with_crashes(0);
