@@ -93,7 +93,7 @@ test("free slots go to the jobs with the fewest", () => {
 
 testEditions("handlers", async (t, pool, edition) => {
     /** Define a case that reaches no code of an edition. */
-    const once = (name, body) => t.test(name, { skip: edition !== editions[0] }, body);
+    const once = (name, body) => edition === editions[0] && t.test(name, body);
     await pool.query("CREATE TABLE effect (what text)");
     const run = (jobs, options = {}) => runDueTasks({ pool, jobs, logger: newLogger(), ...options });
     const effects = () => column(pool, "SELECT what FROM effect ORDER BY 1");
