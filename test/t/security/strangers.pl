@@ -102,7 +102,7 @@ sub held_after
 
 # Each function that the guest may call, with the shop's subscription and relations as its arguments.
 my $calls = ask($root, <<'SQL');
-SELECT DISTINCT format('BEGIN PERFORM %s.%I(%s); EXCEPTION WHEN OTHERS THEN END;', p.pronamespace::regnamespace, p.proname, (
+SELECT DISTINCT format('BEGIN PERFORM %s.%I(%s); EXCEPTION WHEN OTHERS OR query_canceled THEN END;', p.pronamespace::regnamespace, p.proname, (
 	SELECT string_agg(format('%L::%s', CASE
 		WHEN a.type = 'int'::regtype THEN ruststream_internal.follower('totals')::text
 		WHEN a.type = ANY ('{text, name}'::regtype[]) THEN 'totals'
@@ -114,7 +114,9 @@ FROM pg_proc AS p, pg_class AS c
 WHERE p.pronamespace::regnamespace::text ~ '^ruststream' AND p.prokind = 'f' AND has_function_privilege('guest', p.oid, 'EXECUTE')
 	AND c.relowner = 'shop'::regrole AND c.relkind IN ('r', 'v')
 SQL
-is(held_after("DO \$\$ BEGIN $calls END \$\$"), '', "no call keeps a lock on another role's objects");
+# begin_group sets a time limit, which continue_group enforces.
+is(held_after("DO \$\$ BEGIN $calls RESET statement_timeout; END \$\$"),
+	'', "no call keeps a lock on another role's objects");
 
 ask($guest, q{CREATE TEMP TABLE own (id int); CREATE TYPE pg_temp.mood AS ENUM ('good')});
 ask($shop, 'VACUUM FULL sale');
