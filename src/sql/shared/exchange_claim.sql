@@ -176,14 +176,15 @@ BEGIN
 	WHERE s.name = subscription AND s.owner = session_user AND s.owner = current_user
 		AND pg_get_userbyid(c.relowner) = s.owner AND NOT c.relrowsecurity AND c.relkind = 'r'
 		AND to_regclass('pg_catalog.pg_dist_partition') IS NULL;
-	IF NOT FOUND OR NOT settings ? 'attempt_column' THEN
+	-- Without a retry_after column, the claim passes over a row that has just failed, but this query would not.
+	IF NOT FOUND OR NOT settings ?& ARRAY['attempt_column', 'retry_after_column'] THEN
 		RETURN wanted;
 	END IF;
 	-- Limit the rows before testing their time, or the scan would pass all delayed rows.
 	EXECUTE format('SELECT min(place) FROM (SELECT attempt, row_number() OVER () AS place FROM ('
-			'SELECT %1$I AS attempt, %2$s AS due FROM ONLY %3$s WHERE (%4$I IS NULL OR %4$I <= $1) %5$s %6$s '
+			'SELECT %1$I AS attempt, %2$I AS due FROM ONLY %3$s WHERE (%4$I IS NULL OR %4$I <= $1) %5$s %6$s '
 			'ORDER BY %7$s LIMIT $3) AS first WHERE due <= $1) AS due WHERE attempt > 1 AND place > $2',
-		settings ->> 'attempt_column', coalesce(quote_ident(settings ->> 'retry_after_column'), '$1'), relation,
+		settings ->> 'attempt_column', settings ->> 'retry_after_column', relation,
 		settings ->> 'locked_until_column',
 		'AND ' || quote_ident(settings ->> 'processed_at_column') || ' IS NULL',
 		'AND ' || quote_ident(settings ->> 'group_column') || ' = ' || quote_literal(subscription), claim_order)
