@@ -67,24 +67,59 @@ subtest 'a server without TLS' => sub {
 	$server->stop;
 };
 
-subtest 'a server without TLS asks for the password in clear text' => sub {
+sub packet
+{
+	my ($number, $body) = @_;
+	return pack('V', $number << 24 | length $body) . $body;
+}
+
+# Play a server without TLS, whose greeting names a plugin, and which then sends the given packets.  Return the
+# client's exit status with its message, and the bytes that it has sent.
+sub mock_login
+{
+	my ($parameters, $plugin, @packets) = @_;
 	my $listener = IO::Socket::INET->new(Listen => 1, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
-	my $child = start({}, 'status', 'mysql://pam:secret@127.0.0.1:' . $listener->sockport . '/app?tls=on');
+	my $child = start({}, 'status', 'mysql://pam:secret@127.0.0.1:' . $listener->sockport . "/app$parameters");
 	my $client = $listener->accept or die "accept: $!";
 	my $greeting = pack 'C Z* V Z9 v C v v C x10 Z13 Z*', 10, '8.0.30', 1, 'a' x 8, 0xf7ff, 33, 2, 0xff, 21, 'b' x 12,
-	  'mysql_native_password';
-	my $switch = pack 'C Z*', 0xfe, 'mysql_clear_password';
+	  $plugin;
 	my $sent = '';
 	local $SIG{PIPE} = 'IGNORE';
 
-	for my $packet (pack('V', length $greeting) . $greeting, pack('V', 2 << 24 | length $switch) . $switch)
+	unshift @packets, $greeting;
+	for my $i (keys @packets)
 	{
-		syswrite $client, $packet;
+		syswrite $client, packet(2 * $i, $packets[$i]);
 		sysread $client, $sent, 65536, length $sent;
 	}
 	close $client;
-	like((finish($child))[2], qr/not encrypted|SSL is required/, 'tls=on refuses it');
-	unlike($sent, qr/secret/, '.. without sending the password');
+	my ($code, undef, $err) = finish($child);
+	return ("$code $err", $sent);
+}
+
+subtest 'a server without TLS asks for the password in clear text' => sub {
+	my %logins = (
+		'in its greeting' => ['mysql_clear_password'],
+		'after the greeting' => [ 'mysql_native_password', "\xfemysql_clear_password\0" ],
+		'in a dialog' => [ 'caching_sha2_password', "\xfedialog\0\5Password: " ]);
+
+	for my $how (sort keys %logins)
+	{
+		for ([ '', qr/^5 .*not encrypted.*tls=off/s ], [ '?tls=on', qr/^5 .*not encrypted/ ])
+		{
+			my ($result, $sent) = mock_login($_->[0], @{ $logins{$how} });
+			like($result, $_->[1], "$how: the URL /app$_->[0] refuses it");
+			unlike($sent, qr/secret/, '.. without sending the password');
+		}
+		like((mock_login('?tls=off', @{ $logins{$how} }))[1], qr/secret/, '.. but tls=off allows it');
+	}
+	# These plugins send the password itself if they take the connection for encrypted.
+	for my $login ([ 'caching_sha2_password', "\1\4" ],
+		['sha256_password'], [ 'mysql_native_password', "\xfesha256_password\0" . 'c' x 20 . "\0" ])
+	{
+		unlike((mock_login($_, @$login))[1], qr/secret/, "a login with SHA-256 reveals nothing to /app$_")
+		  for '', '?tls=on';
+	}
 };
 
 start_server(ssl_key => "$place/own.key", ssl_cert => "$place/own.pem");
@@ -108,6 +143,20 @@ subtest parameters => sub {
 	is_refused("$url?tls_ca=", qr/^2 .*"tls_ca" is empty/, '.. and a value');
 	is_refused("$url?tls=off&tls_ca=$place/own.pem", qr/^2 .*cannot be combined/, 'tls=off contradicts tls_ca');
 	is_refused("$url?tls=off&tls=verify", qr/^2 .*two different values/, '.. and another tls');
+};
+
+subtest 'a server with TLS asks for the password in clear text' => sub {
+	my $script = "$FindBin::Bin/mysql_tls_mock.py";
+
+	for my $plugin (qw(mysql_native_password mysql_clear_password))
+	{
+		open(my $mock, '-|', '/usr/bin/python3', $script, $plugin, "$place/own.pem", "$place/own.key")
+		  or die "$script: $!";
+		chomp(my $port = readline $mock);
+		run('status', "mysql://pam:secret\@127.0.0.1:$port/app");
+		is(scalar readline $mock, "secret\n", "the password is sent with TLS if the greeting names $plugin");
+		close $mock;
+	}
 };
 
 subtest 'a server that stops answering during the login' => sub {
