@@ -6,6 +6,8 @@
  * NULL sorts first.  So while tasks with NULL keep arriving, no retry, delayed task or urgent task
  * would run.  SQLite cannot add NOT NULL or a default to a column, so it gets only warnings.
  *
+ * Workers read a DATETIME as UTC.  So with a local default, each task would start late or early.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
@@ -71,6 +73,26 @@ is_local(const rs_plan *plan, const char *value, rs_dialect dialect)
 		   strcasestr(value, "utc_") == NULL;
 }
 
+/* Return the SQL for a default that MySQL's catalog shows as this text. */
+static const char *
+sql_of_default(rs_plan *plan, const char *value)
+{
+	const char *quote = strchr(value, '\'');
+	char *expression;
+
+	if (value[0] == '\'' || strcasestr(value, "CURRENT_TIMESTAMP") == value)
+		return value;
+	if (is_constant(value))
+		return rs_print(&plan->arena, "'%s'", value);
+	expression = rs_print(&plan->arena, "(%s)", value);
+	if (expression == NULL || quote == NULL || quote[-1] != '\\')
+		return expression;
+	/* Unlike MariaDB, MySQL escapes the whole expression with backslashes. */
+	for (char *at = expression; (at = strchr(at, '\\')) != NULL; at++)
+		memmove(at, at + 1, strlen(at));
+	return expression;
+}
+
 /* Return the default for MySQL's MODIFY, which drops a default that it does not repeat. */
 static const char *
 default_to_declare(rs_plan *plan, rs_role role)
@@ -79,13 +101,7 @@ default_to_declare(rs_plan *plan, rs_role role)
 
 	if (role == RS_ROLE_RETRY_AFTER && (value == NULL || is_local(plan, value, RS_DIALECT_MYSQL)))
 		return clock_default(RS_DIALECT_MYSQL, plan);
-	if (value == NULL)
-		return "0";
-	if (value[0] == '\'' || strcasestr(value, "CURRENT_TIMESTAMP") == value)
-		return value;
-	if (is_constant(value))
-		return rs_print(&plan->arena, "'%s'", value);
-	return rs_print(&plan->arena, "(%s)", value);
+	return value == NULL ? "0" : sql_of_default(plan, value);
 }
 
 /*
@@ -118,6 +134,79 @@ refuse_nullable(rs_session *session, rs_plan *plan, rs_role role, const char *te
 						table, name, type, value, table, name, replacement, name);
 	return rs_refuse(session, hint, "nullable column \"%s\" cannot be the queue's %s",
 					 plan->table.column[role], rs_role_word(role));
+}
+
+/*
+ * Return true if a column of MySQL gives an expression a time in the session's zone.  Unlike
+ * is_local, this needs evidence, because another column may well hold UTC.
+ */
+static bool
+yields_local_time(rs_plan *plan, const rs_value *column)
+{
+	/* The catalog shows synonyms, such as LOCALTIME, as one of these. */
+	static const char *const clocks[] = {"current_timestamp", "now(",     "sysdate(",
+										 "curdate(",          "curtime(", "from_unixtime("};
+	const char *value = column[RS_COLUMN_DEFAULT].text;
+
+	if (strcmp(column[RS_COLUMN_TYPE].text, "timestamp") == 0)
+		return true;
+	if (value == NULL || is_constant(value) || strcasestr(value, "utc_timestamp(") != NULL ||
+		strcasestr(value, "convert_tz(") != NULL)
+		return false;
+	for (size_t i = 0; i < RS_COUNT_OF(clocks); i++)
+	{
+		if (strcasestr(value, clocks[i]) != NULL)
+			return true;
+	}
+	/* A default can copy an earlier column. */
+	for (rs_value *const *other = plan->columns.row; *other != column; other++)
+	{
+		const char *name = rs_print(&plan->arena, "`%s`", (*other)[RS_COLUMN_NAME].text);
+
+		if (name != NULL && strcasestr(value, name) != NULL && yields_local_time(plan, *other))
+			return true;
+	}
+	return false;
+}
+
+/*
+ * Refuse a DATETIME for retry_after whose default is a local time, unless the zone is UTC in all
+ * seasons.  A queue that already has this column keeps it, because deployments repeat attach.
+ *
+ * The hint proposes a TIMESTAMP, because that also converts the existing rows, and the application
+ * goes on reading and writing local times.
+ */
+bool
+rs_check_local_default(rs_session *session, rs_plan *plan)
+{
+	static const char query[] =
+		"SELECT 1 FROM (SELECT UTC_TIMESTAMP() + INTERVAL n QUARTER AS moment"
+		" FROM (SELECT 0 AS n UNION SELECT 1 UNION SELECT 2 UNION SELECT 3) AS quarters) AS seasons"
+		" WHERE CONVERT_TZ(moment, '+00:00', @@time_zone) <> moment AND NOT EXISTS"
+		" (SELECT 1 FROM ruststream_queue WHERE name = ? AND retry_after_column = ?) LIMIT 1";
+	const char *name = plan->table.column[RS_ROLE_RETRY_AFTER];
+	const rs_value *column = column_of(plan, RS_ROLE_RETRY_AFTER);
+	const char *hint;
+
+	if (column == NULL || session->driver->dialect != RS_DIALECT_MYSQL ||
+		plan->table.is_zoned[RS_ROLE_RETRY_AFTER] || !yields_local_time(plan, column))
+		return rs_check_memory(session, &plan->arena);
+	if (!rs_query(session, NULL, query, RS_VALUES(rs_text(plan->table.name), rs_text(name))))
+		return false;
+	if (session->found == 0)
+		return true;
+	hint = rs_print(&plan->arena,
+					"Run \"%s TIMESTAMP%s %s DEFAULT %s\" in the application's time zone. "
+					"Writers wait while it copies the table, and a TIMESTAMP may end in 2038. "
+					"To avoid that, add a new column for the queue instead.",
+					rs_render(RS_DIALECT_MYSQL, plan, "ALTER TABLE {bare} MODIFY {retry_after}"),
+					column[RS_COLUMN_FULL_TYPE].text + strlen("datetime"),
+					is_nullable(plan, RS_ROLE_RETRY_AFTER) ? "NULL" : "NOT NULL",
+					sql_of_default(plan, column[RS_COLUMN_DEFAULT].text));
+	return rs_check_memory(session, &plan->arena) &&
+		   rs_refuse(session, hint,
+					 "column \"%s\" has the local time as its default, but workers read it as UTC",
+					 name);
 }
 
 bool

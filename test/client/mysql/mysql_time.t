@@ -116,6 +116,51 @@ for my $case (
 	}
 }
 
+# Create the table "jobs" with a default for its due time, and attach it.  Return the exit status and the messages.
+sub attach_with_default
+{
+	my ($default) = @_;
+
+	if (defined $default)
+	{
+		$server->reset;
+		sql('CREATE TABLE jobs (id SERIAL, created DATETIME DEFAULT (SYSDATE()), starts DATETIME DEFAULT (UTC_TIMESTAMP()),'
+			  . " due DATETIME(6) NOT NULL DEFAULT $default)");
+	}
+	return join ' ',
+	  ClientTest::run('attach', $url, qw(jobs --id id --retry-after due --delete-finished --create-index));
+}
+
+# This zone is UTC only until its summer begins, like Europe/London.
+sql("SET GLOBAL time_zone = '" . changing_zone(9010, 0, 3600, 864000) . "'");
+like(attach_with_default('NOW(6)'), qr/^4 .*"due" has the local time/, 'attach refuses a local default in winter too');
+
+sql("SET GLOBAL time_zone = '+09:00'");
+like(attach_with_default($_), qr/^0 /, "it accepts the default $_")
+  for '(UTC_TIMESTAMP(6))', '(starts)', "(CONVERT_TZ(NOW(), '+09:00', '+00:00'))";
+for my $default (
+	'CURRENT_TIMESTAMP(6)', 'LOCALTIME(6)', '(SYSDATE())', '(CURRENT_DATE)',
+	'(created)', "(SUBTIME(NOW(), '00:01:00'))")
+{
+	my ($alter) = attach_with_default($default) =~ /^4 .*"due" has the local time.*"(ALTER TABLE .*?)"/s;
+
+	ok($alter, "it refuses the default $default") or next;
+	sql("INSERT INTO jobs () VALUES (); $alter; INSERT INTO jobs () VALUES ()");
+	unlike(attach_with_default(), qr/^[^0]|local time/, '.. but not after the statement of its hint');
+	subscribe('DO 1');
+	must('work', $url, '--drain');
+	is(sql('SELECT COUNT(*) FROM jobs'), 0, '.. and then the old and the new task are due');
+}
+
+sql("SET GLOBAL time_zone = '+00:00'");
+like(attach_with_default('NOW(6)'), qr/^0 /, 'attach accepts a local default in UTC');
+sql("SET GLOBAL time_zone = '-05:00'");
+like(attach_with_default(), qr/^0 .*warning: .*local time/s, 'a stored queue only gets a warning in another zone');
+subscribe('DO 1');
+sql('INSERT INTO jobs () VALUES ()');
+must('work', $url, '--drain');
+is(sql('SELECT COUNT(*) FROM jobs'), 0, '.. and still delivers');
+
 # With this mode, MariaDB rounds to the nearest time, as MySQL does.
 sql(q{SET GLOBAL time_zone = '+00:00' /*M! , GLOBAL sql_mode = CONCAT(@@sql_mode, ',TIME_ROUND_FRACTIONAL') */});
 for my $case ([ 'DATETIME', '01' ], [ 'TIMESTAMP(1)', '00.5' ])
