@@ -41,7 +41,7 @@ testEditions("the worker", async (t, pool, edition) => {
         };
         const { completed, failures } = await run([job], { middleware: [around("a"), around("b")] });
         const { idempotencyKey } = seen[0];
-        assert.match(idempotencyKey, /^\d+@\d{13}$/);
+        assert.match(idempotencyKey, /^\d+@\d{13}@[0-9a-f]{8}$/);
         const fields = { job: job.name, id, payload: { to: "ü" }, trace: "t", idempotencyKey };
         assert.deepEqual(seen, [
             { ...fields, attempt: 1 },

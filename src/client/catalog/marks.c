@@ -34,7 +34,7 @@ add_to_hash(uint64_t hash, const char *text)
 
 /*
  * Return the key of a task's mark.  The runs of a schedule share their id, so "run" is the time of
- * the run, or "" for another task.  Stored marks depend on this function.
+ * the run, or "" for another task.  Stored marks and idempotency keys depend on this function.
  */
 int64_t
 rs_mark_hash(const char *queue, const char *id, const char *run)

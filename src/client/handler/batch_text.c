@@ -9,8 +9,7 @@
  *		{"id":"17","attempt":1,"headers":{"trace":"a"},"payload":"..."}
  *
  * The payload is a string, unless the subscription decodes it as JSON.  If it is not UTF-8, the
- * object has "payload_base64" instead.  For a program, a row with a published_at also has
- * "idempotency_key".
+ * object has "payload_base64" instead.  For a program, it also has "idempotency_key".
  *
  *-------------------------------------------------------------------------
  */
@@ -85,7 +84,7 @@ write_row(FILE *out, const rs_call *call, const ruststream_delivery *row)
 	fputs("{\"id\":", out);
 	if (!write_string(out, row->id, strlen(row->id)))
 		return false;
-	if (call->program != NULL && row->published_at > 0 && !write_key(out, row))
+	if (call->program != NULL && !write_key(out, row))
 		return false;
 	fprintf(out, ",\"attempt\":%lld,\"headers\":", (long long) row->attempt);
 	if (row->headers != NULL && rs_is_json(row->headers, strlen(row->headers), &ignored))

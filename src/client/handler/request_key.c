@@ -49,5 +49,8 @@ rs_request_key(rs_arena *arena, const ruststream_delivery *task, bool is_schedul
 	/* Ids repeat after a restore, so add the time of the INSERT.  An encoded id has no @. */
 	if (key != NULL && task->published_at > 0)
 		key = rs_print(arena, "%s@%lld", key, (long long) task->published_at);
+	/* One transaction can give tasks of two queues the same id and the same time. */
+	if (key != NULL && !is_scheduled)
+		key = rs_print(arena, "%s@%08x", key, (unsigned) task->queue_hash);
 	return key;
 }

@@ -24,6 +24,7 @@ DECLARE
 BEGIN
 	SELECT s.queue_settings || jsonb_build_object(
 		'max_attempts', s.max_attempts,
+		'queue_hash', ruststream_internal.queue_hash(s.queue),
 		'workers_per_key', s.workers_per_key,
 		'lease_ms', floor(extract(epoch FROM s.lease) * 1000),
 		-- The server grants a claim of any size, so take at most one second of a rate limit.

@@ -26,6 +26,22 @@ FROM string_to_table(plain, NULL) WITH ORDINALITY AS c (letter, place);
 $$;
 
 /*
+ * Return the eight hexadecimal digits that end the idempotency keys of a queue's tasks.  The command line and Python
+ * call this too.  Hash the names without quotes, so that no setting of a session changes the result.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.queue_hash(queue regclass)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	names pg_catalog.text[] := current_database()::text
+		|| (pg_identify_object_as_address('pg_class'::regclass, queue, 0)).object_names;
+BEGIN
+	RETURN left(encode(sha256(convert_to(names::text, getdatabaseencoding())), 'hex'), 8);
+END $$;
+
+/*
  * Claim up to "wanted" rows.  Return them as the tasks of a result, and describe in "retries" those that have had an
  * earlier attempt.  Both are NULL if they would be empty.
  */
@@ -58,7 +74,8 @@ BEGIN
 				CASE WHEN ltrim(c.id, '0123456789abcdef-') = '' THEN c.id
 					ELSE ruststream_internal.percent_encoded(c.id) END,
 				CASE WHEN p.at >= '1970-01-01 00:00:00.001+00' AND isfinite(p.at)
-					THEN '@' || floor(extract(epoch FROM p.at) * 1000) END) AS idempotency_key) AS task;
+					THEN '@' || floor(extract(epoch FROM p.at) * 1000) END,
+				'@', settings ->> 'queue_hash') AS idempotency_key) AS task;
 END $$;
 
 -- Call claim under the caller's search path.  While a claim waits for a lock, the round's reports cannot commit.

@@ -297,9 +297,9 @@ sub programs
 		"$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = 'jobs' && test -z \"\$RUSTSTREAM_ID\"",
 		'a "quoted" one',
 		"b\tc");
-	is( join("\n", $contents->()),
-		'{"id":"1","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
-		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\tc"}',
+	is( join("\n", $contents->()) =~ s/@[0-9a-f]{8}"/\@HASH"/gr,
+		'{"id":"1","idempotency_key":"1@HASH","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
+		  . '{"id":"2","idempotency_key":"2@HASH","attempt":1,"headers":null,"payload":"b\tc"}',
 		"$form: a program gets one line of JSON per row");
 	is(rows(), '', '.. and acknowledges all of them by its exit status');
 	$answer->("$read; echo ack; echo ack; exit 12", qw(a b));

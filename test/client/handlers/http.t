@@ -23,20 +23,22 @@ local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_' . encode_base64($KEY, '');
 local $ENV{no_proxy} = '*';
 local $SIG{PIPE} = 'IGNORE';
 
-# Read a request from a connection, by default a new one.  Return its headers, and also line, body and socket.
+# Read a request from a connection, by default a new one.  Return its headers, and also line, body, socket, and the
+# key's id.
 sub receive
 {
 	my $socket = $_[0] // $listener->accept // die "no request has arrived\n";
 	my $head = do { local $/ = "\r\n\r\n"; readline $socket };
 	my %request = ($head =~ /^([\w-]+): (.*)\r$/mg, line => $head =~ /\A(.*)\r/, socket => $socket);
 	read($socket, $request{body}, $request{'Content-Length'});
+	($request{id}) = split /@/, $request{'Idempotency-Key'} // '';
 	return \%request;
 }
 
 # Receive requests without answering any, and return them by their ids.
 sub receive_all
 {
-	return map { my $one = receive(); ($one->{'Idempotency-Key'} => $one) } 1 .. $_[0];
+	return map { my $one = receive(); ($one->{id} => $one) } 1 .. $_[0];
 }
 
 sub answer
@@ -107,11 +109,8 @@ sub requests
 {
 	my $worker = work([ 'a', "b\nEvil: 1" ], 1, '--concurrency', 1);
 	my $request = receive();
-	is( join(
-			' ',
-			@$request{
-				qw(line body Content-Type Idempotency-Key Ruststream-Attempt Ruststream-Subscription Ruststream-Headers)
-			}),
+	is( join(' ',
+			@$request{qw(line body Content-Type id Ruststream-Attempt Ruststream-Subscription Ruststream-Headers)}),
 		'POST /hook HTTP/1.1 {"n": 1} application/json a 1 s {"trace":"t"}',
 		"$name: the request");
 	is($request->{'Webhook-Signature'}, signature($request, $KEY), '.. is signed');
@@ -120,7 +119,8 @@ sub requests
 		'a', 'the lease of a slow request is extended');
 	print { $request->{socket} } "HTTP/1.1 204 No Content\r\n\r\n";
 	$request = receive($request->{socket});
-	is($request->{'Idempotency-Key'}, 'b%0AEvil%3A%201', 'the connection is used again, and an id cannot add headers');
+	my $key = $request->{'Idempotency-Key'};
+	like($key, qr/\Ab%0AEvil%3A%201@[0-9a-f]{8}\z/, 'the connection is used again, and an id cannot add headers');
 
 	kill 'KILL', $worker->{pid};
 	finish($worker);
@@ -130,8 +130,7 @@ sub requests
 	  start({ RUSTSTREAM_HTTP_SECRET => join ' ', map { "\xEF\xBB\xBFwhsec_" . encode_base64($_, '') . "\r\n" } @keys },
 		'work', $engine->{url}, 's', $name eq 'postgres' ? ('--url', $target) : ());
 	$request = receive();
-	is( "@$request{qw(Idempotency-Key Ruststream-Attempt)}",
-		'b%0AEvil%3A%201 2',
+	is("@$request{qw(Idempotency-Key Ruststream-Attempt)}", "$key 2",
 		'after a kill, the next attempt has the same key');
 	is( $request->{'Webhook-Signature'},
 		join(' ', map { signature($request, $_) } @keys),
@@ -236,7 +235,7 @@ sub hanging_lookup
 	my $worker = work([qw(hangs next)], 3600, qw(--concurrency 1 --timeout 2s --url), $url);
 	delete $ENV{LD_PRELOAD};
 	my $request = receive();
-	is($request->{'Idempotency-Key'}, 'next', "$name: a lookup that hangs stops only its own request");
+	is($request->{id}, 'next', "$name: a lookup that hangs stops only its own request");
 	answer($request, 200);
 	like(failure('hangs'), qr/timed out/, '.. until its timeout');
 	is((finish($worker))[0], 0, '.. and does not keep the worker from ending');
@@ -250,7 +249,7 @@ sub null_payload
 	ask(q{INSERT INTO jobs (id) VALUES ('null')});
 	answer($first, 200);
 	my $request = receive();
-	is("@$request{qw(Idempotency-Key body)}", 'null ', "$name: a NULL payload does not send the row's other columns");
+	is("@$request{qw(id body)}", 'null ', "$name: a NULL payload does not send the row's other columns");
 	answer($request, 200);
 	finish($worker);
 	return;
@@ -317,7 +316,7 @@ sub slots
 	becomes($ids, 'a,b', '.. and its answers are settled');
 	ask("INSERT INTO jobs (id) VALUES ('new')");
 	$request{new} = receive();
-	is($request{new}{'Idempotency-Key'}, 'new', 'a new task gets the free slot');
+	is($request{new}{id}, 'new', 'a new task gets the free slot');
 
 	must('cancel', $engine->{url}, qw(jobs b));
 	ask("UPDATE jobs SET locked_until = '2100-01-01' WHERE id = 'new'");
@@ -375,7 +374,7 @@ sub is_not_repeated
 	my ($worker, $running, $what) = @_;
 	ask("INSERT INTO jobs (id) VALUES ('next')");
 	my $next = receive();
-	is("$next->{'Idempotency-Key'} " . ask("SELECT attempt FROM jobs WHERE id = 'own'"), 'next 2', "$name: $what")
+	is("$next->{id} " . ask("SELECT attempt FROM jobs WHERE id = 'own'"), 'next 2', "$name: $what")
 	  or die "the worker would wait for more answers\n";
 	answer($_, 200) for $running, $next;
 	like((finish($worker))[2], qr/delivered 2, of which 0 failed/, '.. and its answer counts');
@@ -460,7 +459,7 @@ sub printed_by
 
 	if ($name eq 'postgres')
 	{
-		ask("SELECT ruststream.subscribe('keyed', 'keyed', NULL)");
+		ask("SELECT ruststream.subscribe('$subscription->[0]', '$subscription->[1]', NULL)");
 	}
 	else
 	{
@@ -501,7 +500,7 @@ sub keys_with_times
 	my $keys = sub {
 		join ' ', map { $_->{'Idempotency-Key'} } keyed_requests(@_);
 	};
-	my ($time, $key) = ("'2020-10-25 01:30:00.001999'", '1@1603589400001');
+	my $time = "'2020-10-25 01:30:00.001999'";
 
 	must('create-queue', $engine->{url}, qw(keyed --form lease));
 	if ($name eq 'postgres')
@@ -514,6 +513,8 @@ sub keys_with_times
 	}
 	$replace_task->($time);
 	my ($first, $retry) = keyed_requests(500, 500);
+	my ($hash) = $first->{'Idempotency-Key'} =~ /@([0-9a-f]{8})\z/;
+	my $key = "1\@1603589400001\@$hash";
 	is("@$first{qw(Idempotency-Key Webhook-Id)}", "$key $key", "$name: the key has published_at in whole milliseconds");
 	is($first->{'Webhook-Signature'}, signature({ %$first, 'Webhook-Id' => $key }, $KEY), '.. all of it is signed');
 	is($retry->{'Idempotency-Key'}, $key, '.. a retry has the same key');
@@ -522,11 +523,11 @@ sub keys_with_times
 	is($keys->(200), $key, '.. also after redrive, with another worker in another time zone');
 
 	$replace_task->();
-	like($keys->(200), qr/\A(?!$key)1@\d{13}\z/, 'a new task with an old id has a new key');
+	like($keys->(200), qr/\A(?!$key)1@\d{13}\@$hash\z/, 'a new task with an old id has a new key');
 	for ('NULL', "'1969-12-31 23:59:58'", $name eq 'postgres' ? "'infinity'" : ())
 	{
 		$replace_task->($_);
-		is($keys->(200), 1, "the key is only the id if published_at is $_");
+		is($keys->(200), "1\@$hash", "the key has no time if published_at is $_");
 	}
 
 	my ($advance) = documented('command-line.md', qr/^\| $name[^|]*\| `(.* 5000000.*)` \|$/mi);
@@ -554,7 +555,7 @@ sub keys_with_times
 		ask(    'DELETE FROM keyed; ALTER TABLE keyed MODIFY published_at TIMESTAMP(6) NULL,'
 			  . ' ADD changed DATETIME ON UPDATE CURRENT_TIMESTAMP');
 		must(@attach, 'published_at');
-		for ([ $time, $key ], [ "'2020-10-25 00:30:00'", '1@1603585800000' ])
+		for ([ $time, $key ], [ "'2020-10-25 00:30:00'", "1\@1603585800000\@$hash" ])
 		{
 			$replace_task->($_->[0]);
 			is($keys->(200), $_->[1], "attach takes a TIMESTAMP, and $_->[0] in the repeated hour is right");
@@ -564,7 +565,7 @@ sub keys_with_times
 	}
 	must('unsubscribe', $engine->{url}, 'keyed');
 
-	for ([ $time, $key ], [ 'NULL', 1 ])
+	for ([ $time, $key ], [ 'NULL', "1\@$hash" ])
 	{
 		$replace_task->($_->[0]);
 		is(printed_by([qw(keyed keyed)], 'printenv RUSTSTREAM_IDEMPOTENCY_KEY'),
@@ -577,6 +578,14 @@ sub keys_with_times
 		'.. also in a batch');
 	use_local_time(0);
 	must('unsubscribe', $engine->{url}, 'keyed');
+
+	must('create-queue', $engine->{url}, qw(twin --form lease));
+	ask("$in_utc INSERT INTO twin (id, published_at) $overriding VALUES (1, $time)");
+	like(
+		printed_by([qw(twin twin)], 'printenv RUSTSTREAM_IDEMPOTENCY_KEY'),
+		qr/\A1\@1603589400001\@(?!$hash)[0-9a-f]{8}$/,
+		'a task of another queue has another key, despite the same id and time');
+	must('unsubscribe', $engine->{url}, 'twin');
 	return;
 }
 
@@ -659,7 +668,7 @@ sub work_in_order
 # Give these responses in turn, and return the ids of their requests.
 sub answer_in_turn
 {
-	return join ',', map { my $request = receive(); answer($request, @$_); $request->{'Idempotency-Key'} } @_;
+	return join ',', map { my $request = receive(); answer($request, @$_); $request->{id} } @_;
 }
 
 sub policies
@@ -721,7 +730,7 @@ sub custom_headers
 	answer(receive(), 200, 'Ruststream-Snooze: hush');
 	unlike(join(' ', finish($worker), map { ask("SELECT * FROM $_") } 'jobs', $engine->{failures}),
 		qr/hush/, '.. and an echo reaches no log or table');
-	like(failure($request->{'Idempotency-Key'}), qr/HTTP status 401/, '.. but the status does');
+	like(failure($request->{id}), qr/HTTP status 401/, '.. but the status does');
 
 	for my $value (undef, ' ', "hush\r\nEvil: 1")
 	{

@@ -5,6 +5,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use DBI;
+use Digest::SHA qw(sha256_hex);
 use JSON::PP;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
@@ -23,6 +24,9 @@ sub connect_as
 }
 
 sub value { my ($query, @values) = @_; return scalar $db->selectrow_array($query, undef, @values); }
+
+# Return the end of the idempotency keys of a table.  Retried tasks depend on this formula across an update.
+sub hash_of { my ($table) = @_; return '@' . substr(sha256_hex("{$edition,public,$table}"), 0, 8); }
 
 # Return the SQLSTATE that a statement raises, or an empty text.
 sub error_of
@@ -143,7 +147,7 @@ sub test_round
 			payload => '1',
 			headers => '{"trace": "a"}',
 			partition_key => undef,
-			idempotency_key => '1@1893456000123'
+			idempotency_key => '1@1893456000123' . hash_of('jobs')
 		},
 		"$edition: a task has its payload, headers and idempotency key");
 	is("@$round{qw(lease_ms wait_ms)}", '3600000 0', "$edition: a round has the length of leases, and more may be due");
@@ -185,7 +189,9 @@ sub test_round
 		SELECT ruststream.subscribe('own', 'own', NULL)});
 	my $own = sub { return $json->decode(value(q{SELECT ruststream.exchange('own', free => 2)})) };
 	my ($task) = @{ $own->()->{tasks} };
-	is($task->{idempotency_key}, 'a%20b%2F%C3%A4', "$edition: the key encodes the id, and needs no published_at");
+	is( $task->{idempotency_key},
+		'a%20b%2F%C3%A4' . hash_of('own'),
+		"$edition: the key encodes the id, and needs no published_at");
 	is($json->decode($task->{payload})->{month}, 5, "$edition: without a payload column, the payload is the row");
 	$db->do(q{UPDATE own SET locked_until = now() - interval '1 s'});
 	ok($own->()->{alone}, "$edition: a crash is noticed without an attempt column");
