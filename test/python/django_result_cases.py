@@ -193,6 +193,17 @@ class Results(Resumed):
         self.assertEqual(state(result), ("FAILED", 0, [pg_ruststream.Discard]))
         self.assertEqual(result.errors[0].traceback, "cancelled: too late")
 
+    def test_cancel_checks_the_random_part(self):
+        own, other = write.enqueue("own"), write.enqueue("other")
+        number = other.id.partition("-")[0]
+        for cancel in pg_ruststream.cancel, async_to_sync(pg_ruststream.cancel_async):
+            self.assertIs(cancel(connection, f"{number}-{own.id[-32:]}"), False)
+            self.assertIs(cancel(connection, "987654321"), False)
+            with self.assertRaisesRegex(ValueError, "lacks the random part"):
+                cancel(connection, number)
+        self.assertEqual(state(other), ("READY", 0, []))
+        self.assertTrue(pg_ruststream.cancel(connection, int(number)))
+
     def test_a_snooze_is_no_attempt(self):
         result = end.enqueue("snooze")
         deliver_once()

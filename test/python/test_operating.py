@@ -35,6 +35,11 @@ def test_an_outage(db, url, work, monkeypatch, capsys):
     assert run("cancel", "1", "--reason", "it's spam") == "true\n"
     assert run("cancel", "1") == "false\n"
     assert "it's spam" in run("why", "1")
+    db.execute("""UPDATE ruststream_tasks.task
+        SET payload = payload || '{"token": "d9d63e"}' WHERE id = 2""")
+    for command in "why", "redrive", "cancel":
+        with pytest.raises(SystemExit, match="no result has the id 3-d9d63e"):
+            run(command, "3-d9d63e")
     assert run("redrive", "2-d9d63e") == "1\n"
     assert run("redrive", "--queue", "other") == "0\n"
     assert run("redrive") == "2\n"

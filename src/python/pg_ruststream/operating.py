@@ -108,11 +108,18 @@ def add_commands(commands: Any, common: ArgumentParser) -> None:
         parser.add_argument("--table", default=TABLE, help="by default, %(default)s")
 
 
+def _task_id(connection: Any, id: str) -> str:
+    """Return the task's id for the id of a task or a Django result, or raise ValueError."""
+    task, hyphen, token = id.partition("-")
+    query = f"""SELECT payload OPERATOR(pg_catalog.->>) 'token' FROM {TABLE}
+        WHERE id OPERATOR(pg_catalog.=) %s"""
+    if hyphen and execute(connection, query, [task]) != [(token,)]:
+        raise ValueError(f"no result has the id {id}")
+    return task
+
+
 def _run(options: Namespace) -> None:
     """Connect and run a command.  Raise SystemExit if that fails."""
-    if getattr(options, "id", None) and options.table == TABLE:
-        # The id of a Django result has a random part after the task's id.
-        options.id = options.id.partition("-")[0]
     try:
         check_url(options.database)
         # Python's codecs lack some characters of the server's other encodings.
@@ -121,6 +128,8 @@ def _run(options: Namespace) -> None:
         ) as connection:
             connection.add_notice_handler(_print_notice)
             versions.check(execute(connection, versions.INSTALLED))
+            if getattr(options, "id", None) and options.table == TABLE:
+                options.id = _task_id(connection, options.id)
             options.function(connection, options)
     except (InvalidSchemaName, UndefinedTable) as error:
         message = error.diag.message_primary

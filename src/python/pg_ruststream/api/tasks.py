@@ -30,7 +30,7 @@ from . import (
 )
 from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 from .options import FunctionOptions, HandlerOptions, TaskOptions
-from .running import Delivery
+from .running import Delivery, current
 from .signatures import WithConnection, WithSession
 
 Function = Callable[..., Any]
@@ -55,6 +55,13 @@ PUBLISH = f"""SELECT CASE WHEN NOT q.coalescing THEN ruststream.publish(
     WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
 
 CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
+
+# It returns NULL if the task has another token.  An empty text stands for no token.
+CANCEL_WITH_TOKEN = f"""SELECT CASE WHEN token OPERATOR(pg_catalog.=) coalesce((
+            SELECT t.payload OPERATOR(pg_catalog.->>) 'token' FROM {TABLE} AS t
+            WHERE t.id OPERATOR(pg_catalog.=) given.id::bigint), '')
+        THEN ruststream.cancel('{TABLE}'::pg_catalog.regclass, id, reason) END
+    FROM (VALUES ({{}}, {{}}, {{}})) AS given (token, id, reason)"""
 
 _NO_SUCH_TABLE_OR_SCHEMA = "42P01", "3F000"
 
@@ -500,21 +507,40 @@ def _payloads_json(payloads: list[Any]) -> str:
     return text
 
 
-def _task_id(id: str | int) -> str:
-    """Return the task's id for the id of a task or of a result, or raise ValueError."""
-    parts = RESULT_ID.fullmatch(str(id))
-    return parts["task"] if parts else str(int(id))
+def _cancellation(id: str | int, reason: str | None) -> tuple[str, callers.Values]:
+    """Return the statement for cancel, and its values.  Raise ValueError for a bad id."""
+    if parts := RESULT_ID.fullmatch(str(id)):
+        return CANCEL_WITH_TOKEN, [parts["token"], parts["task"], reason]
+    attempt = current.get()
+    if isinstance(id, int) or (attempt and attempt.delivery.id == id):
+        return CANCEL, [str(int(id)), reason]
+    # A browser could otherwise avoid the check by omitting the random part.
+    return CANCEL_WITH_TOKEN, ["", str(int(id)), reason]
+
+
+def _is_cancelled(id: str | int, rows: list[Any]) -> bool:
+    """Return the result of cancel from the rows of its statement."""
+    [(is_cancelled,)] = rows
+    if is_cancelled is None and not RESULT_ID.fullmatch(str(id)):
+        raise ValueError(
+            f"{id!r} lacks the random part: pass the whole id of the result,"
+            " or an int if you trust the id"
+        )
+    return bool(is_cancelled)
 
 
 def cancel(connection: Any, id: str | int, reason: str | None = None) -> bool:
     """Cancel a waiting, running or dead task, in the transaction of a connection or session.
 
     Return false if there is no such task.  If the result is true and you commit, the
-    task's own transaction can no longer commit.  You can also pass the id of a Django
-    result, but this function does not check the random part of that id.
+    task's own transaction can no longer commit.
+
+    For a task of Django, pass the id of its result, or the task's id as an int.  Return
+    false if the random part is wrong, and raise ValueError if a string lacks that part.
     """
     with _needing_table():
-        return callers.query(connection, CANCEL, [_task_id(id), reason])[0][0]
+        rows = callers.query(connection, *_cancellation(id, reason))
+    return _is_cancelled(id, rows)
 
 
 async def cancel_async(
@@ -522,8 +548,8 @@ async def cancel_async(
 ) -> bool:
     """Do the same as cancel, for an async connection or session."""
     with _needing_table():
-        rows = await callers.query_async(connection, CANCEL, [_task_id(id), reason])
-    return rows[0][0]
+        rows = await callers.query_async(connection, *_cancellation(id, reason))
+    return _is_cancelled(id, rows)
 
 
 def unschedule(connection: Any, name: str) -> bool:
