@@ -43,8 +43,11 @@ async function newProxy(t) {
     return { host, silence };
 }
 
-/** Return a pool that loses one answer. When a request has the text, it awaits `onAnswer`, and then disconnects. */
-function losingPool(t, database, text, onAnswer = () => {}) {
+/**
+ * Return a pool that loses one answer. When a request has the text, it awaits `onAnswer`, and then disconnects. With
+ * `code`, it first reports the loss with that SQLSTATE, as a pooler does.
+ */
+function losingPool(t, database, text, onAnswer = () => {}, code = "") {
     let isArmed = true;
     const onConnect = ({ connection }) => {
         const { bind, emit } = connection;
@@ -56,7 +59,10 @@ function losingPool(t, database, text, onAnswer = () => {}) {
         };
         connection.emit = (name, ...values) => {
             if (!isDeaf || name === "error" || name === "end") return emit.call(connection, name, ...values);
-            if (name === "readyForQuery") void Promise.try(onAnswer).then(() => connection.stream.destroy());
+            if (name !== "readyForQuery") return;
+            const error = Object.assign(new Error("the server is lost"), { severity: "FATAL", code });
+            if (code) emit.call(connection, "errorMessage", error);
+            void Promise.try(onAnswer).then(() => connection.stream.destroy());
         };
     };
     return newPool(t, database, { onConnect });
@@ -283,11 +289,13 @@ testEditions("the worker's life", async (t, pool, edition) => {
         "a transaction": async (task) => (await task.transaction()).query(WRITE, [0]),
         "a deferred write": (task) => task.defer(WRITE, [0]),
     };
-    for (const [name, end] of Object.entries(ENDINGS)) {
-        await t.test(`${name} without an answer is not logged as a failure`, async (t) => {
+    const losses = Object.entries(ENDINGS).flatMap((ending) => ["", "58000"].map((code) => [...ending, code]));
+    for (const [name, end, code] of losses) {
+        await t.test(`${name} with ${code ? "a pooler's error" : "no answer"} is not logged as a failure`, async (t) => {
             const job = await newJob(pool, {}, end);
             await pool.query(`INSERT INTO ${job.table} (id, payload) OVERRIDING SYSTEM VALUE VALUES (777, '0')`);
-            const { logger } = await start(t, losingPool(t, database, /^777$|"777".*"ack"/), [job]);
+            const lossy = losingPool(t, database, /^777$|"777".*"ack"/, undefined, code);
+            const { logger } = await start(t, lossy, [job]);
             await until(() => logger.has("got no answer") || logger.has("failed"));
             assert.ok(!logger.has("failed"), logger.lines.join("\n"));
             assert.deepEqual(await outcomes(pool, job), ["completed 1"]);

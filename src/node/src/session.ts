@@ -195,13 +195,21 @@ export class Session {
         try {
             await sent;
         } catch (error) {
-            if (!needsReconnect(error)) for (const claim of claims) claim.unanswered--;
+            if (sqlstate(error) && (await this.#isAlive())) for (const claim of claims) claim.unanswered--;
             throw error;
         } finally {
             this.#pending--;
         }
         this.#isOpen = false;
         this.connection.release();
+    }
+
+    /** An error proves a rollback only on a live connection, because a pooler gives a lost answer its own SQLSTATE. */
+    #isAlive() {
+        return this.connection.query("").then(
+            () => true,
+            () => false,
+        );
     }
 
     /** Commit one task with its deferred writes. They precede the ack's round trip, so that its lease is renewed. */
