@@ -269,6 +269,61 @@ OTHER_TIMEOUTS = {
 }
 
 
+def mark(name):
+    Path(f"{name}-{delivery().id}").touch()
+
+
+def until_shutdown(first, then):
+    return lambda: (first(), mark("ready"), then())
+
+
+def keep_reading():
+    while True:
+        query("SELECT abs(1)")
+        time.sleep(0.1)
+
+
+def write_late(using):
+    """Write when the worker has ended.  Only the thread of an embedded worker gets there."""
+
+    def case():
+        while not Path("gate").exists():
+            time.sleep(0.05)
+        try:
+            committed(run(INSERT, using=using), using=using)()
+        finally:
+            mark("tried")
+
+    return case
+
+
+SHUTDOWNS = {
+    "shutdown after a write": until_shutdown(run(INSERT), sleep),
+    "shutdown after another database": until_shutdown(insert_in_lite, sleep),
+    "shutdown after a thread": until_shutdown(in_thread, sleep),
+    "shutdown of a hanging writer": until_shutdown(run(INSERT), hang),
+    "shutdown of a waiting writer": until_shutdown(run(INSERT), lambda: time.sleep(99)),
+    "shutdown in a read": until_shutdown(driver, OTHER_TIMEOUTS["slow function"]),
+    "shutdown of a reader": until_shutdown(read_through_function, keep_reading),
+    "shutdown in atomic": committed(until_shutdown(run(INSERT), sleep)),
+    "shutdown before a write": until_shutdown(driver, write_late("other")),
+    "shutdown before sqlite": until_shutdown(driver, write_late("lite")),
+}
+
+# The pooler of the test loses the answer of the transaction that has this comment.
+LOST = " -- lose the answer"
+LOST_WRITES = {
+    "lost write": run(INSERT + LOST),
+    "lost function": run("SELECT writer()" + LOST),
+    "lost commit": committed(run(INSERT + LOST)),
+    "lost in other database": run(INSERT + LOST, using="other"),
+}
+LOST_READS = {
+    "lost read": run("SELECT abs(1)" + LOST),
+    "terminated read": run("SELECT reader(1), pg_terminate_backend(pg_backend_pid())"),
+}
+
+
 def once(step):
     """Run a step only in the first start, even if that start costs no attempt."""
 
@@ -289,6 +344,9 @@ CASES = {
     **READS_WITH_COMMIT,
     **TIMEOUTS_AFTER_WRITES,
     **OTHER_TIMEOUTS,
+    **SHUTDOWNS,
+    **LOST_WRITES,
+    **LOST_READS,
     "asyncio.run": lambda: asyncio.run(Done.objects.acreate(n=1)),
     "thread pool": in_thread_pool,
     "thread": in_thread,
@@ -296,7 +354,6 @@ CASES = {
     "other vendor": of_other_vendor,
     "crash": lambda: (query(INSERT), os.kill(os.getpid(), signal.SIGKILL)),
     "snooze": once(raising(Snooze(0))),
-    "shutdown": once(lambda: (query(INSERT), sleep())),
 }
 
 

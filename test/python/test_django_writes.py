@@ -1,12 +1,15 @@
 """By default, a task in Django does not repeat the writes that it has committed."""
 
+import signal
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 import test_children_django
-from test_children import EMPTY, SLEEPING
+from conftest import PATIENCE
+from test_children import EMPTY
+from test_silence import losing_pooler
 
 project = test_children_django.project
 
@@ -47,6 +50,16 @@ def enqueue_cases(function, dead, completed):
     for cases, outcome in (dead, "dead"), (completed, "completed"):
         for case in cases:
             function.using(partition_key=f"{function.name} {case}: {outcome}").enqueue(case)
+"""
+
+# An application whose threads continue after its worker has ended.
+EMBEDDED = """
+from shop.tasks import *
+from pg_ruststream.django.adapter import Django
+
+pg_ruststream.Worker(Django(), concurrency=20, pool_size=20, grace=0).run()
+Path("gate").touch()
+time.sleep(1000)
 """
 
 
@@ -136,17 +149,106 @@ def test_max_attempts_of_the_backend_allows_retries(db, project):
 
 
 @extension
-@pytest.mark.fresh_workers
-def test_a_snooze_and_a_shutdown_start_a_task_again(db, project):
+def test_a_snooze_starts_a_task_again(db, project):
     define(project)
-    project.shell("blocking.enqueue('snooze'); blocking.enqueue('shutdown')")
-    worker = project.work("--grace=0")
-    db.until(f"{SLEEPING} AND (SELECT count(*) = 2 FROM done)")
-    worker.terminate()
-    assert worker.wait() == 0
+    project.shell("blocking.enqueue('snooze')")
     project.work()
     db.until(EMPTY)
-    assert db.tasks("outcome") == ["discarded"] * 2
+    assert db.tasks("outcome") == ["discarded"]
+
+
+def wait_for_marks(project, name, count):
+    project.db.until(lambda: len(list(project.directory.glob(f"{name}-*"))) == count)
+
+
+def check_shutdown(db):
+    """Check that the writers of enqueue_cases are dead, and the others have not failed."""
+    assert db.tasks("partition_key", "outcome = 'dead'") == db.tasks(
+        "partition_key", "partition_key ~ 'dead$'"
+    )
+    assert set(db.tasks("attempt", "processed_at IS NULL")) <= {1}
+    assert len(db.failures()) == len(db.dead())
+    for message in db.failures():
+        assert message.startswith("Interrupted") and "max_attempts" in message
+
+
+@extension
+@pytest.mark.parametrize("kind", ["children", "threads", "embedded"])
+def test_a_shutdown_hands_back_only_the_tasks_without_a_write(db, project, kind):
+    define(project)
+    project.shell(f"""
+        readers = ["shutdown in a read", "shutdown in atomic"]
+        for function in blocking, awaiting:
+            enqueue_cases(function, ["shutdown after a write"], readers)
+        dead = ["after another database", "after a thread", "of a hanging writer"]
+        enqueue_cases(blocking, [f"shutdown {{c}}" for c in dead], ["shutdown of a reader"])
+        enqueue_cases(with_limit, [], ["shutdown after a write"])
+        for case, key in ("after a write", "dead"), ("in a read", "completed"):
+            of_library_async.using(partition_key=key).enqueue(connection, f"shutdown {{case}}")
+        if {kind == "embedded"}:
+            enqueue_cases(blocking, [], ["shutdown before a write", "shutdown before sqlite"])
+            of_library_async.enqueue(connection, "shutdown before a write")
+        """)
+    if kind == "embedded":
+        worker = project.command("shell", "-c", EMBEDDED)
+    else:
+        option = "--threads" if kind == "threads" else "--quiet"
+        worker = project.work("--grace=0", "--concurrency=20", "--pool-size=20", option)
+    wait_for_marks(project, "ready", len(db.groups()))
+    db.until("""count(*) = 3 FROM pg_stat_activity
+        WHERE wait_event = 'PgSleep' AND query ~ 'reader'""")
+    written = db.done()
+    worker.terminate()
+    if kind == "embedded":
+        wait_for_marks(project, "tried", 3)
+        with closing(sqlite3.connect(project.directory / "lite.db")) as lite:
+            assert lite.execute("SELECT count(*) FROM done").fetchall() == [(1,)]
+    else:
+        assert worker.wait(PATIENCE) == 0
+    check_shutdown(db)
+    assert db.done() == written
+
+
+@extension
+def test_a_second_ctrl_c_records_a_write_before_the_exit(db, project):
+    define(project)
+    project.shell("enqueue_cases(blocking, ['shutdown after a write'], [])")
+    worker = project.work("--grace=1000")
+    wait_for_marks(project, "ready", 1)
+
+    def has_ended_grace():
+        if "for at most 0 s" in project.log() or worker.poll() is not None:
+            return True
+        worker.send_signal(signal.SIGINT)  # The worker ignores it for a second.
+
+    db.until(has_ended_grace, pause=0.3)
+    assert worker.wait(PATIENCE) == 0
+    check_shutdown(db)
+
+
+@extension
+def test_a_kill_for_a_neighbour_repeats_no_write(db, project):
+    define(project)
+    project.shell("""
+        enqueue_cases(awaiting, ["shutdown of a waiting writer"], [])
+        enqueue_cases(awaiting_briefly, [], ["read and hang"])
+        """)
+    project.work()
+    check_outcomes(db)
+    assert db.done() == [1]
+
+
+@extension
+@pytest.mark.parametrize("sends_ready", [False, True])
+def test_an_error_of_a_pooler_proves_no_rollback(db, project, monkeypatch, sends_ready):
+    define(project)
+    project.shell("enqueue_cases(blocking, LOST_WRITES, LOST_READS)")
+    with losing_pooler(db, sends_ready) as pooler:
+        for name, value in zip(["PGHOST", "PGPORT"], pooler.host.split(":")):
+            monkeypatch.setenv(name, value)
+        project.work("--concurrency=1")
+        check_outcomes(db)
+    assert len(db.done()) == len(db.dead())
 
 
 @extension

@@ -26,6 +26,7 @@ from psycopg.sql import Composable
 from ...api import definitions, tasks
 from ...database import callers
 from ...database.adapters import execute, text_of
+from ...database.network import with_connect_timeout
 from ...execution import attempts
 from .statements import Kind, Statement, classify
 from .watch import Effect, Session, Watched, current_watch, session_of, watching
@@ -181,13 +182,33 @@ def _find(inner: Any) -> Session | None:
     return session_of(wrapper) if is_current and not inner.closed else None
 
 
-def _calls_volatile(session: Session, statement: Statement) -> bool:
+def _calls_volatile(session: Session, statement: Statement, inner: Any = None) -> bool:
     """Return true if a function of a query may write.  Ask only once per process."""
     key = session.wrapper.alias, statement.functions
     if key not in _has_volatile:
         names = sorted(statement.functions)
-        [(_has_volatile[key],)] = execute(session.inner, _HAS_VOLATILE, [names])
+        [(_has_volatile[key],)] = execute(
+            inner or session.inner, _HAS_VOLATILE, [names]
+        )
     return _has_volatile[key]
+
+
+def _may_have_written(
+    session: Session, statement: Statement, error: BaseException
+) -> bool:
+    """Judge a query whose probe has given no answer, so that a reader is still retried."""
+    if not statement.functions:
+        return True
+    # The server itself has interrupted the query, as for a restart.
+    if isinstance(error, psycopg.Error):
+        if error.diag.source_function == "ProcessInterrupts":
+            return False
+    try:
+        parameters = with_connect_timeout(session.wrapper.get_connection_params())
+        with psycopg.connect(**parameters) as other:  # The task's own may be lost.
+            return _calls_volatile(session, statement, other)
+    except psycopg.Error:
+        return True
 
 
 class _Cursor(psycopg.Cursor[Any]):
@@ -202,7 +223,8 @@ class _Cursor(psycopg.Cursor[Any]):
         is_unclear = statement.kind is Kind.UNCLEAR and not session.has_pending
         if is_unclear and self._takes_probe(query, params, options):
             session.may_have_id |= statement.locks_rows
-            with session.writing() as effect:
+            doubt = partial(_may_have_written, session, statement)
+            with session.writing(doubt=doubt) as effect:
                 effect.has_written = self._run_with_probe(session, text, params)
             return self
         with self._watching(session, statement):

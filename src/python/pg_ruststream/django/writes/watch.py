@@ -3,23 +3,32 @@
 The worker can kill a task at any time.  So the watch reports a write before the statement
 that may commit it, and takes the report back if nothing was committed.  A commit without
 an answer therefore counts as a write.
+
+A thread can outlive a task that the worker has stopped.  So the watch of such a task
+continues, and refuses to commit once the worker has decided about the retry.
 """
 
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import psycopg
+from django.db import OperationalError
 from psycopg.pq import TransactionStatus
 
 from ...api.running import Delivery, current
-from ...database.adapters import sqlstate
+from ...database.adapters import command, sqlstate
 from .statements import Kind, Statement
+
+_ANSWER_WAIT = 1  # seconds for the running statement of a stopped task
+
+#: Says whether a statement may have written, if its error does not prove a rollback.
+Doubt = Callable[[BaseException], bool]
 
 
 class Watched(Protocol):
@@ -27,6 +36,8 @@ class Watched(Protocol):
 
     delivery: Delivery
     connection: Any  # of the transaction that commits only with the ack, or None
+    is_stopped: bool
+    is_sealed: bool
 
     def note_writes(self, has_written: bool) -> None: ...
 
@@ -41,13 +52,15 @@ class Effect:
 class Watch:
     """The writes of one attempt.  All threads of the task share this object."""
 
-    def __init__(self, attempt: Watched) -> None:
+    def __init__(self, attempt: Watched, is_alone: bool) -> None:
         self.attempt = attempt
+        self.is_alone = is_alone  # The task has the process to itself.
+        self.has_returned = False  # the handler
         self.pid = os.getpid()
         self.sessions: dict[Any, Session] = {}  # by the driver's connection
-        self.lock = threading.RLock()
+        self.lock = threading.Condition()
         self.commits = 0  # that have happened, or are under way
-        self.is_over = False  # The answer is certain, or the handler has returned.
+        self.is_over = False  # The answer is certain, or no longer matters.
 
     def count(self, change: int) -> None:
         """Add a commit that is about to happen, or subtract one that has not happened."""
@@ -59,12 +72,18 @@ class Watch:
             if had_written != (self.commits > 0):
                 self.attempt.delivery.is_last_attempt = not had_written
                 self.attempt.note_writes(not had_written)
+            self.lock.notify_all()
 
     def confirm(self) -> None:
         """Note a commit for good.  Later statements need no attention."""
         with self.lock:
             self.count(+1)
-            self.is_over = True
+            self.is_over = not self.attempt.is_sealed
+
+    def await_answers(self) -> None:
+        """Wait briefly for the statements that a cancelled coroutine has left in threads."""
+        with self.lock:
+            self.lock.wait_for(lambda: self.is_over or not self.commits, _ANSWER_WAIT)
 
     def forget_orphans(self) -> None:
         """Drop the sessions of finished threads, whose connections would stay open."""
@@ -122,19 +141,29 @@ class Session:
         """Return true if it is certain that a statement with this error has no effect."""
         if not self.is_postgresql:
             return isinstance(error, Exception) and self.wrapper.is_usable()
-        if sqlstate(error):
-            return True
         pgconn = self.inner.pgconn
         unanswered = TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN
         if pgconn.transaction_status in unanswered:
             return False
+        if sqlstate(error):
+            # The worker disconnects a stopped task as soon as the answer has arrived.
+            return self.watch.attempt.is_stopped or self.is_alive()
         # When a timeout interrupts psycopg, it cancels the query, and hides the answer.
         return isinstance(error, Exception) or bool(pgconn.error_message)
 
-    def writing(self, is_divisible: bool = False) -> AbstractContextManager[Effect]:
+    def is_alive(self) -> bool:
+        """Ask the server, because a pooler may report its loss first and disconnect later."""
+        with suppress(psycopg.Error):
+            command(self.inner, "")
+            return True
+        return False
+
+    def writing(
+        self, is_divisible: bool = False, doubt: Doubt | None = None
+    ) -> AbstractContextManager[Effect]:
         """Surround a statement that may write.  A divisible one can fail after a commit."""
         if self.is_idle():
-            return self._committing(is_divisible)
+            return self._committing(is_divisible, doubt)
         return self._in_transaction(is_divisible)
 
     def committing(self) -> AbstractContextManager[Any]:
@@ -147,13 +176,20 @@ class Session:
         return self._committing(is_divisible=False) if has_pending else nullcontext()
 
     @contextmanager
-    def _committing(self, is_divisible: bool) -> Iterator[Effect]:
+    def _committing(
+        self, is_divisible: bool, doubt: Doubt | None = None
+    ) -> Iterator[Effect]:
         effect = Effect()
-        self.watch.count(+1)
         try:
+            self.watch.count(+1)
+            if self.watch.attempt.is_sealed:
+                # After an error of this class, Django rolls an atomic block back.
+                raise OperationalError("the task has already ended")
             yield effect
         except BaseException as error:
-            effect.has_written = is_divisible or not self.was_refused(error)
+            if not is_divisible:
+                is_unsure = not self.was_refused(error)
+                effect.has_written = is_unsure and (doubt is None or doubt(error))
             raise
         finally:
             if effect.has_written:
@@ -202,7 +238,7 @@ _of_starter: WeakKeyDictionary[threading.Thread, Watch] = WeakKeyDictionary()
 @contextmanager
 def watching(attempt: Watched, in_test: list[Any], is_alone: bool) -> Iterator[None]:
     """Surround a handler.  `in_test` has the wrappers that a test's transaction holds."""
-    watch = Watch(attempt)
+    watch = Watch(attempt, is_alone)
     for wrapper in in_test:
         watch.sessions[wrapper.connection] = Session(watch, wrapper, is_in_test=True)
     token = _watch.set(watch)
@@ -216,8 +252,12 @@ def watching(attempt: Watched, in_test: list[Any], is_alone: bool) -> Iterator[N
         _watch.reset(token)
         for session in list(watch.sessions.values()):
             session.catch_up()
-        watch.is_over = True
-        watch.sessions.clear()
+        watch.has_returned = True
+        if attempt.is_stopped:
+            watch.await_answers()
+        else:
+            watch.is_over = True
+            watch.sessions.clear()
 
 
 def current_watch() -> Watch | None:
@@ -227,6 +267,8 @@ def current_watch() -> Watch | None:
     else:
         watch = next(iter(_of_main_thread[:]), None)
         watch = watch or _of_starter.get(threading.current_thread())
+        if watch and watch.has_returned and not watch.is_alone:
+            return None  # The thread may now serve other tasks.
     # A process that the task has forked cannot report to the worker.
     if watch is None or watch.is_over or watch.pid != os.getpid():
         return None
