@@ -244,8 +244,9 @@ def test_an_error_of_a_pooler_proves_no_rollback(db, project, monkeypatch, sends
     define(project)
     project.shell("enqueue_cases(blocking, LOST_WRITES, LOST_READS)")
     with losing_pooler(db, sends_ready) as pooler:
-        for name, value in zip(["PGHOST", "PGPORT"], pooler.host.split(":")):
-            monkeypatch.setenv(name, value)
+        host, port = pooler.host.split(":")
+        monkeypatch.setenv("PGHOST", host)
+        monkeypatch.setenv("PGPORT", port)
         project.work("--concurrency=1")
         check_outcomes(db)
     assert len(db.done()) == len(db.dead())
