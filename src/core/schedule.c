@@ -37,6 +37,9 @@
 
 /* ------------------------------------------------------------------ parsing */
 
+#define SPACES " \t\n\r\f\v"
+#define DIGITS "0123456789"
+
 typedef struct word
 {
 	const char *text;
@@ -79,7 +82,8 @@ static const char general_problem[] =
 	"A schedule has five fields (minute, hour, day of the month, month, weekday), such as "
 	"\"30 3 * * *\", or is an interval such as \"30 s\".";
 
-static const char interval_problem[] = "An interval is between one second and 100 years.";
+static const char interval_problem[] =
+	"An interval is a whole number of seconds, between one second and 100 years.";
 
 static bool
 refuse(rs_schedule_problem *problem, word part, const char *text)
@@ -125,7 +129,7 @@ take_word(const char **text, const char *separators)
 {
 	word result;
 
-	*text += strspn(*text, " \t\n");
+	*text += strspn(*text, SPACES);
 	result = (word){.text = *text, .length = strcspn(*text, separators)};
 	*text += result.length;
 	return result;
@@ -256,18 +260,21 @@ find_nickname(word given)
 	return NULL;
 }
 
-/* Return the length of an interval's unit, or 0 if the word is not a unit. */
-static int64_t
-seconds_of_unit(word given)
+/* Return the length of a unit in milliseconds, or 0 if the word is not a unit. */
+static double
+length_of_unit(word given)
 {
 	static const struct
 	{
-		const char *names[5]; /* NULL ends the list */
-		int64_t seconds;
+		const char *names[6]; /* NULL ends the list */
+		double length;
 	} units[] = {
-		{{"s", "sec", "second", "seconds"}, 1}, {{"min", "mins", "minute", "minutes"}, MINUTE},
-		{{"h", "hr", "hour", "hours"}, HOUR},   {{"d", "day", "days"}, DAY},
-		{{"w", "week", "weeks"}, 7 * DAY},
+		{{"ms"}, 1},
+		{{"s", "sec", "secs", "second", "seconds"}, 1000},
+		{{"m", "min", "mins", "minute", "minutes"}, 1000 * MINUTE},
+		{{"h", "hr", "hrs", "hour", "hours"}, 1000 * HOUR},
+		{{"d", "day", "days"}, 1000 * DAY},
+		{{"w", "week", "weeks"}, 1000 * 7 * DAY},
 	};
 
 	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
@@ -275,39 +282,75 @@ seconds_of_unit(word given)
 		for (const char *const *name = units[i].names; *name != NULL; name++)
 		{
 			if (is_word(given, *name))
-				return units[i].seconds;
+				return units[i].length;
 		}
 	}
 	return 0;
 }
 
-static bool
-parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *problem)
+/* Multiply a unit by a number such as "1.5".  Divide last, so that a whole result is exact. */
+static double
+multiply(word number, double unit)
 {
-	word whole = {.text = text, .length = strlen(text)};
+	double digits = 0;
+	double divisor = 1;
+	bool is_fraction = false;
 
-	while (text[strspn(text, " \t\n")] != '\0')
+	for (size_t i = 0; i < number.length; i++)
 	{
-		word digits;
-		word unit;
-		int64_t number;
-		int64_t seconds;
-
-		text += strspn(text, " \t\n");
-		digits = (word){.text = text, .length = strspn(text, "0123456789")};
-		text += digits.length;
-		if (digits.length == 0)
-			return refuse(problem, take_word(&text, " \t\n"), general_problem);
-		if (!read_number(digits, &number))
-			return refuse(problem, digits, interval_problem);
-		unit = take_word(&text, " \t\n0123456789");
-		seconds = seconds_of_unit(unit);
-		if (seconds == 0)
-			return refuse(problem, unit.length > 0 ? unit : digits,
-						  "The units of an interval are s, min, h, day and week.");
-		schedule->interval += number * seconds;
+		if (number.text[i] == '.')
+			is_fraction = true;
+		else
+		{
+			digits = digits * 10 + (number.text[i] - '0');
+			divisor *= is_fraction ? 10 : 1;
+		}
 	}
-	if (schedule->interval < 1 || schedule->interval > INT64_C(36500) * DAY)
+	return digits * unit / divisor;
+}
+
+/* Return the number at the beginning of a text, such as "5", "1.5" or ".5".  It may be empty. */
+static word
+first_number(const char *text)
+{
+	size_t length = strspn(text, DIGITS);
+
+	if (text[length] == '.' && is_digit(text[length + 1]))
+		length += 1 + strspn(text + length + 1, DIGITS);
+	return (word){.text = text, .length = length};
+}
+
+bool
+rs_duration_parse(const char *text, double *milliseconds, rs_schedule_problem *problem)
+{
+	*milliseconds = 0;
+	do
+	{
+		word number = first_number(text + strspn(text, SPACES));
+		word unit;
+
+		text = number.text + number.length;
+		if (number.length == 0)
+			return refuse(problem, take_word(&text, SPACES), general_problem);
+		unit = take_word(&text, SPACES DIGITS);
+		if (length_of_unit(unit) == 0)
+			return refuse(problem, unit.length > 0 ? unit : number,
+						  "The units of an interval are s, min, h, day and week.");
+		*milliseconds += multiply(number, length_of_unit(unit));
+	} while (text[strspn(text, SPACES)] != '\0');
+	return true;
+}
+
+static bool
+parse_interval(word whole, rs_schedule *schedule, rs_schedule_problem *problem)
+{
+	double milliseconds;
+
+	if (!rs_duration_parse(whole.text, &milliseconds, problem))
+		return false;
+	if (milliseconds >= 1000 && milliseconds <= 36500.0 * DAY * 1000)
+		schedule->interval = (int64_t) (milliseconds / 1000);
+	if (schedule->interval == 0 || (double) schedule->interval * 1000 != milliseconds)
 		return refuse(problem, whole, interval_problem);
 	return true;
 }
@@ -319,11 +362,10 @@ parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *pro
 static bool
 is_interval(const char *text)
 {
-	size_t digits;
+	word number = first_number(text + strspn(text, SPACES));
 
-	text += strspn(text, " \t\n");
-	digits = strspn(text, "0123456789");
-	return digits > 0 && is_letter(text[digits + strspn(text + digits, " \t\n")]);
+	text = number.text + number.length;
+	return number.length > 0 && is_letter(text[strspn(text, SPACES)]);
 }
 
 static bool find_match(const rs_schedule *schedule, int64_t after, int64_t *result);
@@ -333,7 +375,7 @@ rs_schedule_parse(const char *text, rs_schedule *schedule, rs_schedule_problem *
 {
 	word whole = {.text = text, .length = strlen(text)};
 	const char *rest = text;
-	word first = take_word(&rest, " \t\n");
+	word first = take_word(&rest, SPACES);
 	word given[FIELDS];
 	uint64_t bits[FIELDS];
 	bool is_star[FIELDS];
@@ -341,12 +383,12 @@ rs_schedule_parse(const char *text, rs_schedule *schedule, rs_schedule_problem *
 
 	*schedule = (rs_schedule){0};
 	if (is_interval(text))
-		return parse_interval(text, schedule, problem);
+		return parse_interval(whole, schedule, problem);
 	if (first.length > 0 && first.text[0] == '@')
 	{
 		const char *meaning = find_nickname(first);
 
-		if (meaning == NULL || rest[strspn(rest, " \t\n")] != '\0')
+		if (meaning == NULL || rest[strspn(rest, SPACES)] != '\0')
 			return refuse(problem, whole,
 						  "The names are @yearly, @monthly, @weekly, @daily and @hourly.");
 		text = meaning;
@@ -354,12 +396,12 @@ rs_schedule_parse(const char *text, rs_schedule *schedule, rs_schedule_problem *
 
 	for (int i = 0; i < FIELDS; i++)
 	{
-		given[i] = take_word(&text, " \t\n");
+		given[i] = take_word(&text, SPACES);
 		if (given[i].length == 0)
 			return refuse(problem, whole, general_problem);
 		is_star[i] = given[i].text[0] == '*';
 	}
-	if (text[strspn(text, " \t\n")] != '\0')
+	if (text[strspn(text, SPACES)] != '\0')
 		return refuse(problem, whole, general_problem);
 	for (int i = 0; i < FIELDS; i++)
 	{

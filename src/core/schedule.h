@@ -73,6 +73,9 @@ typedef struct rs_schedule_problem
 	const char *text;
 } rs_schedule_problem;
 
+/* Parse a duration such as "5m", "1.5 h" or "1h30min", for a schedule or for an option. */
+extern bool rs_duration_parse(const char *text, double *milliseconds, rs_schedule_problem *problem);
+
 /* Parse a schedule.  Return false and set *problem if it is invalid or never comes due. */
 extern bool rs_schedule_parse(const char *text, rs_schedule *schedule,
 							  rs_schedule_problem *problem);

@@ -264,6 +264,7 @@ DECLARE
 BEGIN
 	FOR i IN 1..4 LOOP
 		after := ruststream_internal.next_time(schedule, time_zone, after);
+		schedule := E'\r\n' || schedule || E' \r\n'; -- white space must not change the following times
 		result := result || to_char(after AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"');
 	END LOOP;
 	RETURN array_to_string(result, ', ');

@@ -72,27 +72,27 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	part pg_catalog.text[]; -- a number and its unit
-	unit bigint;
-	result bigint := 0;
+	unit numeric;
+	result numeric := 0;
 	problem pg_catalog.text;
 BEGIN
-	FOR part IN SELECT regexp_matches(schedule, E'([0-9]*)\\s*([^\\s0-9]*)', 'g') LOOP
+	FOR part IN SELECT regexp_matches(schedule, E'([0-9]*[.][0-9]+|[0-9]*)\\s*([^\\s0-9]*)', 'g') LOOP
 		CONTINUE WHEN part[1] = '' AND part[2] = '';
 		unit := CASE
-			WHEN lower(part[2]) IN ('s', 'sec', 'second', 'seconds') THEN 1
-			WHEN lower(part[2]) IN ('min', 'mins', 'minute', 'minutes') THEN 60
-			WHEN lower(part[2]) IN ('h', 'hr', 'hour', 'hours') THEN 3600
+			WHEN lower(part[2]) = 'ms' THEN 0.001
+			WHEN lower(part[2]) IN ('s', 'sec', 'secs', 'second', 'seconds') THEN 1
+			WHEN lower(part[2]) IN ('m', 'min', 'mins', 'minute', 'minutes') THEN 60
+			WHEN lower(part[2]) IN ('h', 'hr', 'hrs', 'hour', 'hours') THEN 3600
 			WHEN lower(part[2]) IN ('d', 'day', 'days') THEN 86400
 			WHEN lower(part[2]) IN ('w', 'week', 'weeks') THEN 604800 END;
 		problem := CASE
 			WHEN part[1] = '' THEN general_problem
-			WHEN length(part[1]) > 9 THEN 'An interval is between one second and 100 years.'
 			WHEN unit IS NULL THEN 'The units of an interval are s, min, h, day and week.' END;
 		EXIT WHEN problem IS NOT NULL;
-		result := result + part[1]::bigint * unit;
+		result := result + part[1]::numeric * unit;
 	END LOOP;
-	IF problem IS NULL AND result NOT BETWEEN 1 AND 36500::bigint * 86400 THEN
-		problem := 'An interval is between one second and 100 years.';
+	IF problem IS NULL AND (result NOT BETWEEN 1 AND 36500::bigint * 86400 OR result <> trunc(result)) THEN
+		problem := 'An interval is a whole number of seconds, between one second and 100 years.';
 	END IF;
 	IF problem IS NOT NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not a schedule', schedule), DETAIL = problem;
@@ -138,6 +138,7 @@ AS $$
 DECLARE
 	general_problem pg_catalog.text := 'A schedule has five fields (minute, hour, day of the month, month, weekday), '
 		'such as "30 3 * * *", or is an interval such as "30 s".';
+	trimmed pg_catalog.text := btrim(schedule, E' \t\n\r\f\013');
 	fields pg_catalog.text[];
 	minutes integer[];
 	hours integer[];
@@ -155,14 +156,14 @@ BEGIN
 	-- AT TIME ZONE would take a name such as CET for an abbreviation, which has no summer time.
 	PERFORM set_config('TimeZone', time_zone, true);
 	day := after::date - 1;
-	IF schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
+	IF schedule ~* E'^\\s*[0-9]*[.]?[0-9]+\\s*[a-z]' THEN
 		length := ruststream_internal.read_interval(schedule, general_problem);
 		RETURN ARRAY[to_timestamp((floor(extract(epoch FROM after) / length) + 1) * length)];
 	END IF;
-	fields := regexp_split_to_array(btrim(CASE lower(btrim(schedule))
+	fields := regexp_split_to_array(CASE lower(trimmed)
 		WHEN '@yearly' THEN '0 0 1 1 *' WHEN '@annually' THEN '0 0 1 1 *' WHEN '@monthly' THEN '0 0 1 * *'
 		WHEN '@weekly' THEN '0 0 * * 0' WHEN '@daily' THEN '0 0 * * *' WHEN '@midnight' THEN '0 0 * * *'
-		WHEN '@hourly' THEN '0 * * * *' ELSE schedule END, E' \t\n'), E'\\s+');
+		WHEN '@hourly' THEN '0 * * * *' ELSE trimmed END, E'\\s+');
 	problem := CASE
 		WHEN fields[1] LIKE '@%' THEN 'The names are @yearly, @monthly, @weekly, @daily and @hourly.'
 		WHEN cardinality(fields) <> 5 THEN general_problem END;
@@ -241,7 +242,7 @@ BEGIN
 		following := ruststream_internal.next_run(row_of, row_of.run_at);
 		EXIT WHEN following > now;
 		-- An interval can miss millions of times, so compute their number up to the next pause.
-		IF row_of.schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
+		IF row_of.schedule ~* E'^\\s*[0-9]*[.]?[0-9]+\\s*[a-z]' THEN
 			length := ruststream_internal.read_interval(row_of.schedule, general_problem => NULL);
 			skipped := div(extract(epoch FROM least(now, min(lower(p)))) - extract(epoch FROM following), length)
 				FROM unnest(row_of.pauses) AS p WHERE lower(p) >= following;
