@@ -66,30 +66,23 @@ option_flag(const request *asked, const char *name)
 int64_t
 option_duration(const request *asked, const char *name, int64_t least, int64_t otherwise)
 {
-	static const struct
-	{
-		const char *unit;
-		double milliseconds;
-	} units[] = {{"ms", 1},          {"s", 1000},      {"", 1000},
-				 {"m", 60 * 1000.0}, {"h", 3600000.0}, {"d", 86400000.0}};
 	const char *text = option_value(asked, name);
+	rs_schedule_problem ignored;
+	double milliseconds;
 	char *end;
-	double number;
+	bool is_valid;
 
 	if (text == NULL)
 		return otherwise;
-	number = strtod(text, &end);
-	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
-	{
-		double milliseconds = number * units[i].milliseconds;
-
-		if (end == text || strcmp(end, units[i].unit) != 0 || !(number >= 0 && milliseconds < 1e15))
-			continue;
-		if (milliseconds < (double) least)
-			complain(asked, "--%s must be at least %dms, not \"%s\"", name, (int) least, text);
-		return (int64_t) milliseconds;
-	}
-	complain(asked, "--%s takes a time such as 500ms, 30s, 5m, 2h or 1d, not \"%s\"", name, text);
+	/* A number without a unit means seconds. */
+	milliseconds = strtod(text, &end) * 1000;
+	is_valid = (end > text && *end == '\0') || rs_duration_parse(text, &milliseconds, &ignored);
+	if (!is_valid || !(milliseconds >= 0 && milliseconds < 1e15))
+		complain(asked, "--%s takes a time such as 500ms, 30s, 5m, 1h30m or 1d, not \"%s\"", name,
+				 text);
+	if (milliseconds < (double) least)
+		complain(asked, "--%s must be at least %dms, not \"%s\"", name, (int) least, text);
+	return (int64_t) milliseconds;
 }
 
 int64_t
@@ -136,6 +129,8 @@ option_program(const request *asked)
 		return option_value(asked, "exec");
 	if (option_flag(asked, "exec"))
 		complain(asked, "--exec and --url cannot be combined");
+	if (rs_is_quoted(url))
+		complain(asked, "the value of --url has quotes around it: remove them");
 	if (strncmp(url, "http://", 7) != 0 && strncmp(url, "https://", 8) != 0)
 		complain(asked, "--url must begin with http:// or https://");
 	return url;

@@ -82,6 +82,8 @@ def test_first_mistakes_name_their_remedy(db, url):
     for function in pg_ruststream.apply, pg_ruststream.Worker:
         with pytest.raises(ValueError, match="begin with postgresql://$"):
             function("postgresql+asyncpg://app:secret@/shop")
+        with pytest.raises(ValueError, match="has quotes around it"):
+            function('"postgresql://app:secret@/shop"')
     pg_ruststream.apply(url)
     worker = pg_ruststream.Worker(url)
     worker.stop()

@@ -45,6 +45,12 @@ rs_trim(const char **text, size_t *length, const char *what, rs_error *error)
 }
 
 bool
+rs_is_quoted(const char *text)
+{
+	return text[0] == '"' || text[0] == '\'' || strncmp(text, "\u201C", strlen("\u201C")) == 0;
+}
+
+bool
 rs_copy_trimmed(rs_arena *arena, const char *text, const char *what, char **copy, rs_error *error)
 {
 	size_t length;

@@ -135,6 +135,8 @@ parse(char *rest, rs_arena *arena, rs_url *url)
 	char *path = strsep(&rest, "?");
 	bool has_slashes;
 
+	if (rs_is_quoted(scheme))
+		return "it has quotes around it, which you must remove";
 	if (path == NULL)
 		return "it has no scheme";
 	has_slashes = strncmp(path, "//", 2) == 0;

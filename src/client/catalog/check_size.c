@@ -23,11 +23,26 @@ check_size(rs_session *session, const rs_limit *limit, size_t size)
 					RS_LIMIT_MESSAGE(limit));
 }
 
-/* Check the bytes of a text, which may be NULL. */
+/* Check the size of a value, which may be NULL. */
+static bool
+check_bytes(rs_session *session, const rs_limit *limit, const char *value)
+{
+	return value == NULL || check_size(session, limit, strlen(value));
+}
+
+bool
+rs_check_utf8(rs_session *session, const char *what, const char *text)
+{
+	if (text == NULL || rs_is_utf8(text, strlen(text)))
+		return true;
+	return rs_raise(session, RUSTSTREAM_REFUSED, RS_INVALID_TEXT, "Save the file as UTF-8.",
+					"%s is not UTF-8", what);
+}
+
 static bool
 check_text(rs_session *session, const rs_limit *limit, const char *text)
 {
-	return text == NULL || check_size(session, limit, strlen(text));
+	return check_bytes(session, limit, text) && rs_check_utf8(session, limit->what, text);
 }
 
 bool
@@ -35,10 +50,10 @@ rs_check_task_size(rs_session *session, const ruststream_task *task)
 {
 	if (task->payload != NULL && !check_size(session, &rs_payload_limit, task->payload_length))
 		return false;
-	return check_text(session, &rs_headers_limit, task->headers) &&
-		   check_text(session, &rs_group_limit, task->group_name) &&
-		   check_text(session, &rs_partition_key_limit, task->partition_key) &&
-		   check_text(session, &rs_unique_key_limit, task->unique_key);
+	return check_bytes(session, &rs_headers_limit, task->headers) &&
+		   check_bytes(session, &rs_group_limit, task->group_name) &&
+		   check_bytes(session, &rs_partition_key_limit, task->partition_key) &&
+		   check_bytes(session, &rs_unique_key_limit, task->unique_key);
 }
 
 bool
@@ -48,6 +63,7 @@ rs_check_subscription_size(rs_session *session, const ruststream_subscription *g
 		session->driver->dialect == RS_DIALECT_MYSQL ? &rs_mysql_handler_limit : &rs_handler_limit;
 
 	return check_size(session, &rs_name_limit, rs_count_characters(given->name)) &&
+		   rs_check_utf8(session, rs_name_limit.what, given->name) &&
 		   check_text(session, &rs_group_limit, given->group_name) &&
 		   check_text(session, &rs_group_limit, given->dead_letter) &&
 		   check_text(session, &rs_schedule_limit, given->schedule) &&

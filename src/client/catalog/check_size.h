@@ -1,9 +1,9 @@
 /*-------------------------------------------------------------------------
  *
  * check_size.h
- *	  Refuse new input that exceeds a limit of core/limit.h.
+ *	  Refuse new input that exceeds a limit of core/limit.h, or that is not UTF-8.
  *
- * Call these before anything parses or stores the input.  They fail with the SQLSTATE 54000.
+ * Call these before anything parses or stores the input.  A limit has the SQLSTATE 54000.
  *
  *-------------------------------------------------------------------------
  */
@@ -12,6 +12,10 @@
 
 #include "client/driver/driver.h"
 
+#define RS_INVALID_TEXT "22021"
+
+/* SQLite would store any bytes as text, which other programs then cannot read.  NULL is allowed. */
+extern bool rs_check_utf8(rs_session *session, const char *what, const char *text);
 extern bool rs_check_task_size(rs_session *session, const ruststream_task *task);
 extern bool rs_check_subscription_size(rs_session *session, const ruststream_subscription *given);
 /* The template may be NULL or malformed. */

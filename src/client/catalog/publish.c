@@ -120,7 +120,7 @@ begins_like_json(const char *text, size_t length)
 /*
  * Trim JSON with a byte order mark for a column of text, because parsers refuse that mark.  In any
  * other payload, each byte is data.  That includes the newline after JSON, which a program or a
- * signature may need, and binary data, which SQLite accepts as text.
+ * signature may need.
  */
 static bool
 trim_json(rs_session *session, rs_value *payload)
@@ -140,6 +140,28 @@ trim_json(rs_session *session, rs_value *payload)
 		payload->length = length;
 	}
 	return true;
+}
+
+/* Bind a value that is not UTF-8 as bytes, or refuse it if its column is meant for text. */
+static bool
+bind_binary(rs_binding *with, rs_role role, rs_parameter parameter)
+{
+	rs_value *value = &with->value[parameter];
+	const rs_value *column;
+	const char *type;
+
+	if (value->kind != RS_TEXT || rs_is_utf8(value->text, value->length))
+		return true;
+	column = rs_find_column(&with->plan->columns, with->plan->table.column[role]);
+	type = column[RS_COLUMN_TYPE].text;
+	value->kind = RS_BYTES;
+	/* On SQLite, a column need not have a type. */
+	if (rs_type_stores_bytes(with->session->driver->dialect, type) || type[0] == '\0' ||
+		strcmp(type, "any") == 0)
+		return true;
+	return rs_raise(with->session, RUSTSTREAM_REFUSED, RS_INVALID_TEXT,
+					"Save the file as UTF-8, or use a column of type BLOB for binary data.",
+					"the value for column \"%s\" is not UTF-8", column[RS_COLUMN_NAME].text);
 }
 
 static bool
@@ -188,6 +210,11 @@ bind_task(rs_binding *with, const ruststream_task *task)
 					   .text = task->payload,
 					   .length = task->payload_length};
 	if (!trim_json(session, &with->value[RS_PARAM_PAYLOAD]))
+		return false;
+	if (!bind_binary(with, RS_ROLE_PAYLOAD, RS_PARAM_PAYLOAD) ||
+		!bind_binary(with, RS_ROLE_GROUP, RS_PARAM_GROUP) ||
+		!bind_binary(with, RS_ROLE_PARTITION_KEY, RS_PARAM_PARTITION_KEY) ||
+		!bind_binary(with, RS_ROLE_UNIQUE_KEY, RS_PARAM_UNIQUE_KEY))
 		return false;
 	return plan->table.column[RS_ROLE_RETRY_AFTER] == NULL || bind_due_time(with, task);
 }

@@ -27,6 +27,7 @@
 #include <signal.h>
 #include <spawn.h>
 #include <sys/ioctl.h>
+#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -90,19 +91,17 @@ read_first_word(const char *program, char word[PATH_MAX])
 		   strpbrk(word, "$`\"'\\*?[]{}()~=#") == NULL;
 }
 
-/* Return true if a word names an executable file, as a path or in a directory of PATH. */
+/* Find the executable file that a word names, as a path or in a directory of PATH. */
 static bool
-is_file(const char *word)
+find_file(const char *word, char path[2 * PATH_MAX])
 {
-	char path[2 * PATH_MAX];
-
 	if (strchr(word, '/') != NULL)
-		return access(word, X_OK) == 0;
+		return access(strcpy(path, word), X_OK) == 0;
 	/* "." is a command of the shell, although each directory has this entry. */
 	for (const char *at = getenv("PATH"); at != NULL && *word != '.'; at = strchr(at, ':'))
 	{
 		at += *at == ':';
-		(void) snprintf(path, sizeof(path), "%.*s/%s", (int) strcspn(at, ":"), at, word);
+		(void) snprintf(path, 2 * PATH_MAX, "%.*s/%s", (int) strcspn(at, ":"), at, word);
 		if (access(path, X_OK) == 0)
 			return true;
 	}
@@ -114,8 +113,9 @@ static const char *
 make_command(rs_arena *arena, const char *program)
 {
 	char word[PATH_MAX];
-	bool is_single =
-		strpbrk(program, ";|&\n") == NULL && read_first_word(program, word) && is_file(word);
+	char file[2 * PATH_MAX];
+	bool is_single = strpbrk(program, ";|&\n") == NULL && read_first_word(program, word) &&
+					 find_file(word, file);
 
 	if (is_single)
 		return rs_print(arena, "exec %s", program);
@@ -567,6 +567,44 @@ command_exists(const char *name)
 }
 
 /*
+ * Refuse a script whose first line ends with CRLF.  The system or the shell would take the CR for a
+ * part of the line's last word, and report only that this word is not found.
+ */
+static bool
+check_line_ends(const char *path, rs_error *error)
+{
+	struct stat status;
+	char line[256];
+	FILE *file = stat(path, &status) == 0 && S_ISREG(status.st_mode) ? fopen(path, "re") : NULL;
+	bool has_crlf;
+
+	if (file == NULL)
+		return true;
+	has_crlf = fgets(line, sizeof(line), file) != NULL && strstr(line, "\r\n") != NULL;
+	(void) fclose(file);
+	/* These interpreters ignore a CR after their options. */
+	if (!has_crlf || strstr(line, "perl -") != NULL || strstr(line, "ruby -") != NULL ||
+		strstr(line, "env -S") != NULL)
+		return true;
+	return rs_error_set(error, RUSTSTREAM_REFUSED, "",
+						"Save it with LF, for example with dos2unix.",
+						"the script \"%s\" cannot be started: its lines end with CRLF", path);
+}
+
+/* Check the file that a command runs, or for a command such as "sh job.sh" the shell's script. */
+static bool
+check_script(const char *program, const char *file, rs_error *error)
+{
+	const char *arguments = program + strspn(program, " \t\n");
+	char script[PATH_MAX];
+
+	arguments += strcspn(arguments, " \t\n");
+	if (rs_is_among(strrchr(file, '/') + 1, "sh bash dash") && read_first_word(arguments, script))
+		return check_line_ends(script, error);
+	return check_line_ends(file, error);
+}
+
+/*
  * Check that this process can call a command or a URL.  If it cannot, no task is at fault, so the
  * caller must claim none.  Only a first word without special characters is checked.
  */
@@ -575,6 +613,7 @@ rs_program_check(const char *program, rs_error *error)
 {
 	struct sigaction action;
 	char path[PATH_MAX];
+	char file[2 * PATH_MAX];
 
 	if (rs_is_http(program))
 		return rs_http_check(program, true, error);
@@ -589,8 +628,10 @@ rs_program_check(const char *program, rs_error *error)
 							"programs cannot run while this process ignores SIGCHLD");
 	if (!rs_outcome_file_check(error))
 		return false;
-	if (!read_first_word(program, path) || is_file(path))
+	if (!read_first_word(program, path))
 		return true;
+	if (find_file(path, file))
+		return check_script(program, file, error);
 	if (strchr(path, '/') == NULL)
 		return command_exists(path) ||
 			   rs_error_set(

@@ -13,6 +13,7 @@ use Test::More;
 
 my $BOM = "\xEF\xBB\xBF";
 my $UTF16 = qr/is encoded in UTF-16.*as UTF-8/s;
+my $WINDOWS = "Jos\xE9 Ren\xE9e";
 my $place = tempdir(CLEANUP => 1);
 local $ENV{no_proxy} = '*';
 
@@ -56,6 +57,8 @@ sub check_urls
 	is(outcome({ RUSTSTREAM_URL => saved($url) }, qw(status -)), '0 ', '.. in the environment');
 	is(outcome({}, 'status', saved($url)), '0 ', '.. as an argument');
 	like(outcome({}, 'status', url_file($_)), $UTF16, '.. but not in UTF-16') for in_utf16("$url\r\n");
+	like(outcome({ RUSTSTREAM_URL => "$_$url$_" }, qw(status -)), qr/has quotes around it/, '.. nor in quotes')
+	  for q{"}, q{'};
 	like(outcome({}, 'status', url_file(saved(''))), qr/^2 .*it is empty/, 'a blank file has no URL');
 	like(outcome({}, 'status', url_file($url . 'x' x 10000)), qr/^2 .*too long/, 'a long URL is not truncated');
 	return;
@@ -95,8 +98,27 @@ on_each_engine
 	is(publish($url, 'texts', saved('words')) . $take->('texts'), saved('words'), 'other text stays unchanged');
 	is(publish($url, 'bytes', $_) . $take->('bytes'), $_, 'so do bytes') for saved('{}'), in_utf16('{}');
 	like(publish($url, 'texts', $_), $UTF16, 'JSON in UTF-16 is refused') for in_utf16("\r\n{}");
-	is(publish($url, 'texts', "\xFF\xFE\0\1") . $take->('texts'), "\xFF\xFE\0\1", '.. but no other payload')
-	  if !$server;
+	like(publish($url, 'texts', $_), qr/"payload" is not UTF-8.*BLOB/s, 'so is any other text that is not UTF-8')
+	  for $WINDOWS, qq({"to": "$WINDOWS"}\r\n), "\xFF\xFE\0\1";
+	is(publish($url, 'bytes', $WINDOWS) . $take->('bytes'), $WINDOWS, '.. except in a BLOB');
+	must('create-queue', $url, qw(keyed --groups --partition-key --unique-key));
+	like(publish($url, 'keyed', '{}', qw(--group g), $_, $WINDOWS), qr/is not UTF-8/, "$_ must be UTF-8")
+	  for qw(--group --partition-key --unique-key);
+	like(publish($url, 'keyed', '{}', qw(--group g --headers), qq({"a": "$WINDOWS"})), qr/decode/, 'so must headers');
+
+	for my $words (
+		[ 's', '--handler', "SELECT '$WINDOWS'" ],
+		[ 's', '--exec', "echo $WINDOWS" ],
+		[ $WINDOWS, '--handler', 'SELECT 1' ],
+		[ 's', '--handler', 'SELECT 1', '--group', $WINDOWS ])
+	{
+		like(
+			outcome({}, 'subscribe', $url, $words->[0], 'keyed', @$words[ 1 .. $#$words ]),
+			qr/is not UTF-8/,
+			'.. and each text of a subscription');
+	}
+	like(outcome({}, 'create-queue', $url, $WINDOWS), qr/is not UTF-8/, '.. and the name of a queue');
+	is($sql->('SELECT COUNT(*) FROM keyed; SELECT COUNT(*) FROM ruststream_subscription'), "0\n0", 'none is stored');
 
 	must('create-queue', $url, qw(jobs --form lease));
 	$sql->('CREATE TABLE effect (word TEXT)');
@@ -123,6 +145,35 @@ on_each_engine
 	must('subscribe', $url, qw(tick --schedule), saved('0 3 * * *'), '--url', saved('http://127.0.0.1/tick'));
 	is($sql->(q{SELECT program FROM ruststream_subscription WHERE schedule = '0 3 * * *'}),
 		'http://127.0.0.1/tick', "a schedule and a receiver's URL");
+	like(
+		outcome({}, 'subscribe', $url, qw(s jobs --url "http://127.0.0.1/")),
+		qr/has quotes around it/,
+		'.. which must not have quotes');
+	$sql->(qq{UPDATE ruststream_subscription SET schedule = '\r\n0 4 * * *\r\n' WHERE name = 'tick'});
+	unlike(must('status', $url), qr/broken/, 'a schedule that SQL stores with CRLF');
+
+	for my $time ([ '5m', 300 ], [ '5min', 300 ], [ '1h30m', 5400 ], [ '1.5 Hours', 5400 ], [ '2000ms', 2 ])
+	{
+		must('subscribe', $url, qw(tick --exec true --schedule), $time->[0], '--timeout', $time->[0]);
+		is( $sql->(q{SELECT timeout_ms FROM ruststream_subscription WHERE name = 'tick'}),
+			1000 * $time->[1],
+			"$time->[0] is both a schedule and the value of an option");
+	}
+
+	open(my $out, '>:raw', "$place/job.sh") or die "$place/job.sh: $!";
+	print $out "#!/bin/sh\r\ntrue\r\n";
+	close $out;
+	chmod 0755, "$place/job.sh";
+	must('publish', $url, qw(jobs 2));
+	for my $command ("$place/job.sh", "sh $place/job.sh")
+	{
+		must('subscribe', $url, qw(s jobs --exec), $command);
+		like(
+			outcome({}, 'work', $url, qw(s --drain --allow-exec), $command),
+			qr/job\.sh.*CRLF.*with LF/s,
+			"the worker names a script's CRLF");
+	}
+	is($sql->('SELECT attempt FROM jobs WHERE processed_at IS NULL'), 1, '.. which costs no attempt');
 };
 
 subtest postgres => sub {
