@@ -176,6 +176,8 @@ rs_cancel_tasks(rs_binding *with, rs_ids ids, char *reason, int64_t *cancelled)
 	*cancelled = tasks.count;
 	if (tasks.count == 0)
 		return true;
+	if (!rs_check_cascade(session, plan))
+		return false;
 	ids = rs_ids_of(&tasks);
 	if (!rs_check_memory(session, &plan->arena) || !wait_for_new_tokens(session, &tasks) ||
 		!write_end(with, ids, reason) || !rs_run_in_parts(with, RS_OP_CANCEL, 0, ids, &kept))

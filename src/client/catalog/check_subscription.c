@@ -8,6 +8,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
+#include "client/catalog/check_size.h"
 #include "client/handler/handler.h"
 
 #define DESTINATION_HINT                                                                           \
@@ -100,6 +101,8 @@ bind_handler(rs_session *session, rs_plan *plan)
 			session, "Omit batch_size, because such rows are processed one at a time.",
 			"the client library does not support batches with %s, which queue \"%s\" has",
 			plan->table.fifo ? "FIFO groups" : "partition keys", plan->table.name);
+	if (!rs_check_utf8(session, "the handler", from->handler))
+		return false;
 	if (from->handler != NULL && rs_is_empty_sql(session->driver->dialect, from->handler))
 		return rs_refuse(session, "Write at least one statement.", "the handler is empty");
 	if (from->handler == NULL || plan->trusts_handler ||
@@ -242,5 +245,5 @@ rs_check_settlements(rs_session *session, rs_plan *plan)
 			!rs_check_operation(&with, operations[i]))
 			return refuse_if_lasting(session);
 	}
-	return true;
+	return rs_check_cascade(session, plan);
 }

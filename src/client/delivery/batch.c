@@ -184,7 +184,7 @@ rs_write_shared_acks(rs_claim *claim)
 	if (rs_count_statements(&with, RS_OP_ACK_MANY) == 0)
 		return ack_one_by_one(claim);
 	if (ack_in_lists(claim))
-		return true;
+		return rs_check_new_cascade(worker);
 	if (claim->one_transaction && worker->handle->error.kind == RS_FAILED)
 		find_failed_ack(claim);
 	return false;

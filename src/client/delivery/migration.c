@@ -82,6 +82,30 @@ rs_survives_migration(ruststream_worker *worker)
 	return survives;
 }
 
+/*
+ * Fail if a settlement has just deleted a row, and a foreign key that was added during the delivery
+ * may have cascaded.  The caller then rolls back.  Call this after the DELETE, because a SQLite
+ * transaction that reads first cannot wait for the write lock.
+ *
+ * MySQL cannot tell cheaply whether its schema has changed, so it relies on rs_still_fits_schema.
+ */
+bool
+rs_check_new_cascade(ruststream_worker *worker)
+{
+	rs_session *session = worker->handle->session;
+	int64_t version;
+
+	if (session->driver->dialect != RS_DIALECT_SQLITE || !rs_deletes_without_consent(&worker->plan))
+		return true;
+	if (!rs_execute(session, NULL, "PRAGMA schema_version", NULL, 0))
+		return false;
+	version = session->number;
+	if (version != worker->safe_schema && !rs_check_cascade(session, &worker->plan))
+		return false;
+	worker->safe_schema = version;
+	return true;
+}
+
 /* Return true if a migration may have caused a settlement's ordinary error.  Keep that error. */
 bool
 rs_has_met_migration(ruststream_worker *worker)

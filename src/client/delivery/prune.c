@@ -67,8 +67,7 @@ plan_deletion(ruststream_worker *worker, rs_binding *with, const rs_rows *expire
 {
 	const rs_driver *driver = with->session->driver;
 
-	if (expired->count == 0 || driver->plan_deletion == NULL || worker->plan.queue.cascade ||
-		worker->plan.table.deletes_ended)
+	if (expired->count == 0 || driver->plan_deletion == NULL || worker->plan.queue.cascade)
 		return true;
 	with->value[RS_PARAM_ID] = expired->row[0][0];
 	return driver->plan_deletion(with, &worker->arena, how);

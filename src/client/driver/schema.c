@@ -21,7 +21,7 @@
 #include <strings.h>
 
 /* Raise this with each change of a script, so that other commands ask for install. */
-#define SCHEMA_VERSION 5
+#define SCHEMA_VERSION 6
 
 #define TEXT_OF(number) #number
 #define AS_TEXT(macro) TEXT_OF(macro)

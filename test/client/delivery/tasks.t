@@ -258,9 +258,76 @@ sub cascades
 	like($attach->(qw(--retention 1ms)), $reason, 'without --cascade, attach warns');
 
 	$refer->('CASCADE');
-	$attach->(qw(--retention 0));
+	like($attach->(qw(--retention 0)), qr/finished tasks cannot be deleted/, 'the retention 0 needs consent too');
+	$attach->(qw(--retention 0 --cascade));
 	drain();
-	is($left->(), '0 0', 'the retention 0 needs no consent');
+	is($left->(), '0 0', '.. and then deletes both rows');
+	return;
+}
+
+# A queue that deletes its finished rows takes no invoice with them, unless it is attached with --cascade.
+sub finishing_cascades
+{
+	my $reason = qr/finished tasks cannot be deleted, because ON DELETE CASCADE .*"(app\.)?(bill|brief)".*--cascade/;
+	my @attach = ('attach', $url, qw(brief --id id --locked-until lease --delete-finished --create-index));
+	my $left = sub { ask('SELECT (SELECT COUNT(*) FROM brief), (SELECT COUNT(*) FROM bill)') };
+	my $bill =
+	  'DROP TABLE IF EXISTS bill; CREATE TABLE bill (id BIGINT, FOREIGN KEY (id) REFERENCES brief (id) ON DELETE';
+	my $outcome = sub { join ' ', (run(@_))[ 0, 2 ] };
+	my @subscribe = ('subscribe', $url, qw(billing brief --handler), 'INSERT INTO bill VALUES (:id)');
+	my $create = 'CREATE TABLE brief (id BIGINT NOT NULL PRIMARY KEY, lease DATETIME, parent BIGINT';
+
+	ask("$create, FOREIGN KEY (parent) REFERENCES brief (id) ON DELETE CASCADE)");
+	like($outcome->(@attach), qr/^[1-9] .*$reason/, 'attach refuses a cascade within the queue');
+	ask("DROP TABLE brief; $create); $bill SET NULL); INSERT INTO brief (id) VALUES (1)");
+	must(@attach);
+	must(@subscribe);
+	my $worker = start({}, 'work', $url, 'billing');
+	ok(eventually { $left->() eq '0 1' }, 'ON DELETE SET NULL needs no consent');
+
+	ask("$bill CASCADE)");
+	# On MySQL, the worker looks for new keys only every few seconds.
+	ask('INSERT INTO brief (id) VALUES (2)') if !$server;
+	ok(eventually { must('status', $url, '--json') =~ /"broken".*finished tasks cannot/ }, 'a new key stops a worker');
+	ask('INSERT INTO brief (id) VALUES (2)') if $server;
+	like((stop($worker))[2], $reason, '.. which logs the reason');
+	like(must('status', $url), qr/broken.*$reason/s, '.. and so does status without workers');
+	ask('INSERT INTO bill VALUES (2)');
+	for my $command (\@attach, \@subscribe, [ 'cancel', $url, qw(brief 2) ], [ 'work', $url, qw(billing --drain) ])
+	{
+		like($outcome->(@$command), qr/^[1-9] .*$reason/s, "$command->[0] refuses the key");
+	}
+	is($left->(), '1 1', '.. and both rows stay');
+	must(@attach, '--cascade');
+	must('work', $url, qw(billing --drain));
+	is($left->(), '0 0', '--cascade allows the deletion');
+
+	if ($server)
+	{
+		ask('DROP TABLE bill; CREATE TABLE bill (id BIGINT); CREATE USER blind@localhost');
+		ask("GRANT SELECT, INSERT, UPDATE, DELETE ON app.$_ TO blind\@localhost") for split /\n/, ask('SHOW TABLES');
+		must(@attach);
+		like(
+			$outcome->('work', $server->url('blind'), qw(billing --drain)),
+			qr/^[1-9] .*cannot see all foreign keys.*REFERENCES/s,
+			'a worker from which the server may hide a key names the grant');
+		ask('DROP USER blind@localhost');
+	}
+	for my $batch ($server ? () : ([], [qw(--batch-size 2)]))
+	{
+		my $file = $url =~ s/^sqlite:|\?.*//gr;
+		my $migrate = "sqlite3 -cmd '.timeout 9000' $file '$bill CASCADE); INSERT INTO bill VALUES (3)'";
+
+		ask("$bill SET NULL); DELETE FROM brief; INSERT INTO brief (id) VALUES (3), (4)");
+		must(@attach);
+		must('subscribe', $url, qw(billing brief --lease 1s --exec), $migrate, @$batch);
+		like($outcome->('work', $url, qw(billing --drain --allow-exec), $migrate),
+			$reason, "[@$batch] the ack notices a key that was added during the delivery");
+		is($left->(), '2 1', '.. and deletes nothing');
+	}
+	must('unsubscribe', $url, 'billing');
+	must('detach', $url, 'brief');
+	ask('DROP TABLE bill; DROP TABLE brief');
 	return;
 }
 
@@ -742,6 +809,7 @@ on_each_engine
 	pruning_rests();
 	slow_pruning() if $server;
 	cascades();
+	finishing_cascades();
 	hidden_cascade() if $server;
 	replaced_outcome();
 	unusable_columns();

@@ -51,7 +51,14 @@ my %named =
   @{ decode_json(must('status', $url, '--json')) };
 is_deeply(
 	\%named,
-	{ alone => '', first => 'app.first_a', second => 'app.second_a', nulled => '', first_ => '', brief => '' },
+	{
+		alone => '',
+		first => 'app.first_a',
+		second => 'app.second_a',
+		nulled => '',
+		first_ => '',
+		brief => 'app.brief_a'
+	},
 	'status warns each queue of its own cascading key');
 
 my $before = opened_by_status();

@@ -11,9 +11,9 @@ use Releases qw(make_release releases version_of);
 use Test::More;
 
 # If a schema.sql changes, raise SCHEMA_VERSION in src/client/driver/schema.c, and then adapt these values.
-my $VERSION = 5;
+my $VERSION = 6;
 my %DIGEST =
-  (sqlite => 'd9d873598d99031bc4f413d01d6c20bc632d91d1', mysql => 'ae78cb513b8f2896228782deebaaca93e251433d');
+  (sqlite => '5cf17e6f39d89f4b4c4308843ce0a7c43b726776', mysql => 'f9586bcfe7358edd1c4cae5d668a86ae478189c9');
 
 my $MAKE_RUN_DUE =
   q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', due = '2020-01-01 00:00:00' WHERE name = '%s'};
@@ -70,7 +70,11 @@ sub fill
 		$command->('publish', $queue, '{}', '--group', $queue);
 	}
 	$db->{sql}->($db->{own_table});
-	$command->(qw(attach own --id id --retry-after due --locked-until locked_until --delete-finished --create-index));
+	$db->{sql}->('CREATE TABLE part (own BIGINT, FOREIGN KEY (own) REFERENCES own (id) ON DELETE CASCADE)');
+	# The earlier releases have needed no consent to this key, so the upgrade must give it.
+	$command->(
+		qw(attach own --id id --retry-after due --locked-until locked_until --delete-finished --create-index),
+		$program eq program() ? '--cascade' : ());
 	if ($db->{guarded_table})
 	{
 		$db->{sql}->($db->{guarded_table});

@@ -70,3 +70,19 @@ FROM (
 		AND CAST(g.COLUMN_NAME AS BINARY) = CAST(q.group_column AS BINARY) AND RIGHT(g.COLLATION_NAME, 3) = '_ci'
 		AND CAST(h.COLUMN_NAME AS BINARY) = CAST(q.headers_column AS BINARY)) AS route
 WHERE NOT EXISTS (SELECT 1 FROM ruststream_version WHERE version >= 5);
+
+-- Since version 6, a queue that deletes its finished rows needs consent to cascades.  A stored one keeps its keys,
+-- including those whose rule this account cannot read (CASCADING_KEYS in driver.c).
+SELECT DISTINCT CONCAT('UPDATE ruststream_queue SET `cascade` = 1 WHERE HEX(name) = ''', HEX(q.name), '''')
+FROM ruststream_queue AS q JOIN (
+	SELECT REFERENCED_TABLE_NAME
+	FROM (
+		SELECT CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME, REFERENCED_TABLE_NAME, DELETE_RULE AS on_delete
+		FROM information_schema.REFERENTIAL_CONSTRAINTS WHERE UNIQUE_CONSTRAINT_SCHEMA = DATABASE()
+		UNION ALL SELECT CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME, REFERENCED_TABLE_NAME, NULL
+		FROM information_schema.KEY_COLUMN_USAGE WHERE REFERENCED_TABLE_SCHEMA = DATABASE()) AS visible_key
+	GROUP BY CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME, REFERENCED_TABLE_NAME
+	HAVING MIN(on_delete) IS NULL OR MIN(on_delete) = 'CASCADE') AS k
+	ON CAST(k.REFERENCED_TABLE_NAME AS BINARY) = CAST(q.name AS BINARY)
+WHERE NOT EXISTS (SELECT 1 FROM ruststream_version WHERE version >= 6)
+	AND (q.processed_at_column IS NULL OR q.retention_ms = 0);

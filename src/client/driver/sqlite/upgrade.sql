@@ -90,3 +90,11 @@ FROM (
 	WHERE s.dead_letter IS NOT NULL AND t.sql LIKE '%nocase%'
 		AND (SELECT count(*) FROM pragma_table_info(t.name) WHERE name IN (q.group_column, q.headers_column)) = 2)
 WHERE NOT EXISTS (SELECT 1 FROM ruststream_version WHERE version >= 5);
+
+-- Since version 6, a queue that deletes its finished rows needs consent to cascades.  A stored one keeps its keys.
+SELECT printf('UPDATE ruststream_queue SET "cascade" = 1 WHERE name = %Q', q.name)
+FROM ruststream_queue AS q
+WHERE NOT EXISTS (SELECT 1 FROM ruststream_version WHERE version >= 6)
+	AND (q.processed_at_column IS NULL OR q.retention_ms = 0)
+	AND EXISTS (SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name, 'main') AS k
+		WHERE t.type = 'table' AND k."table" = q.name COLLATE NOCASE AND k.on_delete = 'CASCADE');
