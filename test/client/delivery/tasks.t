@@ -286,13 +286,16 @@ sub finishing_cascades
 	ok(eventually { $left->() eq '0 1' }, 'ON DELETE SET NULL needs no consent');
 
 	ask("$bill CASCADE)");
-	# On MySQL, the worker looks for new keys only every few seconds.
-	ask('INSERT INTO brief (id) VALUES (2)') if !$server;
-	ok(eventually { must('status', $url, '--json') =~ /"broken".*finished tasks cannot/ }, 'a new key stops a worker');
-	ask('INSERT INTO brief (id) VALUES (2)') if $server;
-	like((stop($worker))[2], $reason, '.. which logs the reason');
-	like(must('status', $url), qr/broken.*$reason/s, '.. and so does status without workers');
-	ask('INSERT INTO bill VALUES (2)');
+	like(must('status', $url), qr/broken.*$reason/s, 'status reports a new key');
+	# On MySQL, a worker looks for new keys only every few seconds, and not while it rests.
+	eventually
+	{
+		ask('REPLACE INTO brief (id) VALUES (2)');
+		ask(q{SELECT state FROM ruststream_status WHERE subscription = 'billing'}) eq 'broken';
+	};
+	like((stop($worker))[2], $reason, '.. which stops a running worker');
+	is($left->(), '1 0', '.. before its first task') if !$server;
+	ask('DELETE FROM brief; INSERT INTO brief (id) VALUES (2); INSERT INTO bill VALUES (2)');
 	for my $command (\@attach, \@subscribe, [ 'cancel', $url, qw(brief 2) ], [ 'work', $url, qw(billing --drain) ])
 	{
 		like($outcome->(@$command), qr/^[1-9] .*$reason/s, "$command->[0] refuses the key");
