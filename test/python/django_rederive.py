@@ -77,6 +77,17 @@ class Rederiving(TransactionTestCase):
         self.add_migration(RunSQL(create, "DROP SCHEMA open CASCADE"))
         self.assertRegex(migrate(), r"NOTICE: default privileges .*open.mail: PUBLIC")
 
+    def test_default_privileges_open_no_closed_source(self):
+        default = "ALTER DEFAULT PRIVILEGES {} SELECT ON TABLES {} pg_monitor"
+        self.add_migration(
+            RunSQL(default.format("GRANT", "TO"), default.format("REVOKE", "FROM")),
+            Derive("sizes", "SELECT quantity, count(*) FROM shop_order GROUP BY 1"),
+        )
+        self.assertIn("revoked default privileges of pg_monitor", migrate())
+        state = """SELECT has_table_privilege('pg_monitor', 'sizes', 'SELECT'), reloptions
+            FROM pg_class WHERE relname = 'sizes_view'"""
+        self.assertEqual(query(state), [(False, ["security_invoker=true"])])
+
     def test_a_replaced_materialized_view_has_one_subscription(self):
         create = "CREATE MATERIALIZED VIEW most AS SELECT max({}) FROM shop_order"
         drop = "DROP MATERIALIZED VIEW most"

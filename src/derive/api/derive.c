@@ -494,6 +494,8 @@ RS_QUEUE_FUNCTION(rs_sql_derive)
 			(NullableDatum[]){{Int32GetDatum(existing)}, {ObjectIdGetDatum(owner)}});
 
 	rs_enter_as_owner(owner);
+	if (is_created)
+		rs_limit_default_grants(view, wanted.target);
 	rs_protect_view(wanted.view, wanted.target);
 	rs_begin_code(RS_CODE_OURS);
 	wanted.subscription = subscribe(fcinfo->args, label_of(wanted.target), &wanted);

@@ -25,6 +25,9 @@
 /* Create a table for a view, unless another session has just done so.  Return its OID. */
 extern Oid rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created);
 
+/* Revoke privileges, given as String nodes in lower case, on a new table.  NIL means all. */
+extern void rs_target_revoke(Oid target, Oid role, List *privileges);
+
 /* Refresh a materialized view that has not been populated.  Return false if it has been. */
 extern bool rs_target_populate(Oid target);
 
@@ -54,6 +57,11 @@ extern void rs_target_check_nulls(const RsDefinition *definition, const Bitmapse
 
 /* Raise an error if a derived column has got another name, so that nothing would write it. */
 extern void rs_target_check_names(const RsDefinition *stored);
+
+/* ---------------------------------------------------------------- grants.c */
+
+/* As the owner of a new target, revoke the default privileges that a role lacks on the view. */
+extern void rs_limit_default_grants(const RsView *view, Oid target);
 
 /* ---------------------------------------------------------------- lookup.c */
 

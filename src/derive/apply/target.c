@@ -179,6 +179,30 @@ rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created
 	return target;
 }
 
+void
+rs_target_revoke(Oid target, Oid role, List *privileges)
+{
+	GrantStmt *revoke = makeNode(GrantStmt);
+	RoleSpec *grantee = makeNode(RoleSpec);
+	ListCell *cell;
+
+	grantee->roletype = role == ACL_ID_PUBLIC ? ROLESPEC_PUBLIC : ROLESPEC_CSTRING;
+	grantee->rolename = role == ACL_ID_PUBLIC ? NULL : GetUserNameFromId(role, false);
+	grantee->location = -1;
+	foreach (cell, privileges)
+	{
+		AccessPriv *privilege = makeNode(AccessPriv);
+
+		privilege->priv_name = strVal(lfirst(cell));
+		revoke->privileges = lappend(revoke->privileges, privilege);
+	}
+	revoke->targtype = ACL_TARGET_OBJECT;
+	revoke->objtype = OBJECT_TABLE;
+	revoke->objects = list_make1(lock_for_command(target, AccessExclusiveLock));
+	revoke->grantees = list_make1(grantee);
+	run_command(revoke);
+}
+
 static void
 alter_column(Oid target, AlterTableType kind, ColumnDef *column)
 {

@@ -236,56 +236,6 @@ rs_report_definition(const RsDerived *derived, List *remarks)
 
 /* ----------------------------------------------------------------- exposure */
 
-/* Return true if a role may read a view, and all that security_invoker views in it read. */
-static bool
-may_read(const RsView *view, Oid role)
-{
-	bool may = pg_class_aclcheck(view->oid, role, ACL_SELECT) == ACLCHECK_OK;
-	ListCell *cell;
-
-	foreach (cell, view->reads)
-	{
-		const RsRead *read = lfirst(cell);
-		Relation reader = relation_open(read->reader, AccessShareLock);
-
-		if (RelationHasSecurityInvoker(reader))
-			may &= pg_class_aclcheck(read->relation, role, ACL_SELECT) == ACLCHECK_OK;
-		relation_close(reader, NoLock);
-	}
-	return may;
-}
-
-static void
-report_grant(const RsView *view, Oid target, Oid grantee, const char *role)
-{
-	if (pg_class_aclcheck(target, grantee, ACL_SELECT) != ACLCHECK_OK || may_read(view, grantee))
-		return;
-	ereport(NOTICE,
-			errmsg("%s may read table %s, but not view %s", role, rs_relation_label(target),
-				   rs_relation_label(view->oid)),
-			errdetail("The new table got the default privileges."),
-			errhint("Run REVOKE ALL ON %s FROM %s, unless you want that.",
-					rs_relation_label(target), role));
-}
-
-/* Default privileges can open a new target to roles from which the view hides the same rows. */
-static void
-report_grants(const RsView *view, Oid target)
-{
-	bool isnull;
-	Datum grants = SysCacheGetAttr(RELOID, SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(target)),
-								   Anum_pg_class_relacl, &isnull);
-	Oid *roles = NULL;
-	int count = 0;
-
-	if (!isnull)
-		count = aclmembers(DatumGetAclP(grants), &roles);
-	/* aclmembers leaves out PUBLIC. */
-	report_grant(view, target, ACL_ID_PUBLIC, "PUBLIC");
-	for (int i = 0; i < count; i++)
-		report_grant(view, target, roles[i], rs_role_label(roles[i]));
-}
-
 void
 rs_report_exposure(const RsView *view, Oid target)
 {
@@ -305,5 +255,4 @@ rs_report_exposure(const RsView *view, Oid target)
 						rs_relation_label(target)));
 		relation_close(table, NoLock);
 	}
-	report_grants(view, target);
 }

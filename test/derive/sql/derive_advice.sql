@@ -177,6 +177,8 @@ BEGIN
 	PERFORM ruststream.derive('exposed', 'shown', '{id}', workers => 0);
 	-- Only the call that creates the table reports it.
 	PERFORM ruststream.derive('exposed', 'shown', '{id}', workers => 0);
+	RAISE NOTICE 'grants: %', (SELECT string_agg(concat(g.grantee::regrole, ' ', g.privilege_type), ', ')
+		FROM pg_class AS c, aclexplode(c.relacl) AS g WHERE c.oid = 'exposed'::regclass AND g.grantee <> c.relowner);
 	SET LOCAL client_min_messages = warning;
 	DROP TABLE exposed;
 END $$;
@@ -189,6 +191,27 @@ GRANT SELECT ON shown TO PUBLIC;
 SELECT expose();
 ALTER VIEW shown SET (security_invoker);
 GRANT SELECT ON secret TO pg_monitor;
+SELECT expose();
+-- A reader keeps only those other privileges that the view and its source give it.
+ALTER DEFAULT PRIVILEGES IN SCHEMA rs_advice REVOKE SELECT ON TABLES FROM PUBLIC;
+ALTER DEFAULT PRIVILEGES IN SCHEMA rs_advice GRANT INSERT, UPDATE, DELETE ON TABLES TO pg_monitor;
+GRANT INSERT, UPDATE ON shown TO pg_monitor;
+GRANT INSERT ON secret TO pg_monitor;
+SELECT expose();
+-- Policies limit the readers of a security_invoker view, but not those of another view.
+ALTER TABLE secret ENABLE ROW LEVEL SECURITY;
+SELECT expose();
+ALTER VIEW shown RESET (security_invoker);
+SELECT expose();
+ALTER TABLE secret DISABLE ROW LEVEL SECURITY;
+-- A reader needs the functions of the view, and its schema.
+CREATE FUNCTION is_shown(id int) RETURNS boolean IMMUTABLE RETURN id > 0;
+REVOKE ALL ON FUNCTION is_shown FROM PUBLIC;
+CREATE OR REPLACE VIEW shown AS SELECT id FROM secret WHERE is_shown(id);
+SELECT expose();
+GRANT EXECUTE ON FUNCTION is_shown TO PUBLIC;
+ALTER VIEW shown SET SCHEMA rs_far;
+SET search_path = rs_advice, rs_far;
 SELECT expose();
 
 \c - :me

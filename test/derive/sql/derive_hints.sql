@@ -123,6 +123,8 @@ GRANT USAGE ON SCHEMA rs_hints TO pg_monitor;
 ALTER DEFAULT PRIVILEGES IN SCHEMA rs_hints GRANT SELECT ON TABLES TO pg_monitor;
 RESET client_min_messages;
 SELECT ruststream.derive('exposed', 'rates', workers => 0);
+SELECT has_table_privilege('pg_monitor', 'rs_hints.exposed', 'SELECT');
+GRANT SELECT ON rs_hints.exposed TO pg_monitor;
 ALTER TABLE rs_hints.exposed ENABLE ROW LEVEL SECURITY;
 SELECT ruststream.run_pending('exposed');
 SELECT count(ruststream.unsubscribe(name)) FROM unnest('{used, below}'::text[]) AS name;
@@ -130,8 +132,6 @@ SELECT count(ruststream.unsubscribe(name)) FROM unnest('{used, below}'::text[]) 
 SET ROLE pg_monitor;
 SELECT count(*) FROM rs_hints.exposed;
 RESET ROLE;
-REVOKE ALL ON rs_hints.exposed FROM pg_monitor;
-SELECT has_table_privilege('pg_monitor', 'rs_hints.exposed', 'SELECT');
 
 -- No index is advised on a table that is known to be small, whether for a key, for the clock or for on_change.
 SET client_min_messages = warning;

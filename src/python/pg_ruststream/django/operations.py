@@ -59,7 +59,9 @@ class Derive(Operation):
                 view = editor.quote_name(f"{self.table}_view")
                 if self.old_query is not None:
                     editor.execute(f"DROP VIEW IF EXISTS {view}", None)
-                editor.execute(f"CREATE VIEW {view} AS {query}", None)
+                # Otherwise default privileges could open closed sources through the view.
+                create = f"CREATE VIEW {view} WITH (security_invoker) AS {query}"
+                editor.execute(create, None)
             options = [self.refresh_interval, self.consistent, self.deltas]
             editor.execute(
                 "SELECT ruststream.derive(%s, %s, %s, target_lag => %s,"
