@@ -374,6 +374,23 @@ def test_default_privileges_let_no_role_change_schedules(db, report):
 
 
 @pytest.mark.long
+@pytest.mark.both_editions
+def test_default_privileges_open_no_table_of_schedules(db, report):
+    allowed = """SELECT t FROM unnest('{schedule, last_run}'::text[]) AS t
+        WHERE has_table_privilege('pg_monitor', 'ruststream_tasks.' || t, 'SELECT, INSERT')"""
+    with db.connection.transaction(force_rollback=True):
+        db.execute(
+            "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO pg_monitor, PUBLIC;"
+            "DROP TABLE ruststream_tasks.schedule, ruststream_tasks.last_run CASCADE"
+        )
+        apply(db.connection)
+        assert db.column(allowed) == []
+        db.execute("GRANT SELECT ON ruststream_tasks.last_run TO pg_monitor")
+        apply(db.connection)
+        assert db.column(allowed) == ["last_run"]
+
+
+@pytest.mark.long
 def test_apply_warns_of_the_due_runs_of_a_copy(db, url, caplog):
     cron("0 3 1 6 *", name="yearly")(print)
     apply(url)
