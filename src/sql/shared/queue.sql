@@ -70,26 +70,6 @@ BEGIN
 END $$;
 
 /*
- * Store valid numbers after a restore or pg_upgrade, so that the replacement of a column is noticed there too.  Call
- * this when a subscription starts.  Skip a locked row, because its holder is storing them or deleting the queue.
- * Skip a distributed queue, because the nodes that deliver it store their own numbers.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.renew_column_numbers(queue regclass)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	PERFORM FROM ruststream_internal.queue AS q
-		WHERE q.relation = $1 AND q.column_numbers -> 'origin' <> ruststream_internal.column_numbers(q) -> 'origin'
-		FOR NO KEY UPDATE SKIP LOCKED;
-	IF FOUND AND ruststream_internal.citus_kind($1) IS DISTINCT FROM 'distributed table' THEN
-		UPDATE ruststream_internal.queue AS q SET column_numbers = ruststream_internal.column_numbers(q)
-			WHERE q.relation = $1;
-	END IF;
-END $$;
-
-/*
  * Refuse to change the columns by which deliveries find and lock their rows.  Otherwise, a delivery with the new
  * description could take a row that a delivery with the old description is handling.  A column that the table no longer
  * has may be replaced, because it was renamed or dropped, and so the old description cannot deliver.
@@ -418,43 +398,4 @@ BEGIN
 		RAISE NOTICE 'existing rows of table % become tasks if their "%" is null', queue, processed_at_column USING
 			HINT = 'To skip old rows, set that column before you subscribe.';
 	END IF;
-END $$;
-
-/*
- * Review the default privileges of a table that create_queue has just created.  Providers such as Supabase serve the
- * schema public over HTTP.  Their gateway logs in with NOINHERIT, and switches to the role of each request.  So revoke
- * the privileges of such roles there, but leave ordinary group roles alone.  Name the roles that remain in the primary
- * message, because many clients show nothing else.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.review_default_grants(queue regclass)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	is_served boolean;
-	roles pg_catalog.text;
-BEGIN
-	FOR is_served, roles IN
-		SELECT c.relnamespace IS NOT DISTINCT FROM to_regnamespace('public') AND EXISTS (
-				SELECT FROM pg_auth_members AS m JOIN pg_roles AS gateway ON gateway.oid = m.member
-				WHERE m.roleid = g.grantee AND gateway.rolcanlogin AND NOT gateway.rolinherit),
-			string_agg(DISTINCT r.name COLLATE "C", ', ' ORDER BY r.name COLLATE "C")
-		FROM pg_class AS c, aclexplode(c.relacl) AS g,
-			coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') AS r (name)
-		WHERE c.oid = queue AND g.grantee <> c.relowner
-			AND g.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'TRIGGER')
-		GROUP BY 1 ORDER BY 1
-	LOOP
-		IF is_served THEN
-			EXECUTE format('REVOKE ALL ON %s, %s FROM %s', queue, pg_get_serial_sequence(queue::text, 'id'), roles);
-			RAISE NOTICE 'revoked the default privileges of these roles on queue %: %', queue, roles USING
-				DETAIL = 'A login with NOINHERIT can switch to them, as a provider''s HTTP gateway does.',
-				HINT = format('If a role must publish, run GRANT INSERT, SELECT (id) ON %s TO that role.', queue);
-		ELSE
-			RAISE NOTICE 'default privileges let these roles read or write queue %: %', queue, roles USING
-				DETAIL = 'A reader sees all payloads, and a writer can forge or remove tasks.',
-				HINT = format('Run REVOKE ALL ON %s FROM %s, unless they need that access.', queue, roles);
-		END IF;
-	END LOOP;
 END $$;

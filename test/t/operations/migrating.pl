@@ -1,5 +1,5 @@
 # Subscriptions survive migrations that move and replace their handlers, and dumps that exclude another queue.
-# create_queue reviews default privileges.
+# create_queue reviews default privileges, and a restored queue is closed again.
 use strict;
 use warnings;
 
@@ -72,6 +72,76 @@ sub restore
 	return $messages;
 }
 
+# Return the privileges of the role anon on a table and its columns, or "all".
+sub grants_on
+{
+	return sql(<<"SQL") =~ s/.*TRUNCATE.*/all/r;
+SELECT concat(string_agg(g.privilege_type || o.label, ', ' ORDER BY g.privilege_type, o.label))
+FROM (SELECT relacl, '' FROM pg_class WHERE oid = '$_[0]'::regclass UNION ALL
+	SELECT attacl, ' (' || attname || ')' FROM pg_attribute WHERE attrelid = '$_[0]'::regclass) AS o (acl, label),
+	aclexplode(o.acl) AS g
+WHERE g.grantee = 'anon'::regrole
+SQL
+}
+
+# Restore queues into a database whose default privileges serve a gateway, as a provider's do.
+sub check_restored_grants
+{
+	my ($edition) = @_;
+	my @queues = qw(by_name subscribed created attached idle published guarded);
+
+	run((map { "SELECT ruststream.create_queue('$_')" } @queues), <<'SQL');
+SELECT ruststream.subscribe(name, name::regclass, NULL) FROM unnest('{by_name, subscribed}'::text[]) AS name;
+GRANT INSERT, SELECT (id), UPDATE (priority) ON published TO anon;
+ALTER TABLE guarded ENABLE ROW LEVEL SECURITY;
+GRANT SELECT, INSERT ON guarded TO anon;
+CREATE POLICY tenant ON guarded TO anon USING (priority = 1);
+CREATE TABLE own (LIKE idle INCLUDING ALL);
+SELECT ruststream.attach_queue('own', 'id', processed_at_column => 'processed_at');
+GRANT ALL ON idle TO anon;
+SQL
+	run('SELECT ruststream.resume()', q{SELECT ruststream.create_queue('idle')});
+	is(grants_on('idle'), 'all', "$edition: the original database keeps a grant of all privileges");
+	run('REVOKE ALL ON idle FROM anon');
+
+	my $copy = "${edition}_served";
+	$node->safe_psql('postgres', "CREATE DATABASE $copy OWNER app");
+	$node->safe_psql($copy, "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON $_ TO anon, team")
+	  foreach qw(TABLES SEQUENCES);
+	$node->run_log([ 'sh', '-c', "pg_dump $edition | psql -Xq $copy" ]);
+	run(q{SELECT ruststream.unsubscribe('by_name'), ruststream.unsubscribe('subscribed')},
+		'DROP TABLE ' . join(', ', @queues, 'own') . ' CASCADE');
+	$session = $node->open_session($copy, 'app');
+	is(grants_on('idle'), 'all', "$edition: a restore opens a queue");
+
+	foreach my $step (
+		[ by_name => q{resume('by_name')} ],
+		[ subscribed => q{subscribe('subscribed', 'subscribed', NULL)} ],
+		[ created => q{create_queue('created')} ],
+		[ attached => q{attach_queue('attached', 'id', processed_at_column => 'processed_at')} ],
+		[ idle => 'resume()' ])
+	{
+		my ($queue, $call) = @$step;
+		like(
+			messages_of("SELECT ruststream.$call"),
+			qr/revoked .* anon on restored queue public.$queue$/m,
+			"$edition: $call reports the revoke");
+		is(grants_on($queue), '', "$edition: .. and has closed the queue");
+	}
+	is( sql(q{SELECT has_sequence_privilege('anon', 'idle_id_seq', 'UPDATE'), has_table_privilege('team', 'idle', 'SELECT')}
+		),
+		'f|t',
+		"$edition: the sequence is closed too, and an ordinary role keeps its privileges");
+	is(grants_on('published'), 'INSERT, SELECT (id), UPDATE (priority)', "$edition: a publisher keeps its grants");
+	is(grants_on('guarded'), 'INSERT, SELECT', "$edition: so does a role that a policy names");
+	is(grants_on('own'), 'all', "$edition: the application's own table keeps all grants");
+	run('GRANT ALL ON by_name, created TO anon',
+		'SELECT ruststream.resume()',
+		q{SELECT ruststream.create_queue('created')});
+	is(grants_on('by_name') . ' ' . grants_on('created'), 'all all', "$edition: a later grant is deliberate");
+	return;
+}
+
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE ROLE "A reader"');
 $node->safe_psql('postgres', 'CREATE ROLE anon; CREATE ROLE gateway LOGIN NOINHERIT IN ROLE anon; CREATE ROLE team');
 $node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app") foreach qw(extension plain);
@@ -111,6 +181,8 @@ SQL
 		't|f|t', "$edition: a repeated call keeps a deliberate grant");
 	run('DROP TABLE served',
 		map { "ALTER DEFAULT PRIVILEGES IN SCHEMA public REVOKE ALL ON $_ FROM anon, team" } qw(TABLES SEQUENCES));
+	check_restored_grants($edition);
+	$session = $node->open_session($edition, 'app');
 
 	# --------------------------------------------------------- dropped handlers
 
