@@ -216,7 +216,12 @@ testEditions("apply", async (t, pool, edition) => {
 
     await t.test("an older schema is updated, unless it is an extension", async () => {
         await setVersion(pool, "0.3");
-        if (edition === "extension") return assert.rejects(apply(pool, []), /ALTER EXTENSION ruststream UPDATE/);
+        if (edition === "extension") return assert.rejects(apply(pool, []), /: run ALTER EXTENSION ruststream/);
+        // With pg_tle, the plain SQL edition is an extension.
+        const rename = "UPDATE pg_extension SET extname = $2 WHERE extname = $1";
+        await asSuperuser(database, rename, ["plpgsql", "ruststream"]);
+        await assert.rejects(apply(pool, []), /install_update_path.*set_default_version/);
+        await asSuperuser(database, rename, ["ruststream", "plpgsql"]);
         await apply(pool, []);
         assert.notDeepEqual(await column(pool, "SELECT ruststream.version()"), ["0.3"]);
         assert.equal((await settingsOf("a")).max_attempts, 20);

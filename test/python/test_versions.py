@@ -55,6 +55,14 @@ def insert(db, url):
     return task
 
 
+def test_the_remedy_for_pg_tle(db, edition, set_version):
+    set_version(OLDER)
+    [(version, _, is_plain)] = db.connection.execute(versions.INSTALLED)
+    assert is_plain == (edition == "plain")
+    with pytest.raises(VersionMismatch, match="update_path.*set_default_version"):
+        versions.Installed(version, is_extension=True, is_plain=True).check()
+
+
 @pytest.mark.parametrize("version", [OLDER, NEWER])
 def test_only_enqueue_accepts_another_version(
     db, url, edition, insert, set_version, version

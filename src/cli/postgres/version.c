@@ -31,7 +31,7 @@ is_newer_version(const char *version)
 }
 
 bool
-check_version(const char *version, bool is_extension, rs_error *error)
+check_version(const char *version, const char *installer, rs_error *error)
 {
 	const char *hint = "Run ruststream install.";
 
@@ -39,7 +39,11 @@ check_version(const char *version, bool is_extension, rs_error *error)
 		return true;
 	if (is_newer_version(version))
 		hint = "Update the command line to the version of the database.";
-	else if (is_extension)
+	else if (strcmp(installer, "pg_tle") == 0)
+		hint = "Call pgtle.install_update_path with the new ruststream.sql, and "
+			   "pgtle.set_default_version. "
+			   "Then run ALTER EXTENSION ruststream UPDATE.";
+	else if (strcmp(installer, "extension") == 0)
 		hint = "Run ALTER EXTENSION ruststream UPDATE as a superuser.";
 	return rs_error_set(error, RUSTSTREAM_NOT_INSTALLED, "", hint,
 						"the database has ruststream %s, but this program needs %s", version,

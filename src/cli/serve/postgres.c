@@ -580,14 +580,14 @@ query_if_installed(postgres *me, question asked, const char *const values[])
 		"SELECT pg_catalog.jsonb_build_object("
 		"'queues', pg_catalog.to_regclass('ruststream.subscriptions') IS NOT NULL,"
 		" 'views', pg_catalog.to_regclass('ruststream.sources') IS NOT NULL,"
-		" 'version', " SCHEMA_VERSION ", 'is_extension', " IS_EXTENSION ")";
+		" 'version', " SCHEMA_VERSION ", 'installer', " SCHEMA_INSTALLER ")";
 	json_t *installed = query(me, sql, values);
 	bool has_queues = json_is_true(json_object_get(installed, "queues"));
 	bool has_derive = json_is_true(json_object_get(installed, "views"));
-	bool is_extension = json_is_true(json_object_get(installed, "is_extension"));
+	const char *installer = text_of(installed, "installer");
 	const char *version = text_of(installed, "version");
 	rs_error error;
-	bool is_served = version == NULL || check_version(version, is_extension, &error);
+	bool is_served = version == NULL || check_version(version, installer, &error);
 
 	if (text_of(installed, "error") != NULL)
 		return installed;

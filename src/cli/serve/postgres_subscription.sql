@@ -40,7 +40,7 @@ SELECT jsonb_build_object(
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
 			-- The plain SQL edition cannot interrupt a run, and no edition can interrupt a worker outside the server.
 			'can_cancel', (s.handler IS NOT NULL OR s.kind = 'view')
-				AND EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream'),
+				AND to_regclass('ruststream_internal.memo') IS NULL,
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')
 		FROM ruststream.running_delivery AS d
 		WHERE d.subscription = s.name),

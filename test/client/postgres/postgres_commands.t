@@ -315,7 +315,17 @@ for my $name (has_extension() ? 'postgres' : (), 'fresh')
 
 	set_version('0.3');
 	gives(5, $older, @$_) for @commands, $name eq 'fresh' ? () : ['install'];
+	gives(0, qr/\A\d+\n\z/, qw(publish app.outside 1));
+	if ($name eq 'fresh')
+	{
+		# With pg_tle, the plain SQL edition is an extension.
+		my $rename = q{UPDATE pg_extension SET extname = '%s' WHERE extname = '%s'};
+		server()->sql($database, sprintf $rename, 'ruststream', 'plpgsql');
+		gives(5, qr/install_update_path.*set_default_version/, @$_) for ['install'], [qw(work --drain)];
+		server()->sql($database, sprintf $rename, 'plpgsql', 'ruststream');
+	}
 	set_version('0.100');
+	gives(0, qr/\A\d+\n\z/, qw(publish app.outside 1));
 	gives(5, $newer, @$_) for @commands, ['install'];
 
 	# The poller of the plain SQL edition has the subscription "s".

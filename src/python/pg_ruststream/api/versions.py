@@ -13,11 +13,14 @@ from typing import NamedTuple
 
 #: Return the fields of Installed, or no row.  This needs no privilege.  It reads the
 #: function instead of calling it, because its owner can change what it does.  It skips a
-#: function that another role has put into the schema.
+#: function that another role has put into the schema.  Only the plain SQL edition has memo.
 INSTALLED = """
     SELECT pg_catalog.split_part(p.prosrc, pg_catalog.chr(39), 2), EXISTS (
         SELECT FROM pg_catalog.pg_extension
-        WHERE extname OPERATOR(pg_catalog.=) 'ruststream')
+        WHERE extname OPERATOR(pg_catalog.=) 'ruststream'), EXISTS (
+        SELECT FROM pg_catalog.pg_class WHERE relname OPERATOR(pg_catalog.=) 'memo'
+            AND relnamespace
+                OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('ruststream_internal'))
     FROM pg_catalog.pg_proc AS p
         JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) p.pronamespace
     WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream'
@@ -50,6 +53,7 @@ class Installed(NamedTuple):
 
     version: str
     is_extension: bool
+    is_plain: bool  #: with pg_tle, both are true
 
     @property
     def is_newer(self) -> bool:
@@ -61,6 +65,11 @@ class Installed(NamedTuple):
             return
         if self.is_newer:
             remedy = f"update the package pg_ruststream to {self.version}"
+        elif self.is_extension and self.is_plain:
+            remedy = (
+                "call pgtle.install_update_path with the new ruststream.sql, and"
+                " pgtle.set_default_version, then run ALTER EXTENSION ruststream UPDATE"
+            )
         elif self.is_extension:
             remedy = "run ALTER EXTENSION ruststream UPDATE as a superuser"
         else:
@@ -71,7 +80,7 @@ class Installed(NamedTuple):
         )
 
 
-def check(rows: list[tuple[str, bool]]) -> None:
+def check(rows: list[tuple[str, bool, bool]]) -> None:
     """Check the result of INSTALLED.  The caller reports a missing installation."""
     for row in rows:
         Installed(*row).check()

@@ -36,5 +36,18 @@ ELSE
 	THEN
 		RAISE duplicate_object USING
 			MESSAGE = 'this database has the extension ruststream',
-			HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
+			HINT = 'With pg_tle, call pgtle.install_update_path with this file, and pgtle.set_default_version. '
+				'Then run ALTER EXTENSION ruststream UPDATE.';
+	ELSIF EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream')
+		AND EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'pg_tle')
+	THEN
+		-- A dump names no version, so its restore would load our new rows into the tables of the default version.
+		IF installed < installing AND EXISTS (SELECT FROM pgtle.available_extensions() AS e
+			WHERE e.name = 'ruststream' AND e.default_version = ruststream.version())
+		THEN
+			RAISE object_not_in_prerequisite_state USING
+				MESSAGE = format('the default version of ruststream in pg_tle is still %s', ruststream.version()),
+				DETAIL = 'A dump of this database would restore that version.',
+				HINT = 'Run SELECT pgtle.set_default_version(''ruststream'', ''@VERSION@''), and update again.';
+		END IF;
 	END IF;
