@@ -161,10 +161,8 @@ testEditions("apply", async (t, pool, edition) => {
             runs++;
             await until(async () => {
                 await pool.query("CALL ruststream.drain('tick cron')");
-                return (
-                    (await column(pool, "SELECT 1 FROM ruststream.schedule_runs WHERE result = 'succeeded'")).length ===
-                    runs
-                );
+                const ended = "SELECT 1 FROM ruststream.schedule_runs WHERE result IN ('succeeded', 'discarded')";
+                return (await column(pool, ended)).length === runs;
             });
             return (await pool.query("SELECT payload, headers FROM ruststream_jobs.tick")).rows;
         }

@@ -30,12 +30,12 @@ testEditions("crons", async (t, pool, edition) => {
 
     /** Let a time of the cron pass. */
     async function fire(job) {
-        const succeeded = async () => (await results(job)).filter((result) => result === "succeeded").length;
-        const before = await succeeded();
+        const ended = async () => (await results(job)).filter((result) => /succeeded|discarded/.test(result)).length;
+        const before = await ended();
         await runNow(job);
         await until(async () => {
             await pool.query("CALL ruststream.drain($1)", [job.scheduleName]);
-            return (await succeeded()) > before;
+            return (await ended()) > before;
         });
     }
 
@@ -47,7 +47,7 @@ testEditions("crons", async (t, pool, edition) => {
         return client;
     }
 
-    await once("a time is skipped while a run is running or waits for its retry", async (t) => {
+    await once("run_now adds no task while one is unfinished, but makes its retry due", async (t) => {
         const [started, failed] = [Promise.withResolvers(), Promise.withResolvers()];
         const job = await newJob(pool, { cron: NEVER, retryDelay: HOUR, lease: HOUR }, () => {
             started.resolve();
@@ -59,8 +59,11 @@ testEditions("crons", async (t, pool, edition) => {
         await fire(job);
         failed.reject(new Error("broken"));
         await stop();
+        const isDue = () => column(pool, `SELECT retry_after <= now() FROM ${job.table}`);
+        assert.deepEqual(await isDue(), [false]);
         await fire(job);
         assert.deepEqual(await outcomes(pool, job), ["waiting 1"]);
+        assert.deepEqual(await isDue(), [true]);
     });
 
     await once("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {

@@ -235,6 +235,40 @@ def test_a_run_is_final_when_its_task_has_no_further_attempt(db, work):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("repair", ["retry", "early retry", "dead", "redriven"])
+def test_a_repaired_run_does_its_work_once(db, work, repair):
+    is_retry = repair.endswith("retry")
+    times = []
+
+    @cron("0 3 1 6 *", name="x", max_attempts=1 + is_retry, retry_delay=3600)
+    def run(at):
+        times.append(at)
+        assert len(times) > 1
+
+    def has_settled():
+        look(db, "x")
+        return all(db.column("SELECT is_final FROM ruststream.schedule_runs"))
+
+    work()
+    db.execute("SELECT ruststream.alter_subscription('x', workers => 0)")
+    reach_time(db, "x")
+    look(db, "x")
+    db.until("count(*) > 0 FROM ruststream.failure WHERE subscription = 'default'")
+    if repair == "early retry":  # The schedule has not yet seen the failure.
+        db.execute("SELECT ruststream.run_now('x')")
+    else:
+        assert look(db, "x") == [("failed", 1)]
+        [remedy] = db.column("SELECT remedy FROM ruststream.why('x')")
+        if repair == "redriven":
+            db.execute("SELECT ruststream.redrive('ruststream_tasks.task')")
+        assert db.column(remedy) == ["due" if is_retry else "added"]
+    db.until(has_settled)
+    assert times == [times[0]] * 2
+    assert db.tasks("outcome") == ["cancelled"] * (repair == "dead") + ["completed"]
+    assert db.column(f"SELECT ruststream.run_now('x', '{times[0]}')") == ["succeeded"]
+
+
+@pytest.mark.long
 def test_a_slow_cron_misses_times_and_has_no_transaction(db, work):
     seen = []
 

@@ -77,7 +77,8 @@ static const char *const statements[QUESTION_COUNT] = {
 	[ASK_WHY] = rs_postgres_why_sql,
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
 	[DO_RESUME] = "SELECT '{}'::jsonb FROM ruststream.resume($1)",
-	[DO_RUN] = "SELECT '{}'::jsonb FROM ruststream.run_now($1)",
+	[DO_RUN] = "SELECT CASE WHEN $2 IS NULL THEN (SELECT '{}'::jsonb FROM ruststream.run_now($1))"
+			   " ELSE jsonb_build_object('result', ruststream.run_now($1, $2::timestamptz)) END",
 	[DO_REFRESH] = "SELECT '{}'::jsonb FROM ruststream.refresh($1)",
 	[DO_VERIFY] = rs_postgres_verify_sql,
 	/* The runs of derive and on_change have no queue. */

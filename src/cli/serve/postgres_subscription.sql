@@ -28,7 +28,14 @@ SELECT jsonb_build_object(
 		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}'
 			ELSE '{coalescing, fair, workers_per_key}' END::text[],
 	'schedule', (
-		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
+		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration), 'is_retry', EXISTS (
+			SELECT FROM ruststream.schedule_runs AS x WHERE x.name = r.name AND x.retry_at = r.next_time
+		), 'failed_run', (
+			-- A run with several attempts has failed too, even if it is running again.
+			SELECT CASE WHEN x.result IN ('failed', 'running', 'waiting') THEN x.run_at END
+			FROM ruststream.schedule_runs AS x
+			WHERE x.name = r.name AND (x.result IN ('succeeded', 'failed') OR x.attempts > 1)
+			ORDER BY x.started_at DESC NULLS LAST LIMIT 1))
 		FROM ruststream.schedules AS r
 		WHERE r.name = s.name),
 	'runs', (

@@ -1,7 +1,8 @@
 -- Say why key $2 of the subscription $1 of on_change or derive waits, or else task $2 of the queue $1.
--- If $2 is NULL, that is its oldest due task.
+-- If $2 is NULL, that is its oldest due task, or $1 is a schedule.
 -- The user's search_path finds the queue, so all other names are qualified.
 SELECT CASE WHEN s.address IS NOT NULL THEN pg_catalog.to_jsonb(ruststream.why(key => $2, subscription => s.address))
+	WHEN $2 IS NULL THEN pg_catalog.to_jsonb(ruststream.why(name => $1))
 	ELSE pg_catalog.to_jsonb(ruststream.why($1::pg_catalog.text::pg_catalog.regclass, $2)) END
 FROM (SELECT (
 	-- The page passes the address.  A user names a target with or without its schema.

@@ -50,7 +50,7 @@ typedef enum question
 	ASK_WHY,          /* the name of a queue, id or NULL for its oldest due task */
 	DO_PAUSE,         /* name */
 	DO_RESUME,        /* name */
-	DO_RUN,           /* name: run a schedule now */
+	DO_RUN,           /* name, the time of a failed run or NULL: run a schedule now */
 	DO_REFRESH,       /* name: handle all keys again; only PostgreSQL */
 	DO_VERIFY, /* name: compare a derived table with its view.  It only reads, but for long */
 	/* The answers to the following have the number of "changed" tasks or runs. */

@@ -2,6 +2,7 @@
  * Define the cron of a job in the database.
  *
  * A cron is a schedule whose SQL handler enqueues a task, unless an earlier one is unfinished.  So runs do not pile up.
+ * If that task waits for its retry, a run of run_now makes the retry due.
  * All these tasks have one partition key, so they also run one at a time after a redrive, and with several workers.
  */
 import pg from "pg";
@@ -48,18 +49,29 @@ export async function addCronKey(client: pg.ClientBase, job: Job): Promise<void>
 
 /** Return the body of the schedule's handler.  It never waits, because other crons may need its worker. */
 const handlerBody = (job: Job) => `
+    DECLARE
+        is_extra boolean := (ruststream.delivery()).id <> ${keyOf(job)};
+        task record;
     BEGIN
         BEGIN
             LOCK ${job.table} IN ROW EXCLUSIVE MODE NOWAIT;
         EXCEPTION WHEN lock_not_available THEN
             RETURN ruststream.snooze('1 s');
         END;
-        IF NOT EXISTS (SELECT FROM ${job.table} WHERE partition_key = ${keyOf(job)} AND processed_at IS NULL) THEN
+        -- A claim has already counted the attempt that is running.
+        SELECT id, attempt > CASE WHEN locked_until > now() THEN 2 ELSE 1 END AS has_failed,
+            (headers ->> 'scheduled-at')::timestamptz AS at INTO task
+        FROM ${job.table} WHERE partition_key = ${keyOf(job)} AND processed_at IS NULL ORDER BY attempt DESC LIMIT 1;
+        IF NOT FOUND THEN
             PERFORM ruststream.publish('${job.table}', ${pg.escapeLiteral(toJson(job.name, job.cron?.payload))}::jsonb,
                 partition_key => ${keyOf(job)}::text, headers => jsonb_build_object('scheduled-at',
                     to_char($1 AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"')));
+        ELSIF is_extra AND task.has_failed AND task.at <= $1 THEN
+            PERFORM ruststream.retry_now('${job.table}', task.id); -- A discard would undo this.
         ELSIF EXISTS (SELECT FROM ruststream.schedules WHERE name = ${keyOf(job)} AND catch_up) THEN
             RETURN ruststream.snooze('1 s');
+        ELSIF is_extra THEN
+            RETURN ruststream.discard(format('task %s is unfinished', task.id));
         END IF;
         RETURN ruststream.ack();
     END`;

@@ -102,7 +102,8 @@ SELECT coalesce(s.name, orphan.name) AS subscription, coalesce(s.kind, 'change')
 		ready => depth.ready, running => busy.running, dead => depth.dead, has_more_dead => cap.has_more_dead,
 		dead_count => dead.count, redrive_call => queue_table.redrive_call, refusal => refused.explanation,
 		suspects => suspects.text, uncounted => depth.uncounted, lacks_times => queue_table.lacks_times,
-		floor_problem => queue_table.floor_problem, cascade_refusal => queue_table.cascade_refusal) AS explanation,
+		floor_problem => queue_table.floor_problem, cascade_refusal => queue_table.cascade_refusal,
+		failed_run => failed_run.explanation) AS explanation,
 	coalesce(counters.workers, 0) + coalesce(heard.workers, 0) + coalesce((nodes.total ->> 'workers')::integer, 0)
 		AS workers,
 	coalesce(s.workers, 0) AS workers_wanted,
@@ -209,13 +210,20 @@ FROM ruststream_internal.visible_subscription AS s
 	LEFT JOIN LATERAL (
 		SELECT clock_timestamp() - ruststream_internal.shown_next_time(
 			o.schedule, o.time_zone, least(o.run_at, (
-				-- While a run waits for the task of run_now, later times keep replacing it.
-				SELECT min(p.run_at) FROM ruststream.schedule AS p
+				-- While a run waits for the task of run_now, later times keep replacing it.  That task may repeat a
+				-- time from long ago.
+				SELECT min(greatest(p.run_at, o.ended_at)) FROM ruststream.schedule AS p
 				WHERE p.name = o.name AND p.processed_at IS NULL AND p.delegated_run = p.run_at))) AS longest_wait,
 			CASE WHEN o.attempt - busy.running > 3 THEN clock_timestamp() - o.run_at END AS stuck_age
 		FROM ruststream.schedule AS o
 		WHERE s.kind = 'schedule' AND o.id = s.name AND o.started_at > coalesce(o.ended_at, '-infinity')
 		OFFSET 0) AS open_run ON true
+	LEFT JOIN LATERAL (
+		SELECT format('the run for %s %s: after the fix, run %s', o.run_at,
+			CASE WHEN o.is_open THEN 'waits for a retry' ELSE 'has failed' END, o.remedy) AS explanation
+		FROM ruststream_internal.failed_run AS o
+		WHERE s.kind = 'schedule' AND o.name = s.name
+		OFFSET 0) AS failed_run ON true
 	-- In the plain edition, a task may wait for the next poll of a resting worker, which is no delay.  A long
 	-- poll_interval also counts after the rest, because the worker then finds tasks that have waited for so long.
 	CROSS JOIN LATERAL (

@@ -188,7 +188,7 @@ BEGIN
 		WHEN health = 'degraded' AND dead = 0 AND uncounted IS NOT NULL THEN
 			ARRAY['degraded', 'it may have dead tasks']
 		WHEN health = 'degraded' AND s.kind = 'schedule' THEN
-			ARRAY['degraded', 'the last run has not succeeded: fix the cause, then call run_now']
+			ARRAY['degraded', 'the last run has not succeeded']
 		WHEN health = 'degraded' THEN
 			ARRAY['degraded', coalesce('task ' || stuck_id, 'a task')
 				|| ' is unfinished after three attempts: fix what ruststream.failure says, or cancel it']
@@ -269,7 +269,8 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream_internal.status_explanation(
 	s ruststream_internal.visible_subscription, verdict text[], overall text[], nodes jsonb, rate_limits text,
 	ready bigint, running bigint, dead bigint, has_more_dead boolean, dead_count text, redrive_call text,
-	refusal text, suspects text, uncounted text, lacks_times boolean, floor_problem text, cascade_refusal text)
+	refusal text, suspects text, uncounted text, lacks_times boolean, floor_problem text, cascade_refusal text,
+	failed_run text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -299,6 +300,7 @@ BEGIN
 				dead + dead_elsewhere,
 				CASE dead + dead_elsewhere WHEN 1 THEN ' task is dead' ELSE ' tasks are dead' END) END,
 		CASE WHEN overall[2] IS DISTINCT FROM refusal THEN refusal END,
+		failed_run,
 		suspects,
 		'not counted: ' || uncounted,
 		-- Without a time, these states stay the same however long the tasks wait.

@@ -1,7 +1,7 @@
 
 /*
  * Repeat the administrator's GRANT and REVOKE on our objects, which now have the privileges of a new installation.  A
- * routine with new arguments gets the changes of the routine that it replaces.
+ * routine with new arguments gets the changes of the routine that had its name, whether or not that one remains.
  */
 DO $$
 DECLARE
@@ -16,8 +16,7 @@ BEGIN
 				CASE WHEN cardinality(o.acl) > 0 THEN o.acl END AS old_acl,
 				CASE WHEN cardinality(o.initial_acl) > 0 THEN o.initial_acl END AS initial_acl
 			FROM member AS m JOIN old AS o USING (kind, name)
-			WHERE o.identity = m.identity OR o.identity NOT IN (SELECT n.identity FROM member AS n)
-				AND m.identity NOT IN (SELECT p.identity FROM old AS p))
+			WHERE o.identity = m.identity OR m.identity NOT IN (SELECT p.identity FROM old AS p))
 		SELECT c.command
 		FROM successor AS s, LATERAL (
 			SELECT 0, format('REVOKE %s ON %s %s FROM %s', g.privilege_type, s.kind, s.identity,

@@ -5,6 +5,7 @@ use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
 use Browser;
 use ClientTest qw(eventually);
+use HttpRequest qw(act_on);
 use ServeTest;
 use Test::More;
 
@@ -267,6 +268,21 @@ becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); ap
 	1, '.. and has run');
 shows('[data-key=Runs]', qr/started.*took \d.*succeeded/s, '.. as its list of runs shows');
 shows('[data-key=Schedule]', qr/SELECT report\(\)/, 'a schedule shows its command');
+
+app('CREATE TABLE bug AS SELECT', q{SELECT ruststream.schedule('flaky', '@yearly', retry_delay => '1 h',
+	command => 'INSERT INTO run SELECT FROM bug HAVING 1 / (1 - count(*)) = 1')},
+	q{SELECT ruststream.alter_subscription('flaky', workers => 0)});
+server->sql('postgres', q{UPDATE ruststream.schedule SET run_at = now(), due = now() WHERE id = 'flaky'});
+app('SET client_min_messages = error', q{CALL ruststream.drain('flaky')}, 'TRUNCATE bug');
+$browser->go("$place#flaky");
+shows('[data-key=Runs]', qr/waits for a retry/, 'a failed run shows that it waits for a retry');
+$browser->click(button('run'));
+becomes(sub { app(q{CALL ruststream.drain('flaky')}, 'SELECT count(*) FROM run') },
+	2, '.. the button starts that retry');
+my $time =
+  app(q{SELECT to_json(run_at AT TIME ZONE 'UTC') #>> '{}' FROM ruststream.schedule_runs WHERE name = 'flaky'});
+is(act_on($place, 'run', "flaky&id=${time}Z")->{result}, 'succeeded', '.. and a late click does nothing');
+app(q{SELECT ruststream.unschedule('flaky')});
 
 if (has_extension())
 {

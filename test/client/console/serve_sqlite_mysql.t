@@ -130,6 +130,18 @@ sub check
 	shows('2 delivered', "$engine: the remedy of why runs it, too");
 	is($next->(), $planned, "$engine: .. and keeps its next time");
 
+	$sql->(q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', attempt = 2 WHERE id = 'report'});
+	my $remedy = decode_json((run('why', $url, 'report', '--json'))[1])->{remedy};
+	shows('Next attempt', "$engine: a schedule shows a waiting retry");
+	$sql->($remedy);
+	shows('3 delivered', "$engine: .. which the remedy for its name starts");
+	$sql->($remedy);
+	like(
+		$http->post("${place}api/run?name=report&id=2020", { headers => { 'X-Ruststream' => 'page' } })->{content},
+		qr/has finished/,
+		"$engine: .. but a late click adds no run");
+	is($next->(), $planned, "$engine: .. and neither does a late remedy");
+
 	$browser->go("$place#trial");
 	shows('0 delivered', "$engine: a schedule that has not run");
 	press('[data-action=run]');

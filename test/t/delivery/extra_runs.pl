@@ -1,4 +1,5 @@
 # A run that run_now adds has one attempt, however it fails, in both editions.
+# Repairing a failed run does its work once.
 # A regular run that a restart has interrupted is a failure if the next run replaces it.
 use strict;
 use warnings;
@@ -95,6 +96,115 @@ SQL
 	return;
 }
 
+# Define the schedule "interest" with a handler that fails, and let it try the run of the given number of years ago.
+sub fail_run
+{
+	my ($options, $years) = @_;
+
+	$years //= 0;
+	sql(<<"SQL");
+SELECT ruststream.unschedule(name) FROM ruststream.schedules WHERE name = 'interest';
+TRUNCATE interest;
+INSERT INTO bug DEFAULT VALUES;
+SELECT ruststream.schedule('interest', '\@yearly', 'add_interest', $options);
+SELECT ruststream.alter_subscription('interest', workers => 0);
+SQL
+	move_back($years + 1);
+	return sql("CALL ruststream.drain('interest', 1); TRUNCATE bug");
+}
+
+sub move_back
+{
+	my $years = "interval '$_[0] years'";
+
+	return $node->safe_psql(
+		$database,
+		"SET TimeZone = 'UTC'; UPDATE ruststream.schedule SET run_at = run_at - $years, due = due - $years
+		WHERE id = 'interest'");
+}
+
+sub check_repairs
+{
+	my $year = sub { "date_trunc('year', now(), 'UTC') - interval '$_[0] years'" };
+	my $repeat = sub { "SELECT ruststream.run_now('interest', at => @{[ $year->(@_) ]});" };
+	my $paid = "CALL ruststream.drain('interest');
+		SELECT array_agg(extract(year FROM age(now(), at)) ORDER BY at) FROM interest;";
+	my $ask = "SELECT remedy FROM ruststream.why('interest')";
+	my $status = "SELECT explanation FROM ruststream.status WHERE subscription = 'interest'";
+	my $extra = "SELECT FROM ruststream.run_now('interest');";
+
+	sql(<<'SQL');
+CREATE TABLE bug ();
+CREATE TABLE interest (at timestamptz);
+CREATE FUNCTION add_interest(at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_advisory_xact_lock(7), 1 / (1 - count(*)) FROM bug;
+	INSERT INTO interest VALUES (at);
+END $$;
+SQL
+	fail_run("retry_delay => '1 h'");
+	my $remedy = sql($ask);
+	like(sql($status), qr/waits for a retry: .*\Q$remedy\E/, "$database: status shows a waiting retry, and its remedy");
+	is(sql("SELECT retry_at > now() FROM ruststream.schedule_runs WHERE name = 'interest'"),
+		't', '.. schedule_runs has its time');
+	is(sql("$extra $extra $paid"), '{0}', '.. run_now makes it due, and adds no run');
+	is(sql("$remedy; $paid $ask"), "succeeded\n{0}\n", '.. and a late remedy does nothing');
+
+	fail_run("retry_delay => '1 h'");
+	is(sql("$remedy; $remedy"), "due\ndue", "$database: the remedy makes the retry due");
+	my $holder = $node->background_psql($database);
+	$holder->query_safe('SELECT pg_advisory_lock(7)');
+	my $psql = IPC::Run::start(
+		[ 'psql', '-X', '-U', 'app', '-d', $node->connstr($database), '-c', "CALL ruststream.drain('interest')" ],
+		'>&', '/dev/null');
+	wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'");
+	is(sql($remedy), 'running', '.. and does nothing while that runs');
+	$holder->query_safe('SELECT pg_advisory_unlock(7)');
+	$psql->finish;
+	is(sql($paid), '{0}', '.. so the work is done once');
+
+	fail_run('max_attempts => 1');
+	like(sql($status), qr/has failed: .*\Q$remedy\E/, "$database: status names the time of a dead run");
+	is(sql("INSERT INTO bug DEFAULT VALUES; $ask \\gexec\n $paid TRUNCATE bug"),
+		"added\n", '.. whose repetition can fail too');
+	$holder->query_safe("BEGIN; $remedy");
+	my $answer;
+	$psql = IPC::Run::start([ 'psql', '-XAt', '-d', $node->connstr($database), '-c', $remedy ], '>', \$answer);
+	wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'transactionid'");
+	$holder->query_safe('COMMIT');
+	$holder->quit;
+	$psql->finish;
+	is($answer . sql($paid), "due\n{0}", '.. and two concurrent requests repeat it once, with its time');
+
+	is( sql(    "SELECT FROM ruststream.pause('interest');"
+			  . $repeat->(2)
+			  . $repeat->(2)
+			  . $repeat->(3)
+			  . "$extra $extra SELECT FROM ruststream.resume('interest'); $paid"),
+		"added\ndue\nadded\n{3,2,0,0}",
+		"$database: requests during a pause add one run per time");
+
+	fail_run("retry_delay => '1 h', catch_up => true", 2);
+	is(sql($repeat->(1) . $repeat->(2) . $paid),
+		"due\ndue\n{2,1,0}", "$database: a time that the schedule will catch up on gets no further run");
+	fail_run("retry_delay => '1 h'");
+	move_back(2);
+	is(sql($repeat->(2) . $repeat->(0) . $paid),
+		"added\ndue\n{2,0}", '.. but a retry that a later time replaces needs one');
+
+	for my $case ([ "now() + '1 h'", 'cannot repeat the time' ], [ 'NULL', 'must not be null' ])
+	{
+		my (undef, undef, $error) =
+		  $node->psql($database, "SELECT ruststream.run_now('interest', at => $case->[0])", @as_app);
+		like($error, qr/$case->[1]/, "$database: run_now refuses the time $case->[0]");
+	}
+	is( sql(q{DROP TABLE interest; SELECT FROM ruststream.create_queue('interest');
+			SELECT cause FROM ruststream.why('interest'); SELECT FROM ruststream.unschedule('interest')}),
+		'none_due',
+		"$database: for why, a queue has precedence over a schedule with its name");
+	return;
+}
+
 for my $name (qw(plain postgres))
 {
 	$database = $name;
@@ -130,6 +240,7 @@ for my $name (qw(plain postgres))
 	is(sql('DELETE FROM payout RETURNING n'), 1, '.. and the run starts after resume');
 
 	check_replaced_run($_, "'late', max_attempts => 1") for qw(fast immediate);
+	check_repairs();
 }
 $node->safe_psql('postgres', 'GRANT EXECUTE ON FUNCTION ruststream_internal.run_command() TO app');
 check_replaced_run('fast', "command => 'SELECT late()', transactional => false");

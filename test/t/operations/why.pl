@@ -562,7 +562,8 @@ sql(<<'SQL');
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS $$ INSERT INTO started VALUES ('schedule', 'nightly') $$;
 SELECT ruststream.schedule('nightly', '0 3 1 1 *', 'tick');
 SQL
-sql(is_cause('ruststream.schedule', 'nightly', 'not_due')->{remedy});
+is(is_cause('ruststream.schedule', 'nightly', 'not_due')->{remedy}, undef, 'a schedule that is on time has no remedy');
+sql(q{SELECT ruststream.run_now('nightly')});
 has_started('schedule', 'nightly');
 
 # --------------------------------------------------- a role without privileges

@@ -586,28 +586,46 @@ is_key_locked(RsWhy *why)
 
 /* ------------------------------------------------------------------ time */
 
+/* Answer with the result of an SQL function: an array of the sentence and the remedy. */
+static bool
+answer_from(RsWhy *why, const char *function, int count, const NullableDatum *arguments)
+{
+	NullableDatum result = rs_call_as_extension(function, count, arguments);
+	Datum *parts;
+	bool *nulls;
+	int length;
+
+	if (result.isnull)
+		return false;
+	deconstruct_array(DatumGetArrayTypeP(result.value), TEXTOID, -1, false, TYPALIGN_INT, &parts,
+					  &nulls, &length);
+	Assert(length == 2);
+	return answer(why, TextDatumGetCString(parts[0]),
+				  nulls[1] ? NULL : TextDatumGetCString(parts[1]));
+}
+
 static bool
 is_not_due(RsWhy *why)
 {
-	const char *note = "";
 	const char *failure;
-	char *remedy;
 
 	if (why->task.retry_after <= GetCurrentTimestamp())
 		return false;
 	failure = last_failure(why);
-	/* A snooze leaves no record, and the record of a failure may be gone. */
-	if (failure[0] == '\0' && why->relid != rs_objects()->schedule)
-		note = " A delay, a snooze or a retry has set that time.";
 	if (why->relid == rs_objects()->schedule)
-		remedy = psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name));
-	else
-		remedy = psprintf("SELECT ruststream.retry_now(%s, %s)", quote_literal_cstr(why->label),
-						  quote_literal_cstr(why->task.id_text));
+	{
+		NullableDatum arguments[] = {text_argument(why->task.id_text), text_argument(failure)};
+
+		return answer_from(why, "explain_schedule", lengthof(arguments), arguments);
+	}
+	/* A snooze leaves no record, and the record of a failure may be gone. */
+	if (failure[0] == '\0')
+		failure = " A delay, a snooze or a retry has set that time.";
 	return answer(why,
-				  psprintf("Task %s is not due until %s.%s%s", why->task.id_text,
-						   time_text(why->task.retry_after), note, failure),
-				  remedy);
+				  psprintf("Task %s is not due until %s.%s", why->task.id_text,
+						   time_text(why->task.retry_after), failure),
+				  psprintf("SELECT ruststream.retry_now(%s, %s)", quote_literal_cstr(why->label),
+						   quote_literal_cstr(why->task.id_text)));
 }
 
 static bool
@@ -674,18 +692,8 @@ is_refused(RsWhy *why)
 	NullableDatum arguments[] = {{rs_row_get(why->row, RS_SUBSCRIPTION_ID)},
 								 text_argument(why->task.id_text),
 								 {BoolGetDatum(why->task.retry_after > GetCurrentTimestamp())}};
-	NullableDatum result = {.isnull = true};
-	Datum *parts;
-	int count;
 
-	if (why->is_member)
-		result = rs_call_as_extension("explain_refusal", lengthof(arguments), arguments);
-	if (result.isnull)
-		return false;
-	deconstruct_array(DatumGetArrayTypeP(result.value), TEXTOID, -1, false, TYPALIGN_INT, &parts,
-					  NULL, &count);
-	Assert(count == 2);
-	return answer(why, TextDatumGetCString(parts[0]), TextDatumGetCString(parts[1]));
+	return why->is_member && answer_from(why, "explain_refusal", lengthof(arguments), arguments);
 }
 
 /* ---------------------------------------------------------------------- the list */

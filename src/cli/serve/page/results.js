@@ -18,10 +18,14 @@ const OTHER_ACTIONS = {
 	'resume failing': name => [`the failing state of ${name}`, 'cleared'],
 	'resume quarantined': name => [`the quarantine of ${name}`, 'lifted'],
 	run: name => [`an extra run of ${name}`, 'requested'],
+	'run failed': name => [`a repetition of the failed run of ${name}`, 'requested'],
 	refresh: name => [`a refresh of ${name}`, 'requested'],
 	interrupt: name => [`the run of ${name}`, 'interrupted'],
 	verify: name => [name, 'verified'],
 };
+
+/* The results of run_now that mean that it has done nothing. */
+const NEEDLESS_RUNS = {running: 'is already running', succeeded: 'has succeeded meanwhile'};
 
 const isUnknown = answer => answer.in_doubt || answer.unanswered;
 const causeOf = answer => `Cause: ${answer.error.trim().replace(/\.?$/, '.')}`;
@@ -58,6 +62,8 @@ export function otherResult({action, name, scope}, answer) {
 		return {kind: 'ill', text: `${subject} was not ${done}. ${causeOf(answer)}`};
 	if (answer.changed === 0)
 		return {kind: 'late', text: `${subject} was not ${done}, because it had already finished.`};
+	if (answer.result in NEEDLESS_RUNS)
+		return {kind: 'late', text: `${subject} was not needed, because that run ${NEEDLESS_RUNS[answer.result]}.`};
 	if (action === 'verify')
 		return {kind: answer.count > 0 ? 'late' : 'well', text: `${subject} was ${done}. ${verdict(answer)}`};
 	return {kind: 'well', text: `${subject} was ${done}.`};

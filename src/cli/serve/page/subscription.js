@@ -24,18 +24,24 @@ function settingsPart({settings, times}) {
 	return section('Settings', settingsList(shown.sort((a, b) => place(a) - place(b)), times));
 }
 
+/* After a failure, the button names the run's time, because a retry can succeed before the click. */
+const runButton = (name, time) => time ? actionButton('Repeat failed run', 'run', name, {id: time, scope: 'failed'}) :
+	actionButton('Run now', 'run', name);
+
 const schedulePart = (one, name) => section('Schedule',
 	h('p', {class: 'message'}, `${one.schedule} (${one.time_zone || 'UTC'})`),
 	one.command && h('pre', {}, one.command),
 	one.result && h('p', {}, `Last run: ${stateName(one.result)} `, one.last_time && when(one.last_time)),
-	one.next_time && h('p', {}, `Next run: ${new Date(zoned(one.next_time)).toLocaleString()}, `, when(one.next_time)),
-	actionButton('Run now', 'run', name));
+	one.next_time && h('p', {}, `Next ${one.is_retry ? 'attempt' : 'run'}: `,
+		`${new Date(zoned(one.next_time)).toLocaleString()}, `, when(one.next_time)),
+	runButton(name, one.failed_run));
 
 const runItem = run => h('li', {'data-key': `run ${run.run_at} ${run.started_at}`},
 	h('div', {class: 'line'},
 		factsLine(h('b', {}, new Date(run.run_at).toLocaleString()),
 			run.started_at && ['started ', when(run.started_at)],
-			run.seconds !== null && `took ${duration(run.seconds)}`, run.attempts > 1 && `${run.attempts} attempts`),
+			run.seconds !== null && `took ${duration(run.seconds)}`, run.attempts > 1 && `${run.attempts} attempts`,
+			run.result === 'failed' && !run.is_final && 'waits for a retry'),
 		run.result && badge(run.result, RUN_CLASSES[run.result] ?? 'idle')),
 	run.error && longText(run.error));
 

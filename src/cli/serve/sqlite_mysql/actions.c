@@ -19,7 +19,8 @@ typedef struct action
 	rs_plan *plan;
 	const json_t *ids; /* the chosen tasks, as texts */
 	bool only_dead;
-	json_t *keys; /* the texts of RS_CANCEL_LOCK that the session holds */
+	bool only_retry; /* add no run to a schedule */
+	json_t *keys;    /* the texts of RS_CANCEL_LOCK that the session holds */
 	int64_t changed;
 } action;
 
@@ -139,6 +140,13 @@ redrive_all(rs_session *session, void *arg)
 	return rs_redrive_own(session, work->plan, NULL, &work->changed);
 }
 
+#define ADVANCE                                                                                    \
+	"UPDATE ruststream_schedule"                                                                   \
+	" SET planned_by = CASE WHEN run_at > :now THEN '" RS_EXTRA_RUN "' ELSE planned_by END,"       \
+	" due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"                      \
+	" WHERE id IN (:ids) AND due > :now"                                                           \
+	" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)"
+
 /*
  * Run a schedule now.  Its next time is computed from run_at, so move run_at back to now.
  * Otherwise this run would replace the next regular run.  If a regular run waits for a retry, only
@@ -147,12 +155,7 @@ redrive_all(rs_session *session, void *arg)
 static bool
 advance_schedule(action *work, rs_ids ids)
 {
-	static const char template[] =
-		"UPDATE ruststream_schedule"
-		" SET planned_by = CASE WHEN run_at > :now THEN '" RS_EXTRA_RUN "' ELSE planned_by END,"
-		" due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"
-		" WHERE id IN (:ids) AND due > :now"
-		" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)";
+	const char *template = work->only_retry ? ADVANCE " AND run_at <= :now" : ADVANCE;
 	const sqlite_mysql *me = work->me;
 	rs_binding with = rs_binding_of(me->db->session, work->plan);
 	rs_time_text now = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
@@ -175,7 +178,8 @@ run_now(rs_session *session, void *arg)
 	if (!advance_schedule(work, (rs_ids){&id, 1}))
 		return false;
 	return work->changed > 0 ||
-		   rs_refuse(session, NULL, "the schedule is paused, or its run is already due");
+		   rs_refuse(session, NULL, "the schedule is paused, or its run is already due%s",
+					 work->only_retry ? " or has finished" : "");
 }
 
 #define IS_WAITING IN_GROUP " AND " IS_OPEN " AND " IS_DELAYED
@@ -257,6 +261,8 @@ sqlite_mysql_act(sqlite_mysql *me, question asked, const char *name, const char 
 		return sqlite_mysql_fail(me);
 	if (asked == DO_INTERRUPT)
 		choice = json_pack("{s:[o]}", "ids", text_json(text));
+	else if (asked == DO_RUN)
+		work.only_retry = text != NULL;
 	else if (text != NULL)
 		choice = json_loads(text, 0, NULL);
 	work.ids = json_object_get(choice, "ids");

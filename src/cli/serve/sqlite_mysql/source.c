@@ -42,7 +42,8 @@ static const char settings_query[] =
 	" FROM ruststream_subscription WHERE name = ?";
 
 static const char schedule_query[] =
-	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END"
+	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END,"
+	" r.attempt > 1 AND r.locked_until IS NULL, CASE WHEN r.attempt > 1 THEN r.run_at END"
 	" FROM ruststream_subscription AS s JOIN ruststream_schedule AS r ON r.id = s.name"
 	" WHERE s.name = ? AND s.schedule IS NOT NULL";
 
@@ -68,8 +69,8 @@ static json_t *
 answer_subscription(sqlite_mysql *me, const char *name)
 {
 	json_t *settings = first_row(sqlite_mysql_query(me, SETTINGS, settings_query, name, NULL));
-	json_t *schedule = first_row(
-		sqlite_mysql_query(me, "schedule,time_zone,next_time", schedule_query, name, NULL));
+	json_t *schedule = first_row(sqlite_mysql_query(
+		me, "schedule,time_zone,next_time,is_retry,failed_run", schedule_query, name, NULL));
 	const char *queue = text_of(settings, "queue");
 	const rs_plan *plan;
 
@@ -83,6 +84,19 @@ answer_subscription(sqlite_mysql *me, const char *name)
 					 find_running(me, name, queue), "has_tasks", schedule == NULL, "keeps_ended",
 					 plan != NULL && plan->table.column[RS_ROLE_PROCESSED_AT] != NULL,
 					 "has_outcome", plan != NULL && plan->table.column[RS_ROLE_OUTCOME] != NULL);
+}
+
+/* Answer ASK_WHY.  Without an id, the name may be that of a schedule, unless a queue has it. */
+static json_t *
+answer_why(sqlite_mysql *me, const char *name, const char *id)
+{
+	static const char query[] =
+		"SELECT name FROM ruststream_subscription WHERE name = ? AND schedule IS NOT NULL"
+		" AND name NOT IN (SELECT q.name FROM ruststream_queue AS q)";
+
+	if (id == NULL && first_row(sqlite_mysql_query(me, "name", query, name, NULL)) != NULL)
+		return sqlite_mysql_why(me, "ruststream_schedule", name);
+	return sqlite_mysql_why(me, name, id);
 }
 
 static json_t *
@@ -112,7 +126,7 @@ answer(sqlite_mysql *me, question asked, const char *name, const char *id)
 		case ASK_FAILURES:
 			return answer_failures(me, name, id);
 		case ASK_WHY:
-			return sqlite_mysql_why(me, name, id);
+			return answer_why(me, name, id);
 		default:
 			if (asked >= DO_PAUSE)
 				return sqlite_mysql_act(me, asked, name, id);

@@ -611,6 +611,9 @@ is_not_due(inquiry *why)
 	failure = last_failure(why);
 	if (failure == NULL)
 		failure = "";
+	if (why->plan->subscription.schedule != NULL && is_equal(text_of(why->task, "attempt"), "1"))
+		failure =
+			PRINT("%s No retry waits, so the remedy adds a run for the present time.", failure);
 	return answer(why, PRINT("Task %s is not due until %s.%s", why->id, time, failure),
 				  remedy_make_due(why));
 }

@@ -112,19 +112,20 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	now pg_catalog.timestamptz := clock_timestamp();
 BEGIN
-	PERFORM FROM ruststream_internal.subscription AS s WHERE s.name = $1 FOR KEY SHARE;
 	PERFORM ruststream_internal.schedule_found(name);
-	IF (ruststream_internal.subscription_of(name)).paused THEN
-		RAISE NOTICE object_not_in_prerequisite_state USING
-			MESSAGE = format('schedule "%s" is paused, so the run waits', name),
-			HINT = format('Run SELECT ruststream.resume(%L) to start it.', name);
-	END IF;
-	DELETE FROM ruststream.schedule AS r WHERE r.name = $1 AND r.processed_at IS NOT NULL;
-	INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due)
-		VALUES (ruststream_internal.single_run_id($1, now), $1, false, now, now);
+	PERFORM ruststream_internal.request_run(name, at => NULL);
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.run_now(name text, at timestamptz)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream_internal.schedule_found(name);
+	PERFORM ruststream_internal.require('at', at::text);
+	RETURN ruststream_internal.request_run(name, at);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.report_run(
