@@ -4,7 +4,7 @@
  *	  Check that each task of a queue gets a priority and a time.
  *
  * NULL sorts first.  So while tasks with NULL keep arriving, no retry, delayed task or urgent task
- * would run.  SQLite cannot add NOT NULL or a default to a column, so it gets only warnings.
+ * would run.  SQLite cannot add NOT NULL to a column, so it gets only a warning about that.
  *
  * Workers read a DATETIME as UTC.  So with a local default, each task would start late or early.
  *
@@ -67,7 +67,7 @@ static bool
 is_local(const rs_plan *plan, const char *value, rs_dialect dialect)
 {
 	if (dialect == RS_DIALECT_SQLITE)
-		return strcasestr(value, "'localtime'") != NULL;
+		return strcasestr(value, "'localtime'") != NULL && strcasestr(value, "'utc'") == NULL;
 	/* Of MySQL's clocks, only those named UTC_.. ignore the session's zone. */
 	return !plan->table.is_zoned[RS_ROLE_RETRY_AFTER] && !is_constant(value) &&
 		   strcasestr(value, "utc_") == NULL;
@@ -169,33 +169,47 @@ yields_local_time(rs_plan *plan, const rs_value *column)
 	return false;
 }
 
-/*
- * Refuse a DATETIME for retry_after whose default is a local time, unless the zone is UTC in all
- * seasons.  A queue that already has this column keeps it, because deployments repeat attach.
- *
- * The hint proposes a TIMESTAMP, because that also converts the existing rows, and the application
- * goes on reading and writing local times.
- */
-bool
-rs_check_local_default(rs_session *session, rs_plan *plan)
+/* Return true if a default of MySQL converts a time into a zone other than UTC. */
+static bool
+names_other_zone(rs_plan *plan, const char *value)
 {
-	static const char query[] =
+	static const char *const utc[] = {"+00:00')", "+0:00')", "-00:00')", "UTC')", "GMT')"};
+	const char *sql = sql_of_default(plan, value);
+
+	if (sql == NULL || strcasestr(sql, "convert_tz(") == NULL)
+		return false;
+	for (size_t i = 0; i < RS_COUNT_OF(utc); i++)
+	{
+		if (strcasestr(sql, utc[i]) != NULL)
+			return false;
+	}
+	return true;
+}
+
+/* Find a season in which the session's zone is not UTC.  On SQLite, that is our process's zone. */
+static bool
+find_offset(rs_session *session)
+{
+	static const char sqlite[] =
+		"SELECT 1 FROM (SELECT datetime('now', column1 || ' months') AS moment"
+		" FROM (VALUES (0), (3), (6), (9))) WHERE datetime(moment, 'localtime') <> moment LIMIT 1";
+	static const char mysql[] =
 		"SELECT 1 FROM (SELECT UTC_TIMESTAMP() + INTERVAL n QUARTER AS moment"
 		" FROM (SELECT 0 AS n UNION SELECT 1 UNION SELECT 2 UNION SELECT 3) AS quarters) AS seasons"
-		" WHERE CONVERT_TZ(moment, '+00:00', @@time_zone) <> moment AND NOT EXISTS"
-		" (SELECT 1 FROM ruststream_queue WHERE name = ? AND retry_after_column = ?) LIMIT 1";
-	const char *name = plan->table.column[RS_ROLE_RETRY_AFTER];
-	const rs_value *column = column_of(plan, RS_ROLE_RETRY_AFTER);
-	const char *hint;
+		" WHERE CONVERT_TZ(moment, '+00:00', @@time_zone) <> moment LIMIT 1";
 
-	if (column == NULL || session->driver->dialect != RS_DIALECT_MYSQL ||
-		plan->table.is_zoned[RS_ROLE_RETRY_AFTER] || !yields_local_time(plan, column))
-		return rs_check_memory(session, &plan->arena);
-	if (!rs_query(session, NULL, query, RS_VALUES(rs_text(plan->table.name), rs_text(name))))
-		return false;
-	if (session->found == 0)
-		return true;
-	hint = rs_print(&plan->arena,
+	return rs_query(session, NULL, session->driver->dialect == RS_DIALECT_SQLITE ? sqlite : mysql,
+					NULL, 0);
+}
+
+/*
+ * Return the hint for a DATETIME in the zone of MySQL's session.  A TIMESTAMP also converts the
+ * existing rows, and the application goes on reading and writing local times.
+ */
+static const char *
+propose_timestamp(rs_plan *plan, const rs_value *column)
+{
+	return rs_print(&plan->arena,
 					"Run \"%s TIMESTAMP%s %s DEFAULT %s\" in the application's time zone. "
 					"Writers wait while it copies the table, and a TIMESTAMP may end in 2038. "
 					"To avoid that, add a new column for the queue instead.",
@@ -203,7 +217,55 @@ rs_check_local_default(rs_session *session, rs_plan *plan)
 					column[RS_COLUMN_FULL_TYPE].text + strlen("datetime"),
 					is_nullable(plan, RS_ROLE_RETRY_AFTER) ? "NULL" : "NOT NULL",
 					sql_of_default(plan, column[RS_COLUMN_DEFAULT].text));
-	return rs_check_memory(session, &plan->arena) &&
+}
+
+/* Return the hint for a local time that no type of the engine would convert. */
+static const char *
+propose_utc(rs_dialect dialect, rs_plan *plan)
+{
+	return rs_print(&plan->arena,
+					"%s the column NOT NULL DEFAULT %s, convert its times to UTC, and let the "
+					"application write UTC there. Or use another column for the queue.",
+					dialect == RS_DIALECT_SQLITE ? "Rebuild the table to declare" : "Declare",
+					clock_default(dialect, plan));
+}
+
+/*
+ * Refuse a DATETIME for retry_after whose default is a local time, unless the zone is UTC in all
+ * seasons.  A queue that already has this column keeps it, because deployments repeat attach.
+ */
+bool
+rs_check_local_default(rs_session *session, rs_plan *plan)
+{
+	rs_dialect dialect = session->driver->dialect;
+	bool is_mysql = dialect == RS_DIALECT_MYSQL;
+	const char *name = plan->table.column[RS_ROLE_RETRY_AFTER];
+	const rs_value *column = column_of(plan, RS_ROLE_RETRY_AFTER);
+	const char *value = column != NULL ? column[RS_COLUMN_DEFAULT].text : NULL;
+	const char *hint;
+
+	if (value == NULL || (is_mysql && plan->table.is_zoned[RS_ROLE_RETRY_AFTER]))
+		return true;
+	if (is_mysql && names_other_zone(plan, value))
+		hint = propose_utc(dialect, plan);
+	else if (is_mysql ? yields_local_time(plan, column) : is_local(plan, value, dialect))
+	{
+		if (!find_offset(session))
+			return false;
+		if (session->found == 0)
+			return true;
+		hint = is_mysql ? propose_timestamp(plan, column) : propose_utc(dialect, plan);
+	}
+	else
+		return rs_check_memory(session, &plan->arena);
+
+	if (!rs_check_memory(session, &plan->arena) ||
+		!rs_query(
+			session, NULL,
+			"SELECT 1 FROM ruststream_queue WHERE name = ? AND retry_after_column = ? LIMIT 1",
+			RS_VALUES(rs_text(plan->table.name), rs_text(name))))
+		return false;
+	return session->found > 0 ||
 		   rs_refuse(session, hint,
 					 "column \"%s\" has the local time as its default, but workers read it as UTC",
 					 name);

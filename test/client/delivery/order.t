@@ -9,6 +9,9 @@ use Test::More;
 my $BACKLOG = 10;
 my $SHORT_ROUND = 64;    # of src/client/delivery/skip.c
 
+# In another zone, attach would refuse a local default.
+$ENV{TZ} = 'UTC0';
+
 on_each_engine
 {
 	my ($url, $sql, $server) = @_;

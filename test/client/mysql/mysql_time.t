@@ -154,6 +154,10 @@ for my $default (
 
 sql("SET GLOBAL time_zone = '+00:00'");
 like(attach_with_default('NOW(6)'), qr/^0 /, 'attach accepts a local default in UTC');
+my ($utc) = attach_with_default("(CONVERT_TZ(UTC_TIMESTAMP(), '+00:00', '+10:00'))") =~ /^4 .*DEFAULT (.*), convert/s;
+ok($utc, '.. but no default that names another zone');
+like(attach_with_default($utc), qr/^0 (?!.*local time)/s, '.. and the default of that hint is accepted');
+attach_with_default('NOW(6)');
 sql("SET GLOBAL time_zone = '-05:00'");
 like(attach_with_default(), qr/^0 .*warning: .*local time/s, 'a stored queue only gets a warning in another zone');
 subscribe('DO 1');

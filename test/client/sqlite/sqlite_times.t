@@ -282,4 +282,31 @@ subtest 'an idle worker meets the due times of all priorities' => sub {
 	finish($worker);
 };
 
+subtest 'a local default of the due time' => sub {
+	my $attach = sub {
+		local $ENV{TZ} = shift;
+		join ' ',
+		  run('attach', url(),
+			qw(local --id id --retry-after due --locked-until lease --delete-finished --create-index));
+	};
+	my $create = sub {
+		new_database();
+		sql("CREATE TABLE local (id INTEGER PRIMARY KEY, lease TEXT, due DATETIME NOT NULL DEFAULT $_[0])");
+	};
+	my $refusal = qr/^4 .*"due" has the local time.*Rebuild .* DEFAULT (.*), convert/s;
+
+	$create->("(datetime('now', 'localtime'))");
+	my ($utc) = $attach->('XST-9') =~ $refusal;
+	ok($utc, 'attach refuses it outside UTC');
+	like($attach->("GMT0BST,$_"), $refusal, '.. also if the zone is UTC for half of the year')
+	  for 'M3.5.0,M10.5.0', 'M10.1.0,M4.1.0';
+	like($attach->('UTC0'), qr/^0 .*warning: .*local time/s, 'in UTC, it only warns');
+	like($attach->('XST-9'), qr/^0 .*warning: .*local time/s, '.. as it does for a stored queue');
+	for ($utc, "(datetime('now', 'localtime', 'utc'))")
+	{
+		$create->($_);
+		like($attach->('XST-9'), qr/^0 (?!.*local time)/s, "it accepts the default $_");
+	}
+};
+
 done_testing();
