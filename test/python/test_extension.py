@@ -121,6 +121,18 @@ def test_a_member_of_the_owner_does_not_take_the_queues(db, url, edition):
 
 
 @pytest.mark.long
+def test_pg_tle_has_the_plain_edition(db, empty):
+    pg_ruststream.queue()
+    pg_ruststream.apply(f"{empty} user=needy")
+    with psycopg.connect(empty) as admin:
+        # With pg_tle, the plain SQL edition is an extension.
+        admin.execute("UPDATE pg_extension SET extname = 'ruststream'")
+        pg_ruststream.apply(admin)
+        owners = admin.execute("SELECT owner FROM ruststream.subscriptions")
+        assert owners.fetchall() == [("needy",)]
+
+
+@pytest.mark.long
 def test_a_superuser_does_not_move_the_plain_edition_unasked(empty):
     pg_ruststream.apply(f"{empty} user=needy")
     with pytest.raises(pg_ruststream.MissingExtension, match="Move to the extension"):

@@ -37,7 +37,7 @@ untrusted AS (
 SELECT CASE
 	WHEN CASE
 			WHEN me.is_superuser THEN o.oid NOT IN (TABLE superuser)
-			WHEN 'ruststream' IN (SELECT e.extname FROM pg_extension AS e)
+			WHEN to_regclass('ruststream_internal.memo') IS NULL -- the extension
 				THEN o.rolname <> current_user OR o.rolname <> session_user
 			ELSE o.rolname <> current_user END IS NOT false
 		THEN jsonb_build_object('refused', true,

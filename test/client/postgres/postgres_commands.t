@@ -54,6 +54,12 @@ server()->sql('fresh', 'DROP EVENT TRIGGER refuse');
 gives(0, qr/\Ainstalled the plain SQL edition \Q$version\E\n\z/, 'install');
 gives(0, qr/\A\{"action":"current","version":"\Q$version\E"\}\n\z/, 'install', '--json');
 
+# With pg_tle, the plain SQL edition is an extension.
+my $RENAME = q{UPDATE pg_extension SET extname = '%s' WHERE extname = '%s'};
+server()->sql('fresh', sprintf $RENAME, 'ruststream', 'plpgsql');
+is((run('work', $url, '--drain'))[2], '', 'with pg_tle, a worker without subscriptions does not doubt its role');
+server()->sql('fresh', sprintf $RENAME, 'plpgsql', 'ruststream');
+
 # A schema tool drops a view, and later a table.
 server()->sql('postgres', 'CREATE DATABASE damaged OWNER app');
 use_database('damaged');
@@ -318,11 +324,9 @@ for my $name (has_extension() ? 'postgres' : (), 'fresh')
 	gives(0, qr/\A\d+\n\z/, qw(publish app.outside 1));
 	if ($name eq 'fresh')
 	{
-		# With pg_tle, the plain SQL edition is an extension.
-		my $rename = q{UPDATE pg_extension SET extname = '%s' WHERE extname = '%s'};
-		server()->sql($database, sprintf $rename, 'ruststream', 'plpgsql');
+		server()->sql($database, sprintf $RENAME, 'ruststream', 'plpgsql');
 		gives(5, qr/install_update_path.*set_default_version/, @$_) for ['install'], [qw(work --drain)];
-		server()->sql($database, sprintf $rename, 'plpgsql', 'ruststream');
+		server()->sql($database, sprintf $RENAME, 'plpgsql', 'ruststream');
 	}
 	set_version('0.100');
 	gives(0, qr/\A\d+\n\z/, qw(publish app.outside 1));

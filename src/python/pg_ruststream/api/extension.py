@@ -13,6 +13,10 @@ VIEWS = "ruststream_derive"
 #: Ask whether run_pending and sources exist.  The plain SQL edition has empty ones.
 HAS_VIEWS = "SELECT to_regclass('ruststream.sources') IS NOT NULL"
 
+#: A condition for the C extension.  With pg_tle, pg_extension lists the plain SQL edition too.
+IS_C_EXTENSION = """(EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream')
+    AND to_regclass('ruststream_internal.memo') IS NULL)"""
+
 _CREATE = {
     QUEUES: f"CREATE EXTENSION IF NOT EXISTS {QUEUES}",
     VIEWS: f"CREATE EXTENSION IF NOT EXISTS {VIEWS} CASCADE",

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 from django.db import DatabaseError, connection, transaction
 
 from ..api import applying, definitions
-from ..api.extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
+from ..api.extension import HAS_VIEWS, IS_C_EXTENSION, VIEWS, MissingExtension
 from ..api.versions import VersionMismatch
 from .adapter import Django
 from .immediate import NEEDS_POSTGRESQL
@@ -31,7 +31,7 @@ def _needed_extension(plan: Any) -> bool | str:
     wanted: bool | str = getattr(settings, "RUSTSTREAM_EXTENSION", False)
     # The plain SQL edition refuses on_change with a hint that needs no extension.
     if any(step.startswith("on_change ") for step in definitions.steps):
-        if wanted or (QUEUES,) in query("SELECT extname FROM pg_extension"):
+        if wanted or query(f"SELECT {IS_C_EXTENSION}") == [(True,)]:
             return VIEWS
     return wanted
 
@@ -79,7 +79,7 @@ def stop_workers_for_tests() -> None:
         cursor.execute(
             "SELECT ruststream.alter_subscription(address, workers => 0)"
             " FROM ruststream_internal.visible_subscription WHERE workers > 0 AND is_own"
-            " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream')"
+            f" AND {IS_C_EXTENSION}"
         )
         # The workers may have handled any part of the changes of data migrations.  If a
         # function fails, a test's own call of run_pending reports that.
