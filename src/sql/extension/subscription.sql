@@ -64,3 +64,9 @@ CREATE OR REPLACE FUNCTION ruststream.resume(name text)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_resume';
+
+-- Close the caller's table after a restore, and store its new origin.  See shared/restored_queue.sql.
+CREATE OR REPLACE FUNCTION ruststream_internal.adopt_restored_queue(queue regclass)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_adopt_restored_queue';

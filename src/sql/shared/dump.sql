@@ -146,7 +146,7 @@ BEGIN
 		PERFORM ruststream_internal.restore_spares();
 	END IF;
 	-- A queue may have no subscription that starts below.
-	PERFORM ruststream_internal.close_restored_queue(q.relation) FROM ruststream_internal.visible_queue AS q
+	PERFORM ruststream_internal.adopt_restored_queue(q.relation) FROM ruststream_internal.visible_queue AS q
 		WHERE q.is_restored;
 	FOR s IN SELECT v.name, v.address, v.paused, v.target, v.is_restored AND c.relkind <> 'm' AS needs_confirmation,
 			v.id, v.queue

@@ -2,10 +2,17 @@
  * Adopt the table of a queue after a restore: close it to an HTTP gateway again, and store its new column numbers.
  */
 
--- The caller's queues, and whether a restore or pg_upgrade has created the table since it was attached or resumed.
+/*
+ * The caller's queues, and whether a restore or pg_upgrade has created the table since it was attached or resumed.  A
+ * server may hide its identifier from some roles.  The 0 that they get instead is no sign of a restore.
+ */
 CREATE OR REPLACE VIEW ruststream_internal.visible_queue WITH (security_barrier) AS
-SELECT q.relation, q.column_numbers -> 'origin' <> ruststream_internal.column_numbers(q) -> 'origin' AS is_restored
-FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation
+SELECT q.relation,
+	(o.relation <> c.oid OR nullif(o.server, 0) <> nullif(ruststream_internal.system_identifier(), 0)) IS TRUE
+		AS is_restored
+FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation,
+	LATERAL (VALUES ((q.column_numbers #>> '{origin, 0}')::bigint, (q.column_numbers #>> '{origin, 1}')::oid))
+		AS o (server, relation)
 WHERE pg_has_role(c.relowner, 'USAGE');
 
 /*

@@ -135,10 +135,15 @@ SQL
 	is(grants_on('published'), 'INSERT, SELECT (id), UPDATE (priority)', "$edition: a publisher keeps its grants");
 	is(grants_on('guarded'), 'INSERT, SELECT', "$edition: so does a role that a policy names");
 	is(grants_on('own'), 'all', "$edition: the application's own table keeps all grants");
-	run('GRANT ALL ON by_name, created TO anon',
+	run('GRANT ALL ON by_name, created, idle TO anon',
 		'SELECT ruststream.resume()',
 		q{SELECT ruststream.create_queue('created')});
-	is(grants_on('by_name') . ' ' . grants_on('created'), 'all all', "$edition: a later grant is deliberate");
+	is(grants_on($_), 'all', "$edition: a later grant on $_ is deliberate") foreach qw(by_name created idle);
+
+	$node->safe_psql($copy, 'REVOKE ALL ON FUNCTION pg_control_system FROM PUBLIC');
+	run(q{SELECT ruststream.create_queue('by_name'), ruststream.subscribe('by_name', 'by_name', NULL)},
+		'SELECT ruststream.resume()');
+	is(grants_on('by_name'), 'all', "$edition: a server that hides its identifier is no copy");
 	return;
 }
 
