@@ -106,6 +106,9 @@ is(sql(q{SELECT result, attempts FROM ruststream.schedule_runs WHERE name = 'han
 	'discarded|1', 'the cancelled run is not retried');
 sql(q{SELECT ruststream.unschedule('hang')});
 
+# The schedule's owner has no subscription left, so its worker exits.  Below, that must not look like a timeout's effect.
+wait_until($node, q{SELECT bool_and(usename = 'app') FROM pg_stat_activity WHERE backend_type = 'ruststream worker'});
+
 # A timeout cancels a handler.  The worker continues afterwards.
 for my $queue (@queues)
 {
