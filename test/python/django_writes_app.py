@@ -11,9 +11,11 @@ import time
 from concurrent.futures import InterpreterPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError, connection, connections, models, transaction
+from django.db.models import F, functions
 from django.db.models.functions import Abs
 from django.db.transaction import atomic
 from psycopg import sql
@@ -178,6 +180,8 @@ WRITES = {
     "cte": run(f"WITH new AS ({INSERT} RETURNING n) SELECT * FROM new"),
     "function": run("SELECT writer()"),
     "quoted function": run('SELECT * FROM public."writer" ()'),
+    "function with a name of the ORM": run("SELECT sign('it', 1)"),
+    "the same in atomic": committed(run("SELECT sign('it', 1)")),
     "callproc": lambda: connection.cursor().callproc("writer"),
     "composed": lambda: driver().execute(sql.SQL("SELECT writer()")),
     "template": lambda: driver().execute(t"{sql.SQL(INSERT):q}"),
@@ -310,6 +314,22 @@ SHUTDOWNS = {
     "shutdown before sqlite": until_shutdown(driver, write_late("lite")),
 }
 
+
+def report():
+    """Read with the ORM's functions, lose the answer, and find the server unreachable."""
+    rows = Done.objects.annotate(
+        day=functions.TruncDate(functions.Now()),
+        month=functions.TruncMonth(functions.Now()),
+        text=functions.Length(functions.Cast("n", models.CharField(max_length=9))),
+        price=functions.Round(F("n") / 3, 2),
+        place=models.Window(functions.Rank(), order_by="n"),
+        marker=models.Value(LOST),
+    )
+    driver()
+    with patch.dict(os.environ, PGHOST=str(Path.cwd())):
+        list(rows)
+
+
 # The pooler of the test loses the answer of the transaction that has this comment.
 LOST = " -- lose the answer"
 LOST_WRITES = {
@@ -319,9 +339,17 @@ LOST_WRITES = {
     "lost in other database": run(INSERT + LOST, using="other"),
 }
 LOST_READS = {
-    "lost read": run("SELECT abs(1)" + LOST),
+    "lost read": run("SELECT gcd(1, 1)" + LOST),
+    "lost report": report,
     "terminated read": run("SELECT reader(1), pg_terminate_backend(pg_backend_pid())"),
 }
+
+
+def write_and_grow():
+    query(INSERT)
+    data = b"x" * (250 << 20)
+    time.sleep(1000)
+    return data
 
 
 def once(step):
@@ -353,6 +381,7 @@ CASES = {
     "interpreter": in_interpreter,
     "other vendor": of_other_vendor,
     "crash": lambda: (query(INSERT), os.kill(os.getpid(), signal.SIGKILL)),
+    "write and grow": write_and_grow,
     "snooze": once(raising(Snooze(0))),
 }
 

@@ -2,6 +2,7 @@
 
 import signal
 import sqlite3
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -39,6 +40,7 @@ INSERT INTO fixed VALUES (1);
 CREATE TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED);
 CREATE TABLE audit (id bigint, is_last boolean);
 CREATE FUNCTION writer() RETURNS int LANGUAGE sql AS 'INSERT INTO done VALUES (1) RETURNING n';
+CREATE FUNCTION sign(text, int) RETURNS int LANGUAGE sql AS 'SELECT writer()';
 CREATE FUNCTION reader(n int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END';
 CREATE PROCEDURE commit_and_fail() LANGUAGE plpgsql
     AS 'BEGIN INSERT INTO done VALUES (1); COMMIT; RAISE division_by_zero; END';
@@ -215,13 +217,10 @@ def test_a_second_ctrl_c_records_a_write_before_the_exit(db, project):
     project.shell("enqueue_cases(blocking, ['shutdown after a write'], [])")
     worker = project.work("--grace=1000")
     wait_for_marks(project, "ready", 1)
-
-    def has_ended_grace():
-        if "for at most 0 s" in project.log() or worker.poll() is not None:
-            return True
-        worker.send_signal(signal.SIGINT)  # The worker ignores it for a second.
-
-    db.until(has_ended_grace, pause=0.3)
+    worker.send_signal(signal.SIGINT)
+    project.until_log("for at most 1000 s")
+    time.sleep(1.1)  # The worker ignores a further signal for a second.
+    worker.send_signal(signal.SIGINT)
     assert worker.wait(PATIENCE) == 0
     check_shutdown(db)
 
@@ -236,6 +235,16 @@ def test_a_kill_for_a_neighbour_repeats_no_write(db, project):
     project.work()
     check_outcomes(db)
     assert db.done() == [1]
+
+
+@extension
+def test_a_kill_for_max_memory_repeats_no_write(db, project):
+    define(project)
+    project.shell("blocking.enqueue('write and grow')")
+    project.work("--max-memory=250")
+    db.until(EMPTY)
+    assert (db.dead(), db.done()) == (["default"], [1])
+    assert "exceeded --max-memory" in db.failures()[0]
 
 
 @extension

@@ -28,7 +28,7 @@ from ...database import callers
 from ...database.adapters import execute, text_of
 from ...database.network import with_connect_timeout
 from ...execution import attempts
-from .statements import Kind, Statement, classify
+from .statements import ORM_FUNCTIONS, Kind, Statement, classify
 from .watch import Effect, Session, Watched, current_watch, session_of, watching
 
 # A transaction gets an id with its first write, but also if it locks a row.
@@ -223,6 +223,11 @@ class _Cursor(psycopg.Cursor[Any]):
         is_unclear = statement.kind is Kind.UNCLEAR and not session.has_pending
         if is_unclear and self._takes_probe(query, params, options):
             session.may_have_id |= statement.locks_rows
+            if statement.functions and statement.functions <= ORM_FUNCTIONS:
+                # Report nothing in advance, so that a kill or an outage spares a reader.
+                if self._run_with_probe(session, text, params):
+                    note_write(session.wrapper)
+                return self
             doubt = partial(_may_have_written, session, statement)
             with session.writing(doubt=doubt) as effect:
                 effect.has_written = self._run_with_probe(session, text, params)

@@ -70,6 +70,23 @@ _HARMLESS = frozenset(
     pg_try_advisory_xact_lock""".split()
 )
 
+#: The ORM's other functions.  They only read, but a user's function can have such a name.
+ORM_FUNCTIONS = frozenset(
+    """abs acos akeys any_value array_agg array_length ascii asin atan atan2 avals
+    bit_and bit_or bit_xor bool_and bool_or ceiling chr concat corr cos cot covar_pop
+    covar_samp cume_dist date_trunc degrees dense_rank digest exp first_value floor
+    gen_random_uuid host isempty json_array json_object jsonb_agg jsonb_build_array
+    jsonb_build_object lag last_value lead left length ln log lower_inc lower_inf lpad
+    ltrim md5 mod nth_value ntile numeric percent_rank phraseto_tsquery pi
+    plainto_tsquery power radians random rank regr_avgx regr_avgy regr_count
+    regr_intercept regr_r2 regr_slope regr_sxx regr_sxy regr_syy repeat replace reverse
+    right round row_number rpad rtrim setweight sha1 sha224 sha256 sha384 sha512 sign
+    similarity sin sqrt statement_timestamp stddev_pop stddev_samp
+    strict_word_similarity string_agg strpos substring tan to_tsquery to_tsvector trim
+    ts_headline ts_rank ts_rank_cd unaccent upper_inc upper_inf uuidv4 uuidv7 var_pop
+    var_samp varchar websearch_to_tsquery word_similarity""".split()
+)
+
 
 def classify(text: str) -> Statement:
     """Describe a statement, or several that semicolons separate."""
