@@ -369,12 +369,14 @@ sub check_running
 	return;
 }
 
-# Forward connections to the server, but close each one when it commits an UPDATE.
+# Forward connections to the server, but close each one when it commits an UPDATE.  From the third on, first
+# report the loss with a code of our own, as a proxy does.
 sub forward_until_commit
 {
 	my ($listening) = @_;
 	my $open = IO::Select->new($listening);
-	my (%other, %has_updated);
+	my $error = pack('C v a*', 0xff, 9001, '#HY000the server is lost');
+	my (%other, %has_updated, $losses);
 
 	local $SIG{PIPE} = 'IGNORE';
 	while (my ($from) = $open->can_read(60))
@@ -393,6 +395,7 @@ sub forward_until_commit
 			syswrite $other{$from}, $bytes;
 			next;
 		}
+		syswrite $from, pack('v C C a*', length $error, 0, 1, $error) if length $bytes && ++$losses > 2;
 		delete $has_updated{$from};
 		$open->remove($from, $other{$from});
 		close $_ for $from, $other{$from};
@@ -414,6 +417,7 @@ sub check_lost_commit
 	my $console = serve("mysql://root\@/app?socket=$socket");
 	ok(post('redrive?name=b', { ids => ['2'] })->{in_doubt}, 'a commit without an answer is in doubt');
 	ok(post('pause?name=b')->{in_doubt}, '.. also that of a pause');
+	ok(post('pause?name=b')->{in_doubt}, '.. also if a proxy has sent an error before it disconnected');
 	ok(!post('run?name=b')->{in_doubt}, '.. but a refusal is not');
 	stop($console);
 	kill 'KILL', $forwarder;
