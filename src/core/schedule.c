@@ -277,6 +277,9 @@ length_of_unit(word given)
 		{{"w", "week", "weeks"}, 1000 * 7 * DAY},
 	};
 
+	/* Other tools take "M" for months, so a retention of "6M" must not mean six minutes. */
+	if (given.length == 1 && given.text[0] == 'M')
+		return 0;
 	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
 	{
 		for (const char *const *name = units[i].names; *name != NULL; name++)

@@ -160,6 +160,8 @@ on_each_engine
 			"$time->[0] is both a schedule and the value of an option");
 	}
 
+	like(outcome({}, 'create-queue', $url, qw(kept --retention 6M)), qr/^2 .*takes a time/, 'M could mean months');
+
 	open(my $out, '>:raw', "$place/job.sh") or die "$place/job.sh: $!";
 	print $out "#!/bin/sh\r\ntrue\r\n";
 	close $out;

@@ -79,6 +79,7 @@ BEGIN
 	FOR part IN SELECT regexp_matches(schedule, E'([0-9]*[.][0-9]+|[0-9]*)\\s*([^\\s0-9]*)', 'g') LOOP
 		CONTINUE WHEN part[1] = '' AND part[2] = '';
 		unit := CASE
+			WHEN part[2] = 'M' THEN NULL -- other tools take it for months
 			WHEN lower(part[2]) = 'ms' THEN 0.001
 			WHEN lower(part[2]) IN ('s', 'sec', 'secs', 'second', 'seconds') THEN 1
 			WHEN lower(part[2]) IN ('m', 'min', 'mins', 'minute', 'minutes') THEN 60
