@@ -245,5 +245,5 @@ rs_check_settlements(rs_session *session, rs_plan *plan)
 			!rs_check_operation(&with, operations[i]))
 			return refuse_if_lasting(session);
 	}
-	return rs_check_cascade(session, plan);
+	return true;
 }

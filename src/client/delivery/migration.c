@@ -16,6 +16,10 @@
 
 #define RETRY_MS 100
 
+/* After a search for foreign keys, a worker waits this many times as long, up to the limit. */
+#define SEARCH_PAUSE_FACTOR 20
+#define SEARCH_PAUSE_LIMIT (300 * RS_SECOND)
+
 /* How often a worker hands one attempt back although the check of its handler then succeeds. */
 #define HAND_BACK_LIMIT 4
 
@@ -31,6 +35,25 @@ rs_notice_migration(ruststream_worker *worker)
 	if (session->driver->has_new_schema == NULL || !session->driver->has_new_schema(session))
 		return false;
 	worker->next_reload = worker->next_columns = 0;
+	return true;
+}
+
+/*
+ * Call rs_check_cascade, and decide when to repeat that.  MariaDB opens all tables of the server to
+ * find foreign keys.  With thousands of them, a fixed interval would leave no time for the tasks.
+ */
+bool
+rs_search_cascades(ruststream_worker *worker, const rs_plan *plan)
+{
+	int64_t began = rs_monotonic();
+	int64_t ended;
+
+	if (!rs_check_cascade(worker->handle->session, plan))
+		return false;
+	ended = rs_monotonic();
+	if (worker->handle->driver->dialect == RS_DIALECT_MYSQL)
+		worker->next_cascades =
+			ended + MIN(SEARCH_PAUSE_FACTOR * (ended - began), SEARCH_PAUSE_LIMIT);
 	return true;
 }
 
@@ -59,6 +82,7 @@ rs_still_fits_schema(ruststream_worker *worker)
 			  strcmp(current.table.id_index, worker->plan.table.id_index) == 0;
 	rs_arena_free(&current.arena);
 	return is_same && rs_check_settlements(session, &worker->plan) &&
+		   (rs_monotonic() < worker->next_cascades || rs_search_cascades(worker, &worker->plan)) &&
 		   (worker->sql == NULL || session->driver->check_handler(session, &worker->plan));
 }
 
@@ -112,8 +136,9 @@ rs_has_met_migration(ruststream_worker *worker)
 {
 	ruststream *handle = worker->handle;
 	rs_error error = handle->error;
-	bool has_met =
-		rs_notice_migration(worker) || !rs_check_settlements(handle->session, &worker->plan);
+	bool has_met = rs_notice_migration(worker) ||
+				   !rs_check_settlements(handle->session, &worker->plan) ||
+				   !rs_check_new_cascade(worker);
 
 	handle->error = error;
 	return has_met;

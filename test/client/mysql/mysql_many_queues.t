@@ -1,9 +1,10 @@
-# status searches the server's foreign keys only once for all queues, because MariaDB opens every table for a search.
+# status and workers rarely search the server's foreign keys, because MariaDB opens every table for a search.
 use strict;
 use warnings;
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
 use ClientTest qw(must);
+use CountingProxy;
 use JSON::PP;
 use MysqlTest;
 use Test::More;
@@ -65,5 +66,14 @@ my $before = opened_by_status();
 sql(join ';', map { "CREATE TABLE other_$_ (id INT PRIMARY KEY)" } 1 .. $TABLES);
 # A search reads two views of information_schema.
 cmp_ok(opened_by_status() - $before, '<', 3 * $TABLES, 'status opens other tables for only one search');
+
+# Each search for keys has one such statement.  The tasks outlast the interval between two checks of the schema.
+my $SEARCH = qr/ruststream_privilege_probe/;
+my $proxy = CountingProxy->new($server, before => sub { sleep 2 if $_[0] =~ $SEARCH });
+must('create-queue', $url, qw(busy --retention 0));
+must('subscribe', $url, qw(busy busy --workers 1 --handler), 'DO SLEEP(0.5)');
+sql('INSERT INTO busy () VALUES ' . join ', ', ('()') x 14);
+must('work', $proxy->url, qw(busy --drain));
+is(scalar(grep { /$SEARCH/ } $proxy->take), 1, 'a worker does not soon repeat a slow search');
 
 done_testing();
