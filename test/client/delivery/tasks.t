@@ -296,6 +296,7 @@ sub finishing_cascades
 	like((stop($worker))[2], $reason, '.. which stops a running worker');
 	is($left->(), '1 0', '.. before its first task') if !$server;
 	ask('DELETE FROM brief; INSERT INTO brief (id) VALUES (2); INSERT INTO bill VALUES (2)');
+	like(must('why', $url, qw(brief 2)), $reason, 'why names the key without a worker');
 	for my $command (\@attach, \@subscribe, [ 'cancel', $url, qw(brief 2) ], [ 'work', $url, qw(billing --drain) ])
 	{
 		like($outcome->(@$command), qr/^[1-9] .*$reason/s, "$command->[0] refuses the key");

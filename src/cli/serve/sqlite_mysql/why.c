@@ -318,6 +318,19 @@ is_paused(inquiry *why)
 				  sqlite_mysql_command(why->me, "resume", why->name, NULL));
 }
 
+/* Return true and set *problem if a foreign key stops all workers, as status would report. */
+static bool
+finds_cascade(inquiry *why, const char **problem)
+{
+	rs_cascades known = {.keys.arena = &why->plan->arena};
+	bool is_certain;
+
+	return rs_deletes_without_consent(why->plan) &&
+		   rs_explain_known_cascade(why->me->db->session, why->plan, &known, problem,
+									&is_certain) &&
+		   is_certain;
+}
+
 static bool
 is_broken(inquiry *why)
 {
@@ -336,7 +349,7 @@ is_broken(inquiry *why)
 	}
 	else if (is_equal(text_of(worker, "state"), "broken"))
 		problem = text_of(worker, "explanation");
-	else
+	else if (!finds_cascade(why, &problem))
 		return false;
 	return answer(why, PRINT("Subscription %s cannot deliver: %s.", why->name, problem), remedy);
 }
