@@ -55,12 +55,13 @@ IF FOUND THEN
 		HINT = 'Rename it, or move it to another schema.';
 END IF;
 
--- A routine with new arguments gets the grants of the routine that it replaces.  end.sql executes these commands.
+-- A routine with new arguments gets the grants of the routine that had its name.  end.sql executes these commands.
 inherited_grants := ARRAY(
 	SELECT format('GRANT EXECUTE ON ROUTINE %s TO %s %s', n.oid::regprocedure,
 		coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'), CASE WHEN g.is_grantable THEN 'WITH GRANT OPTION' END)
 	FROM pg_proc AS o JOIN pg_proc AS n USING (pronamespace, proname) CROSS JOIN aclexplode(o.proacl) AS g
-	WHERE o.ctid = ANY (old_routines) AND n.oid <> ALL (old_objects) AND g.grantee <> o.proowner);
+	WHERE o.pronamespace = ANY (schemas) AND o.oid = ANY (old_objects) AND n.oid <> ALL (old_objects)
+		AND g.grantee <> o.proowner);
 
 command := (SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ') FROM pg_proc AS p
 	WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects)
