@@ -35,7 +35,7 @@ SELECT jsonb_build_object(
 			SELECT CASE WHEN x.result IN ('failed', 'running', 'waiting') THEN x.run_at END
 			FROM ruststream.schedule_runs AS x
 			WHERE x.name = r.name AND (x.result IN ('succeeded', 'failed') OR x.attempts > 1)
-			ORDER BY x.started_at DESC NULLS LAST LIMIT 1))
+			ORDER BY x.retry_at IS NULL, x.started_at DESC NULLS LAST LIMIT 1))
 		FROM ruststream.schedules AS r
 		WHERE r.name = s.name),
 	'runs', (

@@ -13,6 +13,8 @@ FROM ruststream.schedule AS own
 	CROSS JOIN LATERAL (
 		SELECT * FROM ruststream_internal.schedule_run AS x
 		WHERE x.name = own.name AND x.result IN ('succeeded', 'failed')
+			-- The repetition of an earlier time must not hide a waiting retry.
+			AND (x.run_at = own.run_at OR own.attempt = 1 OR own.due <= now())
 		ORDER BY x.number DESC
 		LIMIT 1) AS r
 	LEFT JOIN ruststream.schedule AS o

@@ -270,8 +270,8 @@ shows('[data-key=Runs]', qr/started.*took \d.*succeeded/s, '.. as its list of ru
 shows('[data-key=Schedule]', qr/SELECT report\(\)/, 'a schedule shows its command');
 
 app('CREATE TABLE bug AS SELECT', q{SELECT ruststream.schedule('flaky', '@yearly', retry_delay => '1 h',
-	command => 'INSERT INTO run SELECT FROM bug HAVING 1 / (1 - count(*)) = 1')},
-	q{SELECT ruststream.alter_subscription('flaky', workers => 0)});
+	command => 'INSERT INTO run SELECT FROM bug HAVING 1 / (1 - count(*)) = 1'),
+	ruststream.alter_subscription('flaky', workers => 0)});
 server->sql('postgres', q{UPDATE ruststream.schedule SET run_at = now(), due = now() WHERE id = 'flaky'});
 app('SET client_min_messages = error', q{CALL ruststream.drain('flaky')}, 'TRUNCATE bug');
 $browser->go("$place#flaky");

@@ -106,8 +106,10 @@ sub fail_run
 SELECT ruststream.unschedule(name) FROM ruststream.schedules WHERE name = 'interest';
 TRUNCATE interest;
 INSERT INTO bug DEFAULT VALUES;
+BEGIN; -- no worker may start
 SELECT ruststream.schedule('interest', '\@yearly', 'add_interest', $options);
 SELECT ruststream.alter_subscription('interest', workers => 0);
+COMMIT;
 SQL
 	move_back($years + 1);
 	return sql("CALL ruststream.drain('interest', 1); TRUNCATE bug");
@@ -147,6 +149,10 @@ SQL
 	like(sql($status), qr/waits for a retry: .*\Q$remedy\E/, "$database: status shows a waiting retry, and its remedy");
 	is(sql("SELECT retry_at > now() FROM ruststream.schedule_runs WHERE name = 'interest'"),
 		't', '.. schedule_runs has its time');
+	like(
+		sql($repeat->(1) . "$paid TRUNCATE interest; $status"),
+		qr/^added\n\{1\}\n.*\Q$remedy\E/,
+		'.. the repetition of an earlier time does not hide it');
 	is(sql("$extra $extra $paid"), '{0}', '.. run_now makes it due, and adds no run');
 	is(sql("$remedy; $paid $ask"), "succeeded\n{0}\n", '.. and a late remedy does nothing');
 
