@@ -130,7 +130,12 @@ sub check
 	shows('2 delivered', "$engine: the remedy of why runs it, too");
 	is($next->(), $planned, "$engine: .. and keeps its next time");
 
-	$sql->(q{UPDATE ruststream_schedule SET run_at = '2020-01-01 00:00:00', attempt = 2 WHERE id = 'report'});
+	shows('Next run', "$engine: .. which is no retry");
+	$sql->(q{UPDATE ruststream_schedule SET attempt = 2, locked_until = due WHERE id = 'report'});
+	is($ask->('subscription?name=report')->{schedule}{failed_run}, undef, "$engine: a first attempt has not failed");
+	$sql->(
+		q{UPDATE ruststream_schedule SET locked_until = NULL, run_at = '2020-01-01 00:00:00', attempt = 2 WHERE id = 'report'}
+	);
 	my $remedy = decode_json((run('why', $url, 'report', '--json'))[1])->{remedy};
 	shows('Next attempt', "$engine: a schedule shows a waiting retry");
 	$sql->($remedy);
