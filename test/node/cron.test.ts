@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { apply, defineJob, runDueTasks } from "../../src/node/src/index.ts";
-import { column, editions, newPool, testEditions, until } from "./harness.ts";
+import { asSuperuser, column, editions, newPool, testEditions, until } from "./harness.ts";
 import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
 const NEVER = "0 0 29 2 *";
@@ -64,6 +64,22 @@ testEditions("crons", async (t, pool, edition) => {
         await fire(job);
         assert.deepEqual(await outcomes(pool, job), ["waiting 1"]);
         assert.deepEqual(await isDue(), [true]);
+    });
+
+    await once("a skipped time has not succeeded, so run_now can repeat it", async () => {
+        const job = await newJob(pool, { cron: NEVER }, () => {});
+        await fire(job);
+        const [{ at }] = await asSuperuser(
+            database,
+            "UPDATE ruststream.schedule SET run_at = now(), due = now() WHERE id = $1 RETURNING run_at::text AS at",
+            [job.scheduleName],
+        );
+        await until(async () => {
+            await pool.query("CALL ruststream.drain($1)", [job.scheduleName]);
+            return (await results(job)).includes("discarded");
+        });
+        await runDueTasks({ pool, jobs: [job] });
+        assert.deepEqual(await column(pool, "SELECT ruststream.run_now($1, $2)", [job.scheduleName, at]), ["added"]);
     });
 
     await once("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {

@@ -70,7 +70,7 @@ const handlerBody = (job: Job) => `
             PERFORM ruststream.retry_now('${job.table}', task.id); -- A discard would undo this.
         ELSIF EXISTS (SELECT FROM ruststream.schedules WHERE name = ${keyOf(job)} AND catch_up) THEN
             RETURN ruststream.snooze('1 s');
-        ELSIF is_extra THEN
+        ELSE
             RETURN ruststream.discard(format('task %s is unfinished', task.id));
         END IF;
         RETURN ruststream.ack();
