@@ -43,6 +43,14 @@ def reach_time(db, name):
         admin.execute(move, [name])
 
 
+def postpone_look(db, name):
+    """Keep the open runs of a schedule from becoming due before the next call of look."""
+    with psycopg.connect(dbname=db.connection.info.dbname) as admin:
+        delay = """UPDATE ruststream.schedule SET due = now() + '1 h'
+            WHERE name = %s AND processed_at IS NULL AND run_at < now()"""
+        admin.execute(delay, [name])
+
+
 def scheduled(db, column="name"):
     return db.column(f"SELECT {column} FROM ruststream.schedules ORDER BY name")
 
@@ -258,6 +266,7 @@ def test_a_repaired_run_does_its_work_once(db, work, repair):
         db.execute("SELECT ruststream.run_now('x')")
     else:
         assert look(db, "x") == [("failed", 1)]
+        postpone_look(db, "x")  # For a due run, why would ask for a worker.
         [remedy] = db.column("SELECT remedy FROM ruststream.why('x')")
         if repair == "redriven":
             db.execute("SELECT ruststream.redrive('ruststream_tasks.task')")
