@@ -309,7 +309,7 @@ sub finishing_cascades
 	if ($server)
 	{
 		ask('DROP TABLE bill; CREATE TABLE bill (id BIGINT); CREATE USER blind@localhost');
-		ask("GRANT SELECT, INSERT, UPDATE, DELETE ON app.$_ TO blind\@localhost") for split /\n/, ask('SHOW TABLES');
+		ask("GRANT SELECT, INSERT, UPDATE, DELETE ON app.$_ TO blind\@localhost") for split /,/, ask('SHOW TABLES');
 		must(@attach);
 		like(
 			$outcome->('work', $server->url('blind'), qw(billing --drain)),
