@@ -8,6 +8,7 @@ use ClientTest qw(run start finish eventually program new_database url sql overv
 use HTTP::Tiny;
 use JSON::PP;
 use MysqlServer;
+use POSIX qw(strftime);
 use Test::More;
 use Time::HiRes qw(sleep);
 
@@ -126,9 +127,7 @@ sub check
 	press('[data-action=run]');
 	shows('1 delivered', "$engine: run a schedule now");
 	is($next->(), $planned, "$engine: .. which keeps its next time");
-	$sql->($ask->('why?name=ruststream_schedule&id=report')->{remedy});
-	shows('2 delivered', "$engine: the remedy of why runs it, too");
-	is($next->(), $planned, "$engine: .. and keeps its next time");
+	is($ask->('why?name=ruststream_schedule&id=report')->{remedy}, undef, "$engine: .. and then needs no remedy");
 
 	shows('Next run', "$engine: .. which is no retry");
 	$sql->(q{UPDATE ruststream_schedule SET attempt = 2, locked_until = due WHERE id = 'report'});
@@ -139,7 +138,7 @@ sub check
 	my $remedy = decode_json((run('why', $url, 'report', '--json'))[1])->{remedy};
 	shows('Next attempt', "$engine: a schedule shows a waiting retry");
 	$sql->($remedy);
-	shows('3 delivered', "$engine: .. which the remedy for its name starts");
+	shows('2 delivered', "$engine: .. which the remedy for its name starts");
 	$sql->($remedy);
 	like(
 		$http->post("${place}api/run?name=report&id=2020", { headers => { 'X-Ruststream' => 'page' } })->{content},
@@ -152,6 +151,12 @@ sub check
 	press('[data-action=run]');
 	shows('1 failed', "$engine: an extra run fails");
 	is($ask->('subscription?name=trial')->{schedule}{next_time}, $planned, "$engine: .. and is not retried");
+	shows('Repeat failed run', "$engine: .. but the page offers to repeat it");
+	my $failed = $ask->('subscription?name=trial')->{schedule}{failed_run};
+	eventually { strftime('%F %T', gmtime) gt $failed =~ tr/T/ /r };
+	press('[data-action=run]');
+	shows('2 failed', "$engine: .. which runs it again");
+	is($ask->('subscription?name=trial')->{schedule}{failed_run}, $failed, "$engine: .. for the same time");
 
 	run('subscribe', $url, qw(hook --schedule @yearly --url https://example.org/secret));
 	is($ask->('subscription?name=hook')->{settings}{program},

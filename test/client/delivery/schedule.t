@@ -155,6 +155,33 @@ sub failures
 	return;
 }
 
+sub repairs
+{
+	my $why = sub { command('why', 'jobs') };
+
+	fresh(0, 'error', qw(--max-attempts 1));
+	command('work', '--drain');
+	like($why->(), qr/The run for \d+-01-01.00:00:00\S* has failed/, 'why names the time of a failed run');
+	my ($remedy) = $why->() =~ /^remedy: (.*)/m;
+	$engine->sql($remedy);
+	command('work', '--drain');
+	is(one('SELECT COUNT(*) FROM ruststream_failure'), 2, 'a repetition can fail too');
+
+	# Some of the new times lie between the failed run and now.
+	schedule('0 0,1 1 1 *', 'ack', '--catch-up');
+	command($_, 'jobs') for qw(pause resume);
+	my $planned = one('SELECT run_at FROM ruststream_schedule');
+	for (1 .. 2)
+	{
+		$engine->sql("$remedy; $remedy");
+		command('work', '--drain');
+	}
+	is(effects(), '0 1', 'the remedy repeats the failed time once');
+	is(one('SELECT run_at FROM ruststream_schedule WHERE due = run_at'), $planned, '.. and keeps the next time');
+	unlike($why->(), qr/failed|remedy/, '.. and then why has nothing to repair');
+	return;
+}
+
 sub coalescing
 {
 	my ($form) = @_;
@@ -227,6 +254,7 @@ for my $name (qw(sqlite mariadb mysql))
 		changes();
 		long_steps();
 		failures();
+		repairs();
 		coalescing($_) for 'lease', $name eq 'sqlite' ? () : 'row_lock';
 	};
 	$engine->stop;

@@ -19,7 +19,7 @@ typedef struct action
 	rs_plan *plan;
 	const json_t *ids; /* the chosen tasks, as texts */
 	bool only_dead;
-	bool only_retry; /* add no run to a schedule */
+	bool only_retry; /* only retry or repeat the failed run of a schedule */
 	json_t *keys;    /* the texts of RS_CANCEL_LOCK that the session holds */
 	int64_t changed;
 } action;
@@ -140,22 +140,25 @@ redrive_all(rs_session *session, void *arg)
 	return rs_redrive_own(session, work->plan, NULL, &work->changed);
 }
 
-#define ADVANCE                                                                                    \
-	"UPDATE ruststream_schedule"                                                                   \
-	" SET planned_by = CASE WHEN run_at > :now THEN '" RS_EXTRA_RUN "' ELSE planned_by END,"       \
-	" due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"                      \
+#define IF_NOT_DUE                                                                                 \
 	" WHERE id IN (:ids) AND due > :now"                                                           \
 	" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)"
 
 /*
  * Run a schedule now.  Its next time is computed from run_at, so move run_at back to now.
  * Otherwise this run would replace the next regular run.  If a regular run waits for a retry, only
- * bring that retry forward.
+ * bring that retry forward.  If a run has failed for good, a repair leaves run_at to the worker.
  */
 static bool
 advance_schedule(action *work, rs_ids ids)
 {
-	const char *template = work->only_retry ? ADVANCE " AND run_at <= :now" : ADVANCE;
+	static const char advance[] =
+		"UPDATE ruststream_schedule"
+		" SET planned_by = CASE WHEN run_at > :now THEN '" RS_EXTRA_RUN "' ELSE planned_by END,"
+		" due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END" IF_NOT_DUE;
+	static const char repair[] = "UPDATE ruststream_schedule SET due = :now" IF_NOT_DUE
+								 " AND (run_at <= :now OR " RS_FAILED_TIME " IS NOT NULL)";
+	const char *template = work->only_retry ? repair : advance;
 	const sqlite_mysql *me = work->me;
 	rs_binding with = rs_binding_of(me->db->session, work->plan);
 	rs_time_text now = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);

@@ -19,9 +19,10 @@ typedef struct inquiry
 	const json_t *workers;       /* of those subscriptions */
 	holder table_holder;
 	const char *id;
-	rs_value key;  /* the same for queries */
-	json_t *task;  /* NULL: the task is not in the queue */
-	bool is_first; /* this task blocks the task that the user asked about */
+	rs_value key;           /* the same for queries */
+	json_t *task;           /* NULL: the task is not in the queue */
+	bool is_first;          /* this task blocks the task that the user asked about */
+	const char *failed_run; /* RS_FAILED_TIME, if the task is a schedule */
 
 	/*
 	 * A subscription that reads the task, or NULL.  "plan" describes the subscription and its

@@ -56,20 +56,13 @@ remedy_make_due(inquiry *why)
 	if (why->plan->subscription.schedule == NULL)
 		return set_column(why, "{retry_after}", now);
 
-	/* If a retry succeeds before the remedy runs, run_at is in the future, so nothing changes. */
-	if (!is_equal(text_of(why->task, "attempt"), "1"))
-		return PRINT("%s AND run_at <= %s", set_column(why, "{retry_after}", now), now);
+	/* Once a worker has begun to repeat the run, the failed time is gone, so nothing changes. */
+	if (why->failed_run != NULL)
+		return PRINT("%s AND planned_by LIKE 'failed %s %%'", set_column(why, "{retry_after}", now),
+					 why->failed_run);
 
-	/*
-	 * run_at is the scheduled time of this run, and the worker computes the next run from it.  If
-	 * run_at is in the future, set it to now, so that the early run does not replace the regular
-	 * run.
-	 */
-	return set_column(why, "{retry_after}",
-					  PRINT("%s, planned_by = CASE WHEN run_at > %s THEN '" RS_EXTRA_RUN
-							"' ELSE planned_by END,"
-							" run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END",
-							now, now, now, now));
+	/* If a retry succeeds before the remedy runs, run_at is in the future, so nothing changes. */
+	return PRINT("%s AND run_at <= %s", set_column(why, "{retry_after}", now), now);
 }
 
 /* Return statements that reopen the task.  If the table has a guard, they announce the intent. */

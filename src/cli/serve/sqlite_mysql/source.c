@@ -45,7 +45,8 @@ static const char schedule_query[] =
 	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END,"
 	" r.attempt > 1 AND r.locked_until IS NULL,"
 	/* A claim has already counted the attempt that is running. */
-	" CASE WHEN r.attempt > 1 + (r.locked_until IS NOT NULL) THEN r.run_at END"
+	" CASE WHEN r.attempt > 1 + (r.locked_until IS NOT NULL) THEN r.run_at"
+	" ELSE " RS_FAILED_TIME " END"
 	" FROM ruststream_subscription AS s JOIN ruststream_schedule AS r ON r.id = s.name"
 	" WHERE s.name = ? AND s.schedule IS NOT NULL";
 

@@ -613,6 +613,32 @@ is_refused(inquiry *why)
 				  remedy);
 }
 
+/*
+ * Return true if a schedule waits for its next time, and not for a retry.  Unless its last run has
+ * failed, there is no remedy, because a further run would repeat the work of a repaired one.
+ */
+static bool
+awaits_next_time(inquiry *why)
+{
+	static const char template[] =
+		"SELECT " RS_FAILED_TIME " FROM {table} WHERE {id} = :id AND due = run_at";
+	const char *time = time_of(why, why->task, "due");
+	const json_t *row;
+
+	if (time == NULL || why->plan->subscription.schedule == NULL)
+		return false;
+	row = find_row(why, "failed", template);
+	if (row == NULL)
+		return false;
+	why->failed_run = text_of(row, "failed");
+	if (why->failed_run == NULL)
+		return answer(why, PRINT("The next run is not due until %s.", time), NULL);
+	return answer(why,
+				  PRINT("The run for %s has failed, and the next run is not due until %s.%s",
+						time_of(why, row, "failed"), time, if_known(why, "", last_failure(why))),
+				  remedy_make_due(why));
+}
+
 static bool
 is_not_due(inquiry *why)
 {
@@ -624,9 +650,6 @@ is_not_due(inquiry *why)
 	failure = last_failure(why);
 	if (failure == NULL)
 		failure = "";
-	if (why->plan->subscription.schedule != NULL && is_equal(text_of(why->task, "attempt"), "1"))
-		failure =
-			PRINT("%s No retry waits, so the remedy adds a run for the present time.", failure);
 	return answer(why, PRINT("Task %s is not due until %s.%s", why->id, time, failure),
 				  remedy_make_due(why));
 }
@@ -685,6 +708,7 @@ static const struct
 	{"leased", is_leased},
 	{"refused", is_refused},
 	{"group", is_behind_in_group},
+	{"not_due", awaits_next_time},
 	{"not_due", is_not_due},
 	{"partition_key", is_behind_in_key},
 	{"lock_key", is_key_locked},
