@@ -82,6 +82,46 @@ testEditions("crons", async (t, pool, edition) => {
         assert.deepEqual(await column(pool, "SELECT ruststream.run_now($1, $2)", [job.scheduleName, at]), ["added"]);
     });
 
+    for (const way of ["why", "run_now"]) {
+        await t.test(`${way} repairs the failed task of a cron once`, async () => {
+            let isBroken = true;
+            const job = await newJob(pool, { cron: NEVER, maxAttempts: 2, retryDelay: HOUR }, () => {
+                if (isBroken) throw new Error("broken");
+            });
+            const name = job.scheduleName;
+            const advice = async () => (await column(pool, "SELECT remedy FROM ruststream.why($1::text)", [name]))[0];
+            const unfinished = "SELECT FROM ruststream.schedule_runs WHERE name = $1 AND NOT is_final";
+            const work = () => runDueTasks({ pool, jobs: [job], logger: newLogger() });
+            await fire(job);
+            const [at] = await column(pool, "SELECT run_at::text FROM ruststream.schedule_runs WHERE name = $1", [name]);
+            await work();
+            await pool.query(await advice());
+            await work();
+            assert.deepEqual(await outcomes(pool, job), ["dead 2"]);
+
+            isBroken = false;
+            const remedy = await advice();
+            const repeat = async () => {
+                const before = (await results(job)).length;
+                assert.deepEqual(await column(pool, "SELECT ruststream.run_now($1, $2)", [name, at]), ["added"]);
+                await until(async () => {
+                    await pool.query("CALL ruststream.drain($1)", [name]);
+                    return (await results(job)).length > before && !(await column(pool, unfinished, [name])).length;
+                });
+            };
+            for (const _ of numbers(2)) {
+                await (way === "why" ? pool.query(remedy) : repeat());
+                await work();
+            }
+            assert.deepEqual(await outcomes(pool, job), ["completed 1"]);
+            assert.equal(await advice(), null);
+
+            await pool.query(`DELETE FROM ${job.table}`); // as the retention does
+            await repeat();
+            assert.deepEqual(await outcomes(pool, job), []);
+        });
+    }
+
     await once("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {
         const job = await newJob(pool, { cron: NEVER }, () => Promise.reject(new Error("broken")));
         await fire(job);

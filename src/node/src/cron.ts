@@ -2,7 +2,8 @@
  * Define the cron of a job in the database.
  *
  * A cron is a schedule whose SQL handler enqueues a task, unless an earlier one is unfinished.  So runs do not pile up.
- * If that task waits for its retry, a run of run_now makes the retry due.
+ * If that task waits for its retry, a run of run_now makes the retry due.  If run_now repeats a time that has had its
+ * task, the run redrives that task if it is dead, and adds no other.
  * All these tasks have one partition key, so they also run one at a time after a redrive, and with several workers.
  */
 import pg from "pg";
@@ -51,6 +52,8 @@ export async function addCronKey(client: pg.ClientBase, job: Job): Promise<void>
 const handlerBody = (job: Job) => `
     DECLARE
         is_extra boolean := (ruststream.delivery()).id <> ${keyOf(job)};
+        scheduled_at text := to_char($1 AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"');
+        earlier record;
         task record;
     BEGIN
         BEGIN
@@ -58,14 +61,26 @@ const handlerBody = (job: Job) => `
         EXCEPTION WHEN lock_not_available THEN
             RETURN ruststream.snooze('1 s');
         END;
+        IF is_extra THEN
+            SELECT id, outcome INTO earlier FROM ${job.table}
+            WHERE partition_key = ${keyOf(job)} AND headers ->> 'scheduled-at' = scheduled_at ORDER BY id DESC LIMIT 1;
+            IF earlier.outcome = 'dead' THEN
+                PERFORM ruststream.redrive('${job.table}', earlier.id);
+                RETURN ruststream.ack();
+            -- The retention deletes no dead task.
+            ELSIF earlier.outcome = 'completed' OR NOT FOUND AND EXISTS (SELECT FROM ruststream.schedule_runs
+                WHERE name = ${keyOf(job)} AND run_at = $1 AND result = 'succeeded')
+            THEN
+                RETURN ruststream.discard('the task for this time has finished');
+            END IF;
+        END IF;
         -- A claim has already counted the attempt that is running.
         SELECT id, attempt > CASE WHEN locked_until > now() THEN 2 ELSE 1 END AS has_failed,
             (headers ->> 'scheduled-at')::timestamptz AS at INTO task
         FROM ${job.table} WHERE partition_key = ${keyOf(job)} AND processed_at IS NULL ORDER BY attempt DESC LIMIT 1;
         IF NOT FOUND THEN
             PERFORM ruststream.publish('${job.table}', ${pg.escapeLiteral(toJson(job.name, job.cron?.payload))}::jsonb,
-                partition_key => ${keyOf(job)}::text, headers => jsonb_build_object('scheduled-at',
-                    to_char($1 AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"')));
+                partition_key => ${keyOf(job)}::text, headers => jsonb_build_object('scheduled-at', scheduled_at));
         ELSIF is_extra AND task.has_failed AND task.at <= $1 THEN
             PERFORM ruststream.retry_now('${job.table}', task.id); -- A discard would undo this.
         ELSIF EXISTS (SELECT FROM ruststream.schedules WHERE name = ${keyOf(job)} AND catch_up) THEN

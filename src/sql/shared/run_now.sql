@@ -65,7 +65,10 @@ BEGIN
 		LEFT JOIN ruststream.schedule AS o
 			ON o.name = $1 AND o.processed_at IS NULL AND ruststream_internal.will_run(o, at);
 
-	IF run.has_succeeded THEN
+	-- A run of a Node cron succeeds when it has enqueued its task.  Only its handler can see how that task has ended.
+	IF run.has_succeeded AND NOT EXISTS (
+		SELECT FROM ruststream_internal.subscription AS s WHERE s.name = $1 AND starts_with(s.handler, 'ruststream_jobs.'))
+	THEN
 		RETURN 'succeeded';
 	ELSIF run.is_running THEN
 		RETURN 'running';
