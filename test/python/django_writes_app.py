@@ -336,6 +336,7 @@ LOST_WRITES = {
     "lost write": run(INSERT + LOST),
     "lost function": run("SELECT writer()" + LOST),
     "lost commit": committed(run(INSERT + LOST)),
+    "lost namesake of the ORM": run("SELECT sign('it', 1)" + LOST),
     "lost in other database": run(INSERT + LOST, using="other"),
 }
 LOST_READS = {

@@ -193,6 +193,12 @@ def _calls_volatile(session: Session, statement: Statement, inner: Any = None) -
     return _has_volatile[key]
 
 
+def _calls_only_orm(session: Session, statement: Statement) -> bool:
+    """Return true if a query calls only the ORM's functions, and no namesake that may write."""
+    has_their_names = statement.functions and statement.functions <= ORM_FUNCTIONS
+    return bool(has_their_names) and not _calls_volatile(session, statement)
+
+
 def _may_have_written(
     session: Session, statement: Statement, error: BaseException
 ) -> bool:
@@ -223,7 +229,7 @@ class _Cursor(psycopg.Cursor[Any]):
         is_unclear = statement.kind is Kind.UNCLEAR and not session.has_pending
         if is_unclear and self._takes_probe(query, params, options):
             session.may_have_id |= statement.locks_rows
-            if statement.functions and statement.functions <= ORM_FUNCTIONS:
+            if _calls_only_orm(session, statement):
                 # Report nothing in advance, so that a kill or an outage spares a reader.
                 if self._run_with_probe(session, text, params):
                     note_write(session.wrapper)
