@@ -93,7 +93,8 @@ testEditions("crons", async (t, pool, edition) => {
             const unfinished = "SELECT FROM ruststream.schedule_runs WHERE name = $1 AND NOT is_final";
             const work = () => runDueTasks({ pool, jobs: [job], logger: newLogger() });
             await fire(job);
-            const [at] = await column(pool, "SELECT run_at::text FROM ruststream.schedule_runs WHERE name = $1", [name]);
+            const times = "SELECT run_at::text FROM ruststream.schedule_runs WHERE name = $1";
+            const [at] = await column(pool, times, [name]);
             await work();
             await pool.query(await advice());
             await work();
@@ -109,7 +110,7 @@ testEditions("crons", async (t, pool, edition) => {
                     return (await results(job)).length > before && !(await column(pool, unfinished, [name])).length;
                 });
             };
-            for (const _ of numbers(2)) {
+            for (let round = 0; round < 2; round++) {
                 await (way === "why" ? pool.query(remedy) : repeat());
                 await work();
             }

@@ -67,7 +67,8 @@ BEGIN
 
 	-- A run of a Node cron succeeds when it has enqueued its task.  Only its handler can see how that task has ended.
 	IF run.has_succeeded AND NOT EXISTS (
-		SELECT FROM ruststream_internal.subscription AS s WHERE s.name = $1 AND starts_with(s.handler, 'ruststream_jobs.'))
+		SELECT FROM ruststream_internal.subscription AS s
+		WHERE s.name = $1 AND starts_with(s.handler, 'ruststream_jobs.'))
 	THEN
 		RETURN 'succeeded';
 	ELSIF run.is_running THEN
