@@ -65,14 +65,15 @@ sub releases
 	return @names;
 }
 
-# Run make with some arguments in a release's source, and return the top of that source.
+# Run make with some arguments in a release's source, and return the top of that source.  The system's gcc is the one
+# that the releases were written for, and it compiles them faster than a newer one on the PATH.
 sub make_release
 {
 	my ($release, @arguments) = @_;
 	my $source = source_of($release);
 	my $lock = take_lock($release);
 
-	system(qw(make -s -j2 -C), $source, @arguments) == 0 or die "could not build $release";
+	system(qw(make -s -j2 CC=/usr/bin/gcc -C), $source, @arguments) == 0 or die "could not build $release";
 	return $source;
 }
 
