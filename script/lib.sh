@@ -240,7 +240,7 @@ want_linters() {
 # The packages for the web page of "ruststream serve", and a browser to test it.
 want_browser() {
 	want libmicrohttpd-dev /usr/include/microhttpd.h
-	want chromium /usr/bin/chromium
+	want chromium-headless-shell /usr/lib/chromium/chromium-headless-shell
 	want chromium-driver /usr/bin/chromedriver
 }
 

@@ -39,11 +39,9 @@ sub new
 			capabilities => {
 				alwaysMatch => {
 					'goog:chromeOptions' => {
-						args => [
-							'--headless=new', '--no-sandbox',
-							'--disable-dev-shm-usage', '--window-size=1200,900',
-							"--user-data-dir=$directory/profile"
-						]
+						# This build has the same engine as the desktop's, but lacks the costly services around it.
+						binary => '/usr/lib/chromium/chromium-headless-shell',
+						args => [ '--no-sandbox', '--disable-dev-shm-usage', '--window-size=1200,900' ]
 					}
 				}
 			}
