@@ -179,6 +179,23 @@ sub repairs
 	is(effects(), '0 1', 'the remedy repeats the failed time once');
 	is(one('SELECT run_at FROM ruststream_schedule WHERE due = run_at'), $planned, '.. and keeps the next time');
 	unlike($why->(), qr/failed|remedy/, '.. and then why has nothing to repair');
+
+	fresh(0, 'error', qw(--max-attempts 1));
+	command('work', '--drain');
+	($remedy) = $why->() =~ /^remedy: (.*)/m;
+	command('pause', 'jobs');
+	$engine->sql($remedy);
+	schedule('0 0 1 1 *', 'ack');
+	command('resume', 'jobs');
+	command('work', '--drain');
+	is(effects(), '0 1', 'a requested repetition outlasts a pause and a change');
+
+	# The repetition was requested three years ago, and no worker has run since.
+	fresh(2, 'ack');
+	my $failed = ($engine->year - 3) . '-01-01 00:00:00';
+	$engine->sql("UPDATE ruststream_schedule SET planned_by = 'failed $failed \@yearly', due = " . year(-3));
+	command('work', '--drain');
+	is(effects() . ' / ' . one('SELECT missed FROM ruststream_schedule'), '-3 1, 0 1 / 2', '.. and later times');
 	return;
 }
 
