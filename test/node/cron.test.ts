@@ -7,6 +7,7 @@ import { newJob, newLogger, numbers, outcomes, start } from "./worker-tools.ts";
 
 const NEVER = "0 0 29 2 *";
 const HOUR = 3_600_000;
+const REPEAT = "SELECT ruststream.run_now(name, run_at) FROM ruststream.schedule_runs WHERE name = $1";
 
 /** Return a handler that takes a while, and the most calls of it that have run at once. */
 function countOverlaps() {
@@ -122,6 +123,28 @@ testEditions("crons", async (t, pool, edition) => {
             assert.deepEqual(await outcomes(pool, job), []);
         });
     }
+
+    await once("run_now adds no task if the task of its time completes while the run looks at it", async () => {
+        const job = await newJob(pool, { cron: NEVER }, () => {});
+        await fire(job);
+        // The first statement that reads the task still sees it unfinished.
+        await pool.query(`
+            CREATE FUNCTION complete() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
+                IF current_setting('test.done', true) = 'on' THEN RETURN true; END IF;
+                SET LOCAL test.done = 'on';
+                UPDATE ${job.table} SET processed_at = now(), outcome = 'completed';
+                RETURN true;
+            END $$;
+            CREATE POLICY completes ON ${job.table} USING (public.complete());
+            ALTER TABLE ${job.table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY`);
+        await pool.query(REPEAT, [job.scheduleName]);
+        await until(async () => {
+            await pool.query("CALL ruststream.drain($1)", [job.scheduleName]);
+            return (await results(job)).filter((result) => result !== "running").length > 1;
+        });
+        await pool.query(`ALTER TABLE ${job.table} DISABLE ROW LEVEL SECURITY`);
+        assert.deepEqual(await column(pool, `SELECT count(*)::int FROM ${job.table}`), [1]);
+    });
 
     await once("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {
         const job = await newJob(pool, { cron: NEVER }, () => Promise.reject(new Error("broken")));

@@ -54,6 +54,7 @@ const handlerBody = (job: Job) => `
         is_extra boolean := (ruststream.delivery()).id <> ${keyOf(job)};
         scheduled_at text := to_char($1 AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"');
         earlier record;
+        was_unfinished boolean := false;
         task record;
     BEGIN
         BEGIN
@@ -73,12 +74,16 @@ const handlerBody = (job: Job) => `
             THEN
                 RETURN ruststream.discard('the task for this time has finished');
             END IF;
+            was_unfinished := earlier.id IS NOT NULL AND earlier.outcome IS NULL;
         END IF;
         -- A claim has already counted the attempt that is running.
         SELECT id, attempt > CASE WHEN locked_until > now() THEN 2 ELSE 1 END AS has_failed,
             (headers ->> 'scheduled-at')::timestamptz AS at INTO task
         FROM ${job.table} WHERE partition_key = ${keyOf(job)} AND processed_at IS NULL ORDER BY attempt DESC LIMIT 1;
-        IF NOT FOUND THEN
+        -- This statement has a later snapshot than the one above.
+        IF NOT FOUND AND was_unfinished THEN
+            RETURN ruststream.discard('the task for this time has finished');
+        ELSIF NOT FOUND THEN
             PERFORM ruststream.publish('${job.table}', ${pg.escapeLiteral(toJson(job.name, job.cron?.payload))}::jsonb,
                 partition_key => ${keyOf(job)}::text, headers => jsonb_build_object('scheduled-at', scheduled_at));
         ELSIF is_extra AND task.has_failed AND task.at <= $1 THEN
