@@ -146,6 +146,16 @@ testEditions("crons", async (t, pool, edition) => {
         assert.deepEqual(await column(pool, `SELECT count(*)::int FROM ${job.table}`), [1]);
     });
 
+    await t.test("until apply replaces the handler of version 0.4, its cron is a plain schedule", async () => {
+        const job = await newJob(pool, {}, () => {});
+        const name = job.scheduleName;
+        await pool.query(`CREATE FUNCTION ${job.table}(timestamptz) RETURNS void LANGUAGE sql AS '';
+            SELECT ruststream.schedule('${name}', '${NEVER}', '${job.table}')`);
+        await fire(job);
+        assert.deepEqual(await column(pool, "SELECT cause FROM ruststream.why($1::text)", [name]), ["not_due"]);
+        assert.deepEqual(await column(pool, REPEAT, [name]), ["succeeded"]);
+    });
+
     await once("by default, a failing run is dead within a quarter of an hour, and the cron goes on", async () => {
         const job = await newJob(pool, { cron: NEVER }, () => Promise.reject(new Error("broken")));
         await fire(job);

@@ -66,9 +66,11 @@ BEGIN
 			ON o.name = $1 AND o.processed_at IS NULL AND ruststream_internal.will_run(o, at);
 
 	-- A run of a Node cron succeeds when it has enqueued its task.  Only its handler can see how that task has ended.
+	-- A handler of version 0.4, which returns void, does not look.
 	IF run.has_succeeded AND NOT EXISTS (
 		SELECT FROM ruststream_internal.subscription AS s
-		WHERE s.name = $1 AND starts_with(s.handler, 'ruststream_jobs.'))
+		WHERE s.name = $1 AND starts_with(s.handler, 'ruststream_jobs.')
+			AND NOT EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid AND p.prorettype = 'void'::regtype))
 	THEN
 		RETURN 'succeeded';
 	ELSIF run.is_running THEN

@@ -32,7 +32,10 @@ BEGIN
 	SELECT w.* INTO explanation, cause, remedy
 	FROM ruststream.why(pg_catalog.regclassin(pg_catalog.textout(queue)), id) AS w;
 
-	IF job IS NOT NULL AND cause OPERATOR(pg_catalog.=) 'not_due' AND remedy IS NULL THEN
+	-- A table of version 0.4 lacks the key until the application's next apply.
+	PERFORM FROM pg_catalog.pg_attribute
+	WHERE attrelid OPERATOR(pg_catalog.=) job AND attname OPERATOR(pg_catalog.=) 'partition_key';
+	IF FOUND AND cause OPERATOR(pg_catalog.=) 'not_due' AND remedy IS NULL THEN
 		EXECUTE pg_catalog.format($query$
 			SELECT CASE WHEN outcome OPERATOR(pg_catalog.=) 'dead'
 				OR processed_at IS NULL AND attempt OPERATOR(pg_catalog.>) 1 THEN id END
