@@ -228,9 +228,10 @@ SHELL
 	must('subscribe', $url, qw(batch bytes --batch-size 2 --exec cat));
 	$sql->(q{INSERT INTO bytes (id, headers, payload) VALUES (17, '{"trace":"a"}', '...')});
 	my $line = documented($REFERENCE, qr/^(\{"id".*)/m);
-	my ($published) = $line =~ /(\@[0-9]{13})/;
-	# MySQL adds spaces to stored JSON, and the key has the time of the INSERT.
-	like((run('work', $url, qw(batch --drain)))[2] =~ s/": /":/gr =~ s/\@[0-9]{13}/$published/r,
+	my $time_and_hash = qr/\@[0-9]{13}\@[0-9a-f]{8}/;
+	my ($documented) = $line =~ /($time_and_hash)/;
+	# MySQL adds spaces to stored JSON, and the key has the time of the INSERT and the hash of this queue's name.
+	like((run('work', $url, qw(batch --drain)))[2] =~ s/": /":/gr =~ s/$time_and_hash/$documented/r,
 		qr/\Q$line\E$/m, "a batch's program gets the reference's line");
 
 	must('publish', $url, qw(bytes 1), split ' ', documented($REFERENCE, qr/`publish (--run-at .*?)`/));
