@@ -42,6 +42,12 @@
 #define KEYS_BEHIND WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) :partition_key"
 #define THIS_ROW WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) :id"
 
+/*
+ * Further conditions on a row that is found by its id.  IS TRUE hides them from the planner, which
+ * would otherwise look for the id among all index entries of the row's key.
+ */
+#define RECHECK(conditions) " AND (true" conditions ") IS TRUE"
+
 /* Lease form: the row has no live lease. */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL OR"                            \
@@ -226,7 +232,7 @@
 	"SELECT " selected " FROM {table} AS ruststream_row{}" WHERE                                   \
 	" ruststream_row.{id} OPERATOR(pg_catalog.=) ("
 #define ORDERING_GROUP_END                                                                         \
-	")" READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE NOT_SKIPPED                              \
+	")" RECHECK(READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE) NOT_SKIPPED                     \
 	"[locked_until:" WHERE " " ORDERING_GROUP_LEASE " IS NULL"                                     \
 	"[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL ")]]" LOCK_ROWS
 
