@@ -15,11 +15,7 @@ FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation,
 		AS o (server, relation)
 WHERE pg_has_role(c.relowner, 'USAGE');
 
-/*
- * Return the roles of a gateway that hold all privileges on a table of create_queue, as they do after a restore.
- *
- * We recognize such a table by its columns and a storage parameter, because a dump may lack our rows.
- */
+-- Return the roles of a gateway that hold all privileges on a table of create_queue, as they do after a restore.
 CREATE OR REPLACE FUNCTION ruststream_internal.exposing_roles(queue regclass)
 RETURNS SETOF regrole
 LANGUAGE sql STABLE
@@ -28,9 +24,7 @@ AS $$
 SELECT g.grantee::regrole
 FROM pg_class AS c, aclexplode(c.relacl) AS g
 WHERE c.oid = queue AND g.grantor = c.relowner AND g.grantee <> c.relowner
-	AND 'vacuum_index_cleanup' IN (SELECT option_name FROM pg_options_to_table(c.reloptions))
-	AND '{id, priority, retry_after, attempt, processed_at, outcome, published_at, headers, payload}' <@ ARRAY(
-		SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = queue AND (a.attname <> 'id' OR a.attidentity <> ''))
+	AND ruststream_internal.is_created_queue(queue)
 GROUP BY g.grantee
 HAVING array_agg(g.privilege_type) @> '{SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER}'
 	AND ruststream_internal.is_served(queue, g.grantee)
