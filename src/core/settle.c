@@ -198,6 +198,11 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status stat
 		result.lacks_dead_letter = is_answer;
 	}
 
+	/* A row that holds its key cannot be overtaken, so it can store the backoff of an error. */
+	if (result.outcome == RS_OUTCOME_RETRY && table->keeps_place &&
+		(!is_answer || result.lacks_dead_letter))
+		result.outcome = RS_OUTCOME_RETRY_AFTER;
+
 	/* A snooze that cannot delay its row is a failed attempt, or it could repeat forever. */
 	if (result.outcome == RS_OUTCOME_SNOOZE && table->column[RS_ROLE_RETRY_AFTER] == NULL)
 	{

@@ -108,6 +108,7 @@ typedef struct rs_table
 	uint32_t name_variant;   /* client: each value gives a new index another name */
 	bool coalescing;         /* SQLite, MySQL: one handler call for a partition key's due rows */
 	int workers_per_key;     /* PostgreSQL: if above 1, the rows of a partition key may overlap */
+	bool keeps_place;        /* a failed row waits in retry_after, and holds its partition key */
 
 	/* MySQL: the column is a TIMESTAMP, so statements see it in the session's time zone. */
 	bool is_zoned[RS_ROLE_COUNT];

@@ -39,6 +39,7 @@
  *	[delay_index:text]	text, if the table has the delay index
  *	[coalescing:text]		text, if the table coalesces
  *	[keeps_ended:text]	text, if a row stays in the table after an ack
+ *	[keeps_place:text]	text, if a failed row holds its partition key
  *	[schedule:text]		text, if the rows are schedules
  *	[overlap:text]		text, if workers_per_key is above 1
  *	[unique_per_group:text], [unique_per_key:text]
