@@ -123,6 +123,25 @@
 	WHERE " (ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:quarantined)) IS NOT TRUE"
 
 /*
+ * If failed rows keep their place: a column of the row that holds a key, because it has used an
+ * attempt.  That row is the key's head, even while it is not due.  NULL: no row holds the key.  The
+ * conditions are those of the index of retries (sql/shared/key_order.sql).
+ */
+#define OF_HOLDER(column, key)                                                                     \
+	"(SELECT ruststream_holder." column " FROM {table} AS ruststream_holder"                       \
+	" WHERE ruststream_holder.{partition_key} OPERATOR(pg_catalog.=) " key                         \
+	"[group: AND ruststream_holder.{group} OPERATOR(pg_catalog.=) :group]"                         \
+	" AND ruststream_holder.{attempt} OPERATOR(pg_catalog.>) 1"                                    \
+	"[processed_at: AND ruststream_holder.{processed_at} IS NULL]"                                 \
+	"[locked_until: AND ruststream_holder.{locked_until} IS NULL]"                                 \
+	" AND (ruststream_holder.{id} OPERATOR(pg_catalog.=) ANY (:quarantined)) IS NOT TRUE"          \
+	" ORDER BY ruststream_holder.{id} LIMIT 1)"
+
+/* The id of a key's holder, or else the result of the query between these two parts. */
+#define HOLDER_OR(key) "[keeps_place:SELECT COALESCE(" OF_HOLDER("{id}", key) ", (]"
+#define END_HOLDER_OR "[keeps_place:))]"
+
+/*
  * Headers are not cast, because jsonb refuses some values that json accepts.  The content of a
  * row must never make a claim fail.
  */

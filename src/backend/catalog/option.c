@@ -1,7 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * option.c
- *	  Read and set the options of a subscription by their names.
+ *	  Read and set the options of a subscription by their names, and pass rows of our catalogs to
+ *SQL.
  *
  * src/options.txt has their defaults and allowed values.
  *
@@ -75,15 +76,38 @@ rs_option_text(const RsRow *row, const char *name)
 }
 
 static TupleDesc
-row_type(void)
+row_type(Oid catalog)
 {
-	return lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects()->subscription), -1);
+	return lookup_rowtype_tupdesc_copy(get_rel_type_id(catalog), -1);
+}
+
+static NullableDatum
+record_of(Oid catalog, const RsRow *row)
+{
+	TupleDesc descriptor = row_type(catalog);
+	RsRow copy = *row; /* before PostgreSQL 17, heap_form_tuple takes no constant arrays */
+
+	Assert(descriptor->natts <= (int) lengthof(copy.nulls));
+	return (NullableDatum){HeapTupleGetDatum(heap_form_tuple(descriptor, copy.values, copy.nulls))};
 }
 
 NullableDatum
-rs_subscription_record(RsRow *row)
+rs_subscription_record(const RsRow *row)
 {
-	return (NullableDatum){HeapTupleGetDatum(heap_form_tuple(row_type(), row->values, row->nulls))};
+	return record_of(rs_objects()->subscription, row);
+}
+
+NullableDatum
+rs_queue_record(const RsRow *row)
+{
+	return record_of(rs_objects()->queue, row);
+}
+
+bool
+rs_is_same_row(Oid catalog, const RsRow *row, const RsRow *other)
+{
+	return DatumGetBool(DirectFunctionCall2(record_image_eq, record_of(catalog, row).value,
+											record_of(catalog, other).value));
 }
 
 void
@@ -94,7 +118,7 @@ rs_set_options(RsRow *row, NullableDatum given, NullableDatum reset)
 	HeapTupleData tuple = {.t_data = DatumGetHeapTupleHeader(record)};
 
 	tuple.t_len = HeapTupleHeaderGetDatumLength(tuple.t_data);
-	heap_deform_tuple(&tuple, row_type(), row->values, row->nulls);
+	heap_deform_tuple(&tuple, row_type(rs_objects()->subscription), row->values, row->nulls);
 }
 
 void

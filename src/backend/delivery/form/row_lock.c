@@ -39,12 +39,16 @@ rs_find_rows(RsClaim *claim, int limit)
 
 	Assert(limit > 0 && limit <= claim->capacity);
 
+	if (rs_is_resting(claim))
+		return 0;
 	if (is_fair)
 		count = rs_claim_fair(claim, limit);
 	else if (rs_table_ordering(&queue->table) != RS_ORDERING_NONE)
 		count = rs_claim_ordering_groups(claim, limit);
 	else
 		count = rs_find_first(claim, /* candidates */ false, deliveries, limit);
+	if (count == 0)
+		rs_rest_after_held_keys(claim);
 
 	/* Another worker may take the next row of the same key. */
 	claim->remaining.may_be_more |= engine->subscription->workers_per_key > 1;

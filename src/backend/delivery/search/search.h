@@ -132,6 +132,9 @@ extern int rs_count_of_returns(const RsDelivery *delivery);
 extern TimestampTz rs_back_off(const RsDelivery *delivery);
 extern void rs_end_backoff(const RsDelivery *delivery);
 
+/* Begin the wait of an ordering group's failed head, before a commit shows it to other workers. */
+extern void rs_hide_failed_head(const RsDelivery *delivery);
+
 /* Let the statements of the following claim skip the engine's waiting rows. */
 extern void rs_backoff_begin_claim(RsEngine *engine);
 
@@ -306,6 +309,13 @@ extern bool rs_is_throttled(RsClaim *claim, Datum key, RsKeySlot *slot);
 
 /* After an empty search, note when to search again for the throttled keys. */
 extern void rs_note_throttled(RsClaim *claim);
+
+/*
+ * Begin a rest after an empty search, in proportion to the waiting keys that it has passed.
+ * rs_is_resting returns true if the claim must not search yet, and notes when it may.
+ */
+extern void rs_rest_after_held_keys(RsClaim *claim);
+extern bool rs_is_resting(RsClaim *claim);
 
 /* Release the slots of the claim's rows from this index on, because no handler will get them. */
 extern void rs_release_key_slots(RsClaim *claim, int first);

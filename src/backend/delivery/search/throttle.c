@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * throttle.c
- *	  The setting rate_limit_per_key: a search passes the keys that must wait.
+ *	  A search passes the keys that must wait, for rate_limit_per_key or for a failed row.
  *
  * A throttled key counts as busy, so it loses its turn (fair.c), and no row of it is locked or
  * written.  The search passes it with one step of the skip scan, however many rows it has.
@@ -11,6 +11,11 @@
  *
  * Nothing announces the end of a slot, so an empty search reports it as the next due time.
  *
+ * The later rows of a key that a failed row holds are due, so no index leads past such keys. During
+ * an outage, each new task would wake a worker only to pass all of them again.  So a worker rests
+ * after an empty search.  drain and ruststream.claim do not, because their callers take an empty
+ * result for an empty queue.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -19,7 +24,7 @@
 #include "backend/shmem/key_rate.h"
 
 /*
- * With many throttled keys, one is always about to become free, and each empty search passes all of
+ * With many waiting keys, one is always about to become free, and each empty search passes all of
  * them.  So the next search waits at least this long for each key.
  */
 #define REST_PER_KEY INT64CONST(50) /* microseconds */
@@ -56,6 +61,25 @@ rs_note_throttled(RsClaim *claim)
 	wait = Max(remaining->key_free_at - rs_steady_now(), claim->throttled_keys * REST_PER_KEY);
 	remaining->key_free_at = rs_steady_now() + wait;
 	rs_note_due(remaining, GetCurrentTimestamp() + wait);
+}
+
+void
+rs_rest_after_held_keys(RsClaim *claim)
+{
+	if (claim->engine->subscription->queue.table.keeps_place)
+		claim->engine->claims.skipped.rests_until =
+			rs_steady_now() + claim->waiting_keys * REST_PER_KEY;
+}
+
+bool
+rs_is_resting(RsClaim *claim)
+{
+	int64 rest = claim->engine->claims.skipped.rests_until - rs_steady_now();
+
+	if (rest <= 0 || !(claim->engine->claims_again || claim->only_peeks))
+		return false;
+	rs_note_due(&claim->remaining, GetCurrentTimestamp() + rest);
+	return true;
 }
 
 void
