@@ -13,10 +13,11 @@
  * each new entry is written to the WAL.  So skipping hides no row from a search, even if the row
  * commits late with a smaller id, is released by another session, or is more urgent.
  *
- * But checking the LSNs still reads one block per dead page.  So in a queue with leases, the search
- * for due rows also has cursors.  A cursor leads from the first to the last of many dead pages, and
- * the pages between them are not checked until it expires, within RS_CURSOR_MAX_LIFE.  It passes
- * only due times of the past, within one group and priority.  So it does not hide these rows:
+ * But checking the LSNs still reads one block per dead page.  So the searches for due rows and for
+ * ordering groups also have cursors.  A cursor leads from the first to the last of many dead pages,
+ * and the pages between them are not checked until it expires, within RS_CURSOR_MAX_LIFE.  It
+ * passes only due times of the past, within one group, key and priority.  So it does not hide these
+ * rows:
  *
  * - New, urgent, retried and redriven rows, which are due at the present time or later.
  * - Rows that are leased, locked or not yet committed, because their pages are not dead.
@@ -49,12 +50,14 @@
 #include "access/tableam.h"
 #include "access/xact.h"
 #include "catalog/pg_am_d.h"
+#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "common/hashfn.h"
 #include "storage/bufmgr.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/hsearch.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
@@ -197,6 +200,9 @@ past_range(Relation index, Page page)
 
 	if (due < 1 || TupleDescAttr(columns, due - 1)->atttypid != TIMESTAMPTZOID ||
 		P_RIGHTMOST(BTPageGetOpaque(page)))
+		return 0;
+	/* The delay index has an expression there, which is '-infinity' for new rows too. */
+	if (index->rd_index->indkey.values[due - 1] == InvalidAttrNumber)
 		return 0;
 	bound = (IndexTuple) PageGetItem(page, PageGetItemId(page, P_HIKEY));
 	if (BTreeTupleGetNAtts(bound, index) < due)
@@ -568,18 +574,15 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 	return false;
 }
 
-void
-rs_skip_dead_pages(Oid table)
+/* Let the scans of a locked table's B-trees call next_entry. */
+static void
+replace_scans(Oid table)
 {
 	/* From PostgreSQL 19 on, all B-trees share one constant structure, so use a copy. */
 	static IndexAmRoutine skipping;
-	Relation relation;
+	Relation relation = RelationIdGetRelation(table);
 	ListCell *cell;
 
-	begin_search();
-	if (!rs_skips_dead_pages)
-		return;
-	relation = RelationIdGetRelation(table);
 	if (relation == NULL)
 		return;
 	foreach (cell, RelationGetIndexList(relation))
@@ -597,4 +600,22 @@ rs_skip_dead_pages(Oid table)
 		RelationClose(index);
 	}
 	RelationClose(relation);
+}
+
+void
+rs_skip_dead_pages(Oid table)
+{
+	ListCell *cell;
+
+	begin_search();
+	if (!rs_skips_dead_pages)
+		return;
+	if (get_rel_relkind(table) != RELKIND_PARTITIONED_TABLE)
+	{
+		replace_scans(table);
+		return;
+	}
+	/* A statement on the whole table locks each partition anyway. */
+	foreach (cell, find_all_inheritors(table, AccessShareLock, NULL))
+		replace_scans(lfirst_oid(cell));
 }

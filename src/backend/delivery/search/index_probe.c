@@ -155,8 +155,7 @@ static bool
 run_probe(IndexProbe *probe, Oid claim_index)
 {
 	/* dead_pages.c helps only our own statements. */
-	const RsOwnStatement own = {
-		.text = "", .may_use_cursor = rs_table_form(&probe->queue->table) == RS_FORM_LEASE};
+	const RsOwnStatement own = {.text = "", .may_use_cursor = true};
 	const RsOwnStatement *outer = rs_own_statement;
 	volatile bool found = true;
 

@@ -220,8 +220,8 @@ extern RsProbeResult rs_probe_queue(RsEngine *engine, Relation table, RsRemainin
 /* ------------------------------------------------------------ dead_pages.c */
 
 /*
- * Make our scans of this table's indexes skip pages that contain only ended rows.  Call this before
- * each search, because it also lets the cursors over such pages expire.
+ * Make our scans of this table and its partitions skip index pages that contain only ended rows.
+ * Call this before each search, because it also lets the cursors over such pages expire.
  */
 extern void rs_skip_dead_pages(Oid table);
 
