@@ -16,6 +16,7 @@
 #include "catalog/pg_type_d.h"
 #include "funcapi.h"
 #include "utils/builtins.h"
+#include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/timestamp.h"
 #include "utils/typcache.h"
@@ -106,8 +107,8 @@ rs_queue_record(const RsRow *row)
 bool
 rs_is_same_row(Oid catalog, const RsRow *row, const RsRow *other)
 {
-	return DatumGetBool(DirectFunctionCall2(record_image_eq, record_of(catalog, row).value,
-											record_of(catalog, other).value));
+	return DatumGetBool(OidFunctionCall2(F_RECORD_IMAGE_EQ, record_of(catalog, row).value,
+										 record_of(catalog, other).value));
 }
 
 void
