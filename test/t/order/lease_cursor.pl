@@ -236,6 +236,18 @@ sub test_order
 	return;
 }
 
+# The search for the key's head must check each page of the largest index, but the other searches have cursors.
+sub test_busy_key
+{
+	my ($name, $key) = @_;
+	my $pages =
+	  value($other, q{SELECT max(pg_relation_size(indexrelid)) / 8192 FROM pg_index WHERE indrelid = 'job'::regclass});
+
+	$other->do("INSERT INTO job (partition_key) SELECT '$key' FROM generate_series(1, 10)");
+	cmp_ok(blocks_of($worker, $finish), '<', $pages + $few_blocks, "$name: a claim passes the ended rows only once");
+	return;
+}
+
 # Let a worker inside the server deliver.  The handler of the task "spawn" adds a backdated task.
 sub test_worker
 {
@@ -277,6 +289,19 @@ fill('key');
 $old->do('COMMIT');
 test_order('keys with leases', partition_key => 'key');
 
+# A long key also fills many pages of the index of leases.
+$other->do('TRUNCATE job');
+add_ended(partition_key => "'$group'", locked_until => 'due(i)');
+$other->do('UPDATE job SET locked_until = NULL');
+test_busy_key('keys with leases', $group);
+$other->do("INSERT INTO job (partition_key, priority) VALUES ('$group', 1)");
+$id = claim($worker);
+$other->do("UPDATE job SET locked_until = now() WHERE id = $id");
+$other->do("INSERT INTO job (partition_key) VALUES ('$group')");
+finish($worker) // die 'the urgent task was not found';
+is(value($other, "SELECT locked_until FROM job WHERE id = $id"), undef, 'a claim revokes the expired lease of its key');
+$old->do('COMMIT');
+
 fill();
 $old->do('COMMIT');
 test_worker('leases', $group, $group);
@@ -284,11 +309,7 @@ test_worker('leases', $group, $group);
 create_queue('partition_key => true');
 fill('key');
 test_order('keys with row locks', partition_key => 'key');
-$other->do(q{INSERT INTO job (partition_key) SELECT 'key' FROM generate_series(1, 10)});
-my $pages =
-  value($other, q{SELECT max(pg_relation_size(indexrelid)) / 8192 FROM pg_index WHERE indrelid = 'job'::regclass});
-cmp_ok(blocks_of($worker, $finish), '<', $pages + 2 * $few_blocks,
-	"a claim passes the $pages pages of a key only once");
+test_busy_key('keys with row locks', 'key');
 $old->do('COMMIT');
 
 create_queue(q{form => 'row_lock'});

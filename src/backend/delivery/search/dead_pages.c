@@ -13,17 +13,17 @@
  * each new entry is written to the WAL.  So skipping hides no row from a search, even if the row
  * commits late with a smaller id, is released by another session, or is more urgent.
  *
- * But checking the LSNs still reads one block per dead page.  So the searches for due rows and for
- * ordering groups also have cursors.  A cursor leads from the first to the last of many dead pages,
- * and the pages between them are not checked until it expires, within RS_CURSOR_MAX_LIFE.  It
- * passes only due times of the past, within one group, key and priority.  So it does not hide these
- * rows:
+ * But checking the LSNs still reads one block per dead page.  So the searches for due rows,
+ * ordering groups and expired leases also have cursors.  A cursor leads from the first to the last
+ * of many dead pages, and the pages between them are not checked until it expires, within
+ * RS_CURSOR_MAX_LIFE.  It passes only times of the past, within one group, key and priority.  So it
+ * does not hide these rows:
  *
  * - New, urgent, retried and redriven rows, which are due at the present time or later.
  * - Rows that are leased, locked or not yet committed, because their pages are not dead.
  *
- * It hides only an entry that is written later with a due time of the past.  Statements that find
- * the head or the leases of an ordering group must miss nothing, and use no cursor (execute.c).
+ * It hides only an entry that is written later with a time of the past.  Statements that find the
+ * head or the live leases of an ordering group must miss nothing, and use no cursor (execute.c).
  *
  * The cursor of claim.c cannot do this work.  It is one position for one statement, so it hides
  * urgent rows and expired leases, and does not help a claim that finds nothing.
@@ -192,12 +192,15 @@ static uint32
 past_range(Relation index, Page page)
 {
 	TupleDesc columns = RelationGetDescr(index);
-	int due = IndexRelationGetNumberOfKeyAttributes(index) - 1; /* the id follows it */
+	int due = IndexRelationGetNumberOfKeyAttributes(index);
 	uint32 hash = 0;
 	IndexTuple bound;
 	Datum value;
 	bool isnull;
 
+	/* The index of leases ends with their expiry.  In the others, the id follows the due time. */
+	if (TupleDescAttr(columns, due - 1)->atttypid != TIMESTAMPTZOID)
+		due--;
 	if (due < 1 || TupleDescAttr(columns, due - 1)->atttypid != TIMESTAMPTZOID ||
 		P_RIGHTMOST(BTPageGetOpaque(page)))
 		return 0;
