@@ -132,6 +132,10 @@ my $with_key = publish('grouped_keys', q{'grouped_keys'}, q{partition_key => 'ne
 $before = blocks_read($key_index);
 is(deliver('grouped_keys'), $with_key, 'a worker delivers the task of a new key in a group');
 cmp_ok(blocks_read($key_index) - $before, '<', 30, '.. and reads no index pages of the other keys');
+$with_key = publish('grouped_keys', q{'grouped_keys'}, q{partition_key => 'a'});
+$before = blocks_read($key_index);
+is(deliver('grouped_keys'), $with_key, 'a worker delivers the task of a key that has ended tasks');
+cmp_ok(blocks_read($key_index) - $before, '<', 10, '.. and reads no index pages of these tasks');
 for my $queue (@handled)
 {
 	my $id = publish($queue, $queue =~ /lock/ ? q{partition_key => 'a'} : ());

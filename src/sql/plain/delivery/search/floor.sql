@@ -167,7 +167,8 @@ END $$;
  * A B-tree scan can begin and stop at a column only if all earlier columns are compared for equality.  So a single
  * priority has its own statement.  The key is compared with an array, which leaves it in the order: see {of_key}.
  * Before PostgreSQL 17, an ordered scan can use an array only for its first column.  So after a group, the key is
- * compared with a range, which costs the key's index pages, but no rows.
+ * compared with a range.  That scan would pass the index pages of all ended rows of the key, so it begins at the first
+ * open row of any key.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.first_template()
 RETURNS text
@@ -176,7 +177,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 WITH key (in_array, in_range) AS (SELECT
 	'AND q.{ordering_group} = ANY (ARRAY[ ordering_group ])',
-	'AND q.{ordering_group} >= ordering_group AND q.{ordering_group} <= ordering_group'),
+	'AND (q.{ordering_group}, q.{priority}, q.{retry_after}) >= (ordering_group, priority, due)
+		AND q.{ordering_group} <= ordering_group'),
 search (template) AS (SELECT $template$
 			IF r.first_priority = r.last_priority THEN
 				SELECT {order_values} INTO priority, due, id FROM {table} AS q
@@ -207,8 +209,11 @@ BEGIN
 		END IF;
 		IF ordering_group_text IS NULL THEN $template$ || format(s.template, '', 'ORDER BY {order}') || $template$
 		[[partition_key: ELSE $template$
-			|| format(s.template, CASE WHEN current_setting('server_version_num')::integer >= 170000 THEN k.in_array
-				ELSE format('[[!group: %s]] [[group: %s]]', k.in_array, k.in_range) END, '{key_order}')
+			|| CASE WHEN current_setting('server_version_num')::integer >= 170000
+				THEN format(s.template, k.in_array, '{key_order}')
+				ELSE format('[[!group: %s ]] [[group: %s CONTINUE WHEN NOT FOUND; %s ]]',
+					format(s.template, k.in_array, '{key_order}'),
+					format(s.template, '', 'ORDER BY {order}'), format(s.template, k.in_range, '{key_order}')) END
 			|| $template$ ]]
 		END IF;
 		IF FOUND THEN
