@@ -114,6 +114,7 @@ BEGIN
 		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.lock_key(queue) END,
 		'lease_seconds', ceil(ruststream_internal.seconds(s.lease)),
 		'coalescing', nullif(s.coalescing, false),
+		'keeps_place', ruststream_internal.keeps_place(s, queue),
 		'fair', nullif(s.fair, false),
 		'key_slot', ruststream_internal.key_slot_length(s),
 		'overlap', nullif(s.workers_per_key > 1, false),
