@@ -20,6 +20,8 @@ WITH part AS MATERIALIZED (
 				|| 'q.' || quote_ident(c.headers_column) || '), q.'
 				|| quote_ident(c.locked_until_column) || ') IS NULL')
 			|| ') IS TRUE', 'false') AS is_leased,
+		(SELECT ruststream_internal.listed_follower_test(o.queue, to_jsonb(o)) FROM ruststream.subscriptions AS o
+			WHERE o.name = s.name) AS is_follower,
 		t.payload, t.searched,
 		-- The page could not build a Python task's call, because it gets a cut payload, and rounds large numbers.
 		CASE WHEN k.is_python THEN format($$(
@@ -90,7 +92,7 @@ WITH part AS MATERIALIZED (
 							ELSE 'to_json(%s)::text' END, a.value) AS member) AS e) AS t),
 condition AS (
 	SELECT p.*,
-		coalesce('(' || p.due || ' > now()) IS TRUE', 'false') AS is_delayed,
+		coalesce('(' || p.due || ' > now()' || concat(' OR ' || p.is_follower) || ') IS TRUE', 'false') AS is_delayed,
 		format('(%s = ANY (%L) OR %s)', p.id, p.running_ids, p.is_leased) AS is_running,
 		concat_ws(', ', p.priority, p.due, p.id) AS claim_order
 	FROM part AS p),
@@ -135,11 +137,11 @@ clause AS (
 		END AS cut_off,
 		CASE
 			WHEN w.state = 'ready'
-				THEN format('%s AND %s AND %s AND NOT %s',
-					c.in_group, c.is_open, coalesce(c.due || ' <= now()', 'true'), c.is_running)
+				THEN format('%s AND %s AND %s AND NOT %s%s', c.in_group, c.is_open,
+					coalesce(c.due || ' <= now()', 'true'), c.is_running, ' AND NOT ' || c.is_follower)
 			WHEN w.state = 'waiting'
-				THEN format('%s AND %s AND %s > now() AND NOT %s',
-					c.in_group, c.is_open, coalesce(c.due, 'NULL'), c.is_running)
+				THEN format('%s AND %s AND (%s > now()%s) AND NOT %s',
+					c.in_group, c.is_open, coalesce(c.due, 'NULL'), ' OR ' || c.is_follower, c.is_running)
 			WHEN w.state = 'running' THEN format('%s AND %s AND %s', c.in_group, c.is_open, c.is_running)
 			WHEN w.state = 'dead' THEN c.is_own
 			WHEN w.state IS NOT NULL

@@ -103,7 +103,7 @@ SELECT coalesce(s.name, orphan.name) AS subscription, coalesce(s.kind, 'change')
 		dead_count => dead.count, redrive_call => queue_table.redrive_call, refusal => refused.explanation,
 		suspects => suspects.text, uncounted => depth.uncounted, lacks_times => queue_table.lacks_times,
 		floor_problem => queue_table.floor_problem, cascade_refusal => queue_table.cascade_refusal,
-		failed_run => failed_run.explanation) AS explanation,
+		failed_run => failed_run.explanation, retry_index => queue_table.retry_index) AS explanation,
 	coalesce(counters.workers, 0) + coalesce(heard.workers, 0) + coalesce((nodes.total ->> 'workers')::integer, 0)
 		AS workers,
 	coalesce(s.workers, 0) AS workers_wanted,
@@ -182,6 +182,11 @@ FROM ruststream_internal.visible_subscription AS s
 			-- The coordinator of Citus says this itself, so the answers of its nodes need not repeat it.
 			CASE WHEN NOT (SELECT ruststream_internal.is_asked())
 				THEN ruststream_internal.cascade_refusal(q) END AS cascade_refusal,
+			CASE WHEN options.on_error IS DISTINCT FROM 'retry' OR NOT ruststream_internal.needs_retry_index(options, q)
+					THEN NULL
+				WHEN ruststream_internal.find_retry_index(q) IS NULL AND NOT ruststream_internal.is_asked()
+				THEN ruststream_internal.index_remedy(q.relation, ruststream_internal.retry_index(q))
+			END AS retry_index,
 			-- Publishers use a queue's name, so their tasks go to the table that has taken it.
 			(SELECT o.oid::regclass::text FROM pg_catalog.pg_class AS o
 				WHERE o.relname = q.attached_as[2] AND o.relnamespace = to_regnamespace(quote_ident(q.attached_as[1]))

@@ -270,7 +270,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.status_explanation(
 	s ruststream_internal.visible_subscription, verdict text[], overall text[], nodes jsonb, rate_limits text,
 	ready bigint, running bigint, dead bigint, has_more_dead boolean, dead_count text, redrive_call text,
 	refusal text, suspects text, uncounted text, lacks_times boolean, floor_problem text, cascade_refusal text,
-	failed_run text)
+	failed_run text, retry_index text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -308,5 +308,6 @@ BEGIN
 				AND NOT ruststream_internal.is_asked()
 			THEN 'tasks have no age, so a backlog causes no state: attach the table with a published_at_column' END,
 		floor_problem,
+		'only the worker that ran a failed task waits for its backoff: run ' || retry_index,
 		'not pruned: ' || cascade_refusal), ''), 10000);
 END $$;

@@ -245,6 +245,16 @@ SQL
 	}
 }
 
+# ------------------------------------------------------------- held keys
+
+app(<<'SQL');
+SELECT ruststream.subscribe('held', ruststream.create_queue('held', partition_key => true), NULL, on_error => 'retry');
+INSERT INTO held (partition_key, payload) SELECT k, '{}' FROM unnest('{a,a,b}'::text[]) AS k;
+UPDATE held SET attempt = 2, retry_after = now() + '1 h' WHERE id = 1;
+SQL
+is(ids('held', state => 'waiting') . '/' . ids('held', state => 'ready'), '1 2/3', 'a task waits behind a failed one');
+is(list('held', id => '2')->{tasks}[0]{state}, 'waiting', '.. and has that state');
+
 # ------------------------------------------------------------- limits of lists
 
 if (long_run())

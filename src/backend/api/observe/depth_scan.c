@@ -34,6 +34,7 @@
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
+#include "common/hashfn.h"
 #include "executor/tuptable.h"
 #include "miscadmin.h"
 #include "storage/bufmgr.h"
@@ -70,6 +71,14 @@ struct RsDueSearch
 	RsOldest task;     /* the best task so far, if it has an id */
 	bool is_running;
 };
+
+/* A retried task that holds its key.  See sql/shared/key_order.sql. */
+typedef struct Head
+{
+	uint64 key_hash;
+	Oid table;
+	ItemPointerData tid;
+} Head;
 
 /*
  * Go to the next index entry, and return false at the end.  dead_pages.c skips pages only for our
@@ -170,35 +179,6 @@ is_released(const RsRowRange *rows, TupleTableSlot *slot, TimestampTz until)
 	return !rs_call_own("release_reason", 2, arguments).isnull;
 }
 
-/* Add a row to the result of tasks(), if its payload names a function. */
-static void
-list_task(const RsRowRange *rows, TupleTableSlot *slot, ReturnSetInfo *result)
-{
-	Datum values[5];
-	bool nulls[5] = {0};
-	Datum stored = read_column(slot, "payload", JSONBOID, &nulls[0]);
-	Jsonb *payload;
-	JsonbValue name;
-
-	if (nulls[0])
-		return;
-	payload = DatumGetJsonbPCopy(stored);
-	if (JB_ROOT_IS_OBJECT(payload) &&
-		getKeyJsonValueFromContainer(&payload->root, "task", strlen("task"), &name) != NULL &&
-		name.type == jbvString)
-	{
-		values[0] =
-			PointerGetDatum(cstring_to_text_with_len(name.val.string.val, name.val.string.len));
-		values[1] = BoolGetDatum(rows->kind != RS_ROWS_LIVE);
-		values[2] = read_column(slot, "attempt", INT4OID, &nulls[2]);
-		values[3] = read_column(slot, "retry_after", TIMESTAMPTZOID, &nulls[3]);
-		values[4] = read_column(slot, "locked_until", TIMESTAMPTZOID, &nulls[4]);
-		nulls[4] = nulls[4] || is_released(rows, slot, DatumGetTimestampTz(values[4]));
-		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
-	}
-	pfree(payload);
-}
-
 /* Return the column that has a role as text, or NULL. */
 static char *
 read_text(const RsRowRange *rows, TupleTableSlot *slot, rs_role role)
@@ -222,6 +202,82 @@ has_text(const RsRowRange *rows, TupleTableSlot *slot, rs_role role, const char 
 	Datum value = slot_getattr(slot, attnum, &isnull);
 
 	return !isnull && (wanted == NULL || strcmp(TextDatumGetCString(value), wanted) == 0);
+}
+
+/* Return the entry for a row's partition key in depth->heads, as hash_search does, or NULL. */
+static Head *
+search_head(const RsRowRange *rows, TupleTableSlot *slot, const RsDepth *depth, HASHACTION action,
+			bool *found)
+{
+	char *key = read_text(rows, slot, RS_ROLE_PARTITION_KEY);
+	uint64 hash;
+
+	if (key == NULL)
+		return NULL;
+	hash = hash_bytes_extended((const unsigned char *) key, (int) strlen(key), 0);
+	pfree(key);
+	return hash_search(depth->heads, &hash, action, found);
+}
+
+/* Note a row if it has used an attempt, and its key has no head yet. */
+static void
+note_head(const RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
+{
+	char *attempt = read_text(rows, slot, RS_ROLE_ATTEMPT);
+	TimestampTz time;
+	int first_attempt = read_time(rows, slot, RS_ROLE_LOCKED_UNTIL, &time) ? 2 : 1;
+	Head *head;
+	bool found;
+
+	if (attempt == NULL || pg_strtoint64(attempt) <= first_attempt ||
+		read_time(rows, slot, RS_ROLE_PROCESSED_AT, &time) ||
+		(rows->group != NULL && !has_text(rows, slot, RS_ROLE_GROUP, rows->group)))
+		return;
+	head = search_head(rows, slot, depth, HASH_ENTER, &found);
+	if (head != NULL && !found)
+		*head = (Head){head->key_hash, slot->tts_tableOid, slot->tts_tid};
+}
+
+/* Return true if another task holds a task's key. */
+static bool
+is_follower(const RsRowRange *rows, TupleTableSlot *slot, const RsDepth *depth)
+{
+	Head *head = depth->heads != NULL ? search_head(rows, slot, depth, HASH_FIND, NULL) : NULL;
+
+	return head != NULL &&
+		   (head->table != slot->tts_tableOid || !ItemPointerEquals(&head->tid, &slot->tts_tid));
+}
+
+/* Add a row to the result of tasks(), if its payload names a function. */
+static void
+list_task(const RsRowRange *rows, TupleTableSlot *slot, const RsDepth *depth)
+{
+	ReturnSetInfo *result = depth->tasks;
+	Datum values[5];
+	bool nulls[5] = {0};
+	Datum stored = read_column(slot, "payload", JSONBOID, &nulls[0]);
+	Jsonb *payload;
+	JsonbValue name;
+
+	if (nulls[0])
+		return;
+	payload = DatumGetJsonbPCopy(stored);
+	if (JB_ROOT_IS_OBJECT(payload) &&
+		getKeyJsonValueFromContainer(&payload->root, "task", strlen("task"), &name) != NULL &&
+		name.type == jbvString)
+	{
+		values[0] =
+			PointerGetDatum(cstring_to_text_with_len(name.val.string.val, name.val.string.len));
+		values[1] = BoolGetDatum(rows->kind != RS_ROWS_LIVE);
+		values[2] = read_column(slot, "attempt", INT4OID, &nulls[2]);
+		values[3] = read_column(slot, "retry_after", TIMESTAMPTZOID, &nulls[3]);
+		if (is_follower(rows, slot, depth))
+			values[3] = TimestampTzGetDatum(DT_NOEND);
+		values[4] = read_column(slot, "locked_until", TIMESTAMPTZOID, &nulls[4]);
+		nulls[4] = nulls[4] || is_released(rows, slot, DatumGetTimestampTz(values[4]));
+		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+	}
+	pfree(payload);
 }
 
 /* Return true if a worker is known to run the task. */
@@ -302,13 +358,13 @@ search_task(const RsRowRange *rows, TupleTableSlot *slot, const RsDepth *depth)
 	search->is_running = runs;
 }
 
-/* Return true if a task is due.  If so, also note its age. */
+/* Return true if a task is due, and no retry holds its key.  If so, also note its age. */
 static bool
 note_if_due(const RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
 {
 	TimestampTz since;
 
-	if (!is_due(rows, slot, depth->now, &since))
+	if (!is_due(rows, slot, depth->now, &since) || is_follower(rows, slot, depth))
 		return false;
 	/* A row that is due since -infinity has no age. */
 	if (TIMESTAMP_NOT_FINITE(since) || since > depth->now)
@@ -346,6 +402,11 @@ count_row(RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
 		search_task(rows, slot, depth);
 		return true;
 	}
+	if (rows->kind == RS_ROWS_HEADS)
+	{
+		note_head(rows, slot, depth);
+		return ++rows->count < DEPTH_LIMIT;
+	}
 	if (rows->sender != NULL && rows->count + rows->foreign >= SHARED_LIMIT)
 	{
 		depth->uncounted = "the dead-letter group has over 100000 rows: redrive or cancel some";
@@ -364,7 +425,7 @@ count_row(RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
 	}
 	rows->count++;
 	if (depth->tasks != NULL)
-		list_task(rows, slot, depth->tasks);
+		list_task(rows, slot, depth);
 	if (rows->kind != RS_ROWS_LIVE)
 	{
 		if (depth->dead++ == 0)
@@ -585,6 +646,29 @@ rs_count_relation(RsRowRange *rows, Oid relid, Oid index, RsDepth *depth)
 	else
 		read_leaf(rows, relation, index, depth);
 	table_close(relation, NoLock);
+}
+
+void
+rs_find_heads(const RsSubscription *subscription, RsDepth *depth)
+{
+	const RsQueue *queue = &subscription->queue;
+	NullableDatum record = rs_queue_record(rs_queue_row_of(queue->relid));
+	NullableDatum index = rs_call_as_extension("find_retry_index", 1, &record);
+	HASHCTL control = {
+		.keysize = sizeof(uint64), .entrysize = sizeof(Head), .hcxt = CurrentMemoryContext};
+	RsRowRange retried = {.queue = queue,
+						  .kind = RS_ROWS_HEADS,
+						  .group = subscription->group_name,
+						  .strategy = BTEqualStrategyNumber};
+	RsRowRange leased = retried;
+
+	depth->heads = hash_create("heads", 64, &control, HASH_ELEM | HASH_BLOBS | HASH_CONTEXT);
+	/* A retry that runs under a lease is only in the index of leases, which has all groups. */
+	leased.is_whole_queue = true;
+	if (queue->table.column[RS_ROLE_LOCKED_UNTIL] != NULL)
+		rs_count_relation(&leased, queue->relid, rs_queue_index(queue, RS_INDEX_LEASE), depth);
+	if (!index.isnull)
+		rs_count_relation(&retried, queue->relid, DatumGetObjectId(index.value), depth);
 }
 
 void

@@ -13,6 +13,7 @@
 #include "access/stratnum.h"
 #include "datatype/timestamp.h"
 #include "nodes/execnodes.h"
+#include "utils/hsearch.h"
 
 typedef struct RsDueSearch RsDueSearch;
 
@@ -39,6 +40,7 @@ typedef struct RsDepth
 	char *dead_id;      /* the first dead task that was counted, or NULL */
 	char *unknown_id;   /* the first dead letter of unknown origin, or NULL */
 	List *running_ids;  /* the result of rs_running_ids, unless the queue has leases */
+	HTAB *heads;        /* the result of rs_find_heads, or NULL */
 	char *problem;      /* the reason why the rows could not be counted, or NULL */
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
 	List *locks;        /* advisory locks that may keep rows from being claimed */
@@ -51,6 +53,7 @@ typedef struct RsDepth
 typedef enum RsRowKind
 {
 	RS_ROWS_LIVE,
+	RS_ROWS_HEADS, /* the retried tasks that hold their keys, which are noted and not counted */
 	RS_ROWS_DEAD_IN_GROUP,
 	RS_ROWS_DEAD_IN_PLACE
 } RsRowKind;
@@ -75,6 +78,9 @@ typedef struct RsRowRange
 
 /* Count the rows of a table or its partitions.  For a partition, index is the parent's index. */
 extern void rs_count_relation(RsRowRange *rows, Oid relid, Oid index, RsDepth *depth);
+
+/* Note the retried tasks that hold their keys, so that their followers count as waiting. */
+extern void rs_find_heads(const RsSubscription *subscription, RsDepth *depth);
 
 /* Count the rows of a distributed queue on this node. */
 extern void rs_count_shards(RsRowRange *rows, const RsSubscription *subscription, RsDepth *depth);

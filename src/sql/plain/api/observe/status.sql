@@ -176,8 +176,9 @@ BEGIN
 				AND d.datname = current_database()));
 END $$;
 
--- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
--- "label" is the result of only(), which a caller looks up once for this query and the next.
+-- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting,
+-- and so does a task behind a retry of its key.  "label" is the result of only(), which a caller looks up once for this
+-- query and the next.
 CREATE OR REPLACE FUNCTION ruststream_internal.counting(
 	s ruststream_internal.subscription, queue ruststream_internal.queue, label text)
 RETURNS text
@@ -208,7 +209,8 @@ BEGIN
 		$query$,
 		due,
 		CASE WHEN s.queue = 'ruststream.schedule'::regclass
-			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
+			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at'
+			ELSE ' OR ' || ruststream_internal.follower_test(s, queue) END,
 		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL::pg_catalog.timestamptz'),
 		label, ruststream_internal.own_rows(s, queue),
 		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)),
@@ -260,13 +262,14 @@ BEGIN
 		SELECT c.since, pg_catalog.concat(c.id)
 		FROM (TABLE head LIMIT 150) AS h,
 			LATERAL (SELECT h.* UNION ALL (%1$s %3$s %4$s AND %6$s OPERATOR(pg_catalog.>) h.due %2$s)) AS c
-		WHERE c.since OPERATOR(pg_catalog.<=) $1 AND pg_catalog.isfinite(c.since)
+		WHERE c.since OPERATOR(pg_catalog.<=) $1 AND pg_catalog.isfinite(c.since) AND NOT c.follows
 		ORDER BY 1 LIMIT 1
 		$query$,
-		format('SELECT %s%s AS priority, %s AS due, GREATEST(%3$s, %4$s) AS since, q.%7$I AS id '
-				|| 'FROM %5$s AS q WHERE %6$s',
+		format('SELECT %s%s AS priority, %s AS due, GREATEST(%3$s, %4$s) AS since, q.%7$I AS id, '
+				|| '%8$s AS follows FROM %5$s AS q WHERE %6$s',
 			group_name || ' AS name, ', priority, due, coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'),
-			ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue), queue.id_column),
+			ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue), queue.id_column,
+			coalesce(ruststream_internal.follower_test(s, queue), 'false')),
 		concat('ORDER BY ', group_name || ', ', ruststream_internal.claim_order(queue), ' LIMIT 1'),
 		'AND ' || group_name || ' OPERATOR(pg_catalog.=) h.name',
 		'AND q.' || quote_ident(queue.priority_column) || ' OPERATOR(pg_catalog.=) h.priority',
@@ -413,7 +416,7 @@ BEGIN
 		AND ruststream_internal.count_refusal(s.queue) IS NULL
 	THEN
 		RETURN QUERY EXECUTE format($query$
-			SELECT t.task #>> '{}', t.is_dead, t.attempt, t.retry_after, t.locked_until
+			SELECT t.task #>> '{}', t.is_dead, t.attempt, t.due, t.locked_until
 			FROM (
 				SELECT DISTINCT ON (e.id) * FROM (
 					(%1$s AND q.processed_at IS NULL ORDER BY %2$s LIMIT 10000)
@@ -423,7 +426,9 @@ BEGIN
 			WHERE jsonb_typeof(t.task) = 'string'
 			$query$,
 			format('SELECT q.id, q.payload -> ''task'' AS task, q.processed_at IS NOT NULL AS is_dead, q.attempt, '
-				|| 'q.retry_after, %s AS locked_until FROM %s AS q WHERE q.group_name = $1',
+				|| 'CASE WHEN %s THEN ''infinity'' ELSE q.retry_after END AS due, '
+				|| '%s AS locked_until FROM %s AS q WHERE q.group_name = $1',
+				coalesce(ruststream_internal.follower_test(s, queue), 'false'),
 				ruststream_internal.worker_lease(queue), ruststream_internal.only(s.queue)),
 			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, is_reversed => true))
 		USING coalesce(s.group_name, s.name);
