@@ -27,6 +27,8 @@ SELECT ruststream.publish(name, '2', group_name, delay => '1 day') FROM queues;
 SELECT ruststream.publish(name, '3', group_name) FROM queues;
 
 -- A dead letter in a group of its own, and a paused subscription.
+SELECT ruststream.create_queue('keyed', partition_key => true);
+SELECT ruststream.subscribe('keyed', 'keyed', NULL, on_error => 'retry');
 SELECT ruststream.create_queue('grouped', groups => true, fifo => false);
 SELECT ruststream.subscribe('grouped', 'grouped', 'handle', max_attempts => 1, dead_letter => 'letters');
 SELECT ruststream.publish('grouped', '-1', 'grouped');

@@ -1,7 +1,7 @@
 /*
  * Take all locks of an update: those of our tables and views, and those of the attached tables to which reopening.sql
- * will add a trigger.  This waits for the running deliveries, and keeps new ones from starting.  Only the routines of
- * the old version exist yet.
+ * will add a trigger, or retry_index.sql an index.  This waits for the running deliveries, and keeps new ones from
+ * starting.  Only the routines of the old version exist yet.
  *
  * Sessions lock these tables in any order, so we must not wait long for one while we hold another.  Wait long only for
  * the first lock.  If a later one is busy, release all, and begin the next round with it.  A reader of a view locks the
@@ -61,6 +61,11 @@ BEGIN
 						SELECT FROM pg_trigger AS t WHERE t.tgrelid = c.oid AND t.tgname = 'ruststream_reopened')
 					AND has_table_privilege(c.oid, 'TRIGGER') AND has_table_privilege(c.oid, 'UPDATE, DELETE')
 					AND has_schema_privilege(c.relnamespace, 'USAGE')
+					-- These may need the index of retries, which subscribe has created since version 0.5.
+					OR to_regproc('ruststream_internal.keeps_place') IS NULL AND q.partition_key_column IS NOT NULL
+					AND 'vacuum_index_cleanup=on' = ANY (c.reloptions) AND pg_has_role(c.relowner, 'USAGE')
+					AND has_schema_privilege(c.relnamespace, 'USAGE')
+					AND c.oid IN (SELECT s.queue FROM ruststream_internal.subscription AS s WHERE s.on_error = 'retry')
 				ORDER BY c.oid
 			LOOP
 				PERFORM set_config('lock_timeout',
