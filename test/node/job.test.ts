@@ -27,6 +27,7 @@ test("defineJob names a bad option, and the valid values", () => {
         [{ timeout: 2 ** 31 }, /timeout must be/],
         [{ timeout: NaN }, /timeout must be/],
         [{ lease: 30 }, /lease must be a number of milliseconds from 1000/],
+        [{ ordered: true, partitioned: false }, /ordered needs partition keys/],
         [{ cron: 5 }, /cron must be a string or/],
         [{ cron: {} }, /cron of job "mail": schedule must be/],
         [{ cron: { schedule: "@daily", tz: "UTC" } }, /unknown option "tz". Use schedule, timeZone, payload/],

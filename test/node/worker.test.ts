@@ -51,6 +51,25 @@ testEditions("the worker", async (t, pool, edition) => {
         assert.deepEqual([completed, failures.map((each) => each.error.message)], [1, ["first"]]);
     });
 
+    await t.test("the tasks of an ordered job wait for a failed one, in all workers", async (t) => {
+        const finished = [];
+        const job = await newJob(pool, { ordered: true, retryDelay: 3_600_000 }, ({ payload, attempt }) => {
+            if (payload === 1 && attempt === 1) throw new Error("once");
+            finished.push(payload);
+        });
+        await job.enqueueMany(pool, [1, 2, 3, 4], (n) => ({ partitionKey: n < 4 ? "a" : "b" }));
+        await Promise.all([start(t, pool, [job]), start(t, pool, [job])]);
+        const waiting = () => column(pool, "SELECT waiting FROM ruststream.status WHERE subscription = $1", [job.name]);
+        await until(async () => finished.length > 0 && (await waiting())[0] === "3");
+        await pool.query("SELECT ruststream.retry_now($1)", [job.table]);
+        await until(() => finished.length === 4);
+        assert.deepEqual(finished, [4, 1, 2, 3]);
+
+        await apply(pool, [{ ...job, ordered: false }]);
+        const policy = "SELECT on_error FROM ruststream.subscriptions WHERE name = $1";
+        assert.deepEqual(await column(pool, policy, [job.name]), [null]);
+    });
+
     await t.test("outcomes and errors undo the writes", async () => {
         const thrown = [
             new Retry("later", 1e7),

@@ -249,6 +249,13 @@ class Tasks(Resumed):
             definitions.queue("default", max_attempts=1)
             self.assertEqual(definitions.queues["default"]["max_attempts"], 20)
 
+    @patch.dict(definitions.queues, clear=True)
+    def test_an_option_asks_for_order(self):
+        Backend("other", {"OPTIONS": {"ordered": True}}).define_queues()
+        pg_ruststream.apply(Django(), with_steps=False)
+        ordered = "SELECT name FROM ruststream.subscriptions WHERE on_error = 'retry'"
+        self.assertEqual(query(ordered), [("default",)])
+
     def test_options_reach_the_queues(self):
         run_pending()  # It resumes the subscriptions of a copied database.
         query(  # The debounced task of another test would exclude workers_per_key.

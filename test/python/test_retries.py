@@ -3,10 +3,12 @@
 import asyncio
 import os
 import socket
+from unittest.mock import patch
 
 import pytest
 
 import pg_ruststream
+from pg_ruststream.api import definitions
 
 HOUR = 3600
 HOURS_LEFT = "ceil(extract(epoch FROM retry_after - now()) / 3600)"
@@ -34,6 +36,40 @@ def test_retry_delay_covers_each_kind_of_failure(db, work):
     db.until(lambda: db.tasks(HOURS_LEFT) == [2, 2, 2, 1])
     assert "22012" in db.failures("sqlstate")
     assert "in divide" in str(db.failures("detail"))
+
+
+def test_an_ordered_queue_waits_for_a_failed_task(db, work):
+    pg_ruststream.queue(ordered=True, max_retry_delay="1 day")
+    finished = []
+
+    @pg_ruststream.task(retry_delay=2 * HOUR)
+    def post(n):
+        if n == 1 and pg_ruststream.delivery().attempt == 1:
+            raise ValueError("once")
+        finished.append(n)
+
+    for _ in range(2):
+        work(concurrency=2)
+    for n, key in enumerate("aaab", 1):
+        post.using(partition_key=key).enqueue(db.connection, n)
+    db.until(lambda: finished and db.tasks(HOURS_LEFT)[0] == 2)
+    assert db.column("SELECT waiting FROM ruststream.stat_function") == [3]
+    db.execute("SELECT ruststream.retry_now('ruststream_tasks.task')")
+    db.until(lambda: len(finished) == 4)
+    assert finished == [4, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "setting", [{"on_error": "discard"}, {"coalescing": True}, {"workers_per_key": 2}]
+)
+def test_an_ordered_queue_refuses_settings_that_break_its_order(setting):
+    with patch.dict(definitions.queues):
+        pg_ruststream.queue("first", ordered=True)
+        pg_ruststream.queue("second", **setting)
+        with pytest.raises(ValueError, match="first is ordered"):
+            pg_ruststream.queue("first", **setting)
+        with pytest.raises(ValueError, match="second is ordered"):
+            pg_ruststream.queue("second", ordered=True)
 
 
 @pytest.mark.long

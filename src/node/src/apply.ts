@@ -63,6 +63,8 @@ async function applyQueue(client: pg.ClientBase, job: Job): Promise<void> {
         retry_delay: interval(job.retryDelay),
         lease: interval(job.lease),
         ...(job.rateLimit === Infinity ? { rate_limit: null } : { rate_limit: job.rateLimit, rate_period: "1 s" }),
+        ...(job.ordered && { on_error: "retry", coalescing: false, workers_per_key: 1 }),
+        ...(job.ordered === false && { on_error: null }),
     };
     await client.query("SELECT ruststream_internal.subscribe($1, $2, NULL, $3)", [job.name, job.table, options]);
     await client.query("SELECT ruststream_internal.set_retention($1, $2)", [job.table, retention]);

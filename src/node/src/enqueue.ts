@@ -12,7 +12,7 @@ export interface EnqueueOptions {
     /** The time at which the task is due. */
     runAt?: Date;
     headers?: Record<string, string>;
-    /** Tasks with the same key run one at a time, in order.  The job needs "partitioned: true". */
+    /** Tasks with the same key run one at a time.  The job needs "partitioned", or "ordered" to keep their order. */
     partitionKey?: string;
     /** Add nothing if the job has a task with this key, even a finished one within the retention. */
     uniqueKey?: string;

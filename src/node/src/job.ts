@@ -35,6 +35,11 @@ export interface JobSettings {
     rateLimit: number;
     /** Allow partitionKey in enqueue.  The tasks of one key then run one at a time.  It cannot change after apply. */
     partitioned: boolean;
+    /**
+     * Like partitioned, but no task overtakes a failed task of its key.  The key waits until that task has succeeded or
+     * is dead.  If this is omitted, apply keeps the stored choice.
+     */
+    ordered?: boolean;
 }
 
 export interface Cron<Payload> {
@@ -103,6 +108,7 @@ const RULES: Record<keyof JobDefinition<unknown>, Rule> = {
     retention: orInfinity(milliseconds(0, 1e13)),
     rateLimit: orInfinity(integer(1, 1_000_000)),
     partitioned: BOOLEAN,
+    ordered: BOOLEAN,
 };
 
 const CRON_RULES: Record<keyof Cron<unknown>, Rule> = { schedule: TEXT, timeZone: TEXT, payload: ["JSON", () => true] };
@@ -112,7 +118,8 @@ export function defineJob<Payload = void>(definition: JobDefinition<Payload>): J
     const subject = typeof definition?.name === "string" ? `job "${definition.name}"` : "defineJob";
     checkOptions(subject, definition, RULES, ["name", "run"]);
 
-    const { name, run, cron: times } = definition;
+    const { name, run, ordered = false, partitioned = ordered, cron: times } = definition;
+    if (ordered && !partitioned) throw new TypeError(`${subject}: ordered needs partition keys. Omit partitioned.`);
     const cron: Cron<Payload> | undefined = typeof times === "string" ? { schedule: times } : times;
     if (cron) {
         checkOptions(`cron of ${subject}`, cron, CRON_RULES, ["schedule"]);
@@ -123,6 +130,7 @@ export function defineJob<Payload = void>(definition: JobDefinition<Payload>): J
         ...Object.fromEntries(Object.entries(definition).filter(([, value]) => value !== undefined)),
         name,
         run,
+        partitioned,
         cron,
         table: `${SCHEMA}."${name}"`,
         scheduleName: `${name} cron`,

@@ -30,6 +30,9 @@ APPLY = (
 #: The options that a queue can name, with their defaults.  None leaves one to the server.
 SETTINGS = dict.fromkeys(QueueSettings.__annotations__) | {"max_attempts": MAX_ATTEMPTS}
 
+#: The settings of an ordered queue.
+ORDERED = {"on_error": "retry", "coalescing": False, "workers_per_key": 1}
+
 _REMEDIES = {
     "timeout": "it is an option of a task",
     "group_name": "a queue of tasks reads the group of its name",
@@ -37,7 +40,7 @@ _REMEDIES = {
     "retention": "all queues share one, so call pg_ruststream.retention",
 }
 
-#: The queues of tasks, with the settings of their subscriptions.
+#: The queues of tasks, with the settings of their subscriptions, and maybe "ordered".
 queues: dict[str, dict[str, Any]] = {}
 
 #: The queues for which the application has passed max_attempts to `queue`.
@@ -50,8 +53,13 @@ table: dict[str, Any] = {}
 steps: dict[str, Callable[..., object]] = {}
 
 
-def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
+def queue(
+    name: str = "default", *, ordered: bool = False, **settings: Unpack[QueueSettings]
+) -> None:
     """Define a queue, or add settings to its definition.  apply stores them.
+
+    With ordered, no task overtakes a failed task of its partition key.  The key waits
+    until that task has succeeded or is dead.
 
     QueueSettings describes the settings.  Each duration is a timedelta, or a text such as
     "10 s".  These settings have a special meaning for tasks:
@@ -67,15 +75,18 @@ def queue(name: str = "default", **settings: Unpack[QueueSettings]) -> None:
         workers_per_key: All queues must have the same number.
 
     Raise TypeError for an unknown setting, or for one that conflicts with tasks, such as
-    timeout.  Raise ValueError if workers is not positive, or if the queue "debounced"
-    would lack coalescing.  The server checks the other values during apply.
+    timeout.  Raise ValueError if workers is not positive, if a setting would break the
+    order of an ordered queue, or if the queue "debounced" would lack coalescing.  The
+    server checks the other values during apply.
     """
-    add_settings(name, **settings)
+    add_settings(name, ordered=ordered, **settings)
     if "max_attempts" in settings:
         with_max_attempts.add(name)
 
 
-def add_settings(name: str, **settings: Unpack[QueueSettings]) -> None:
+def add_settings(
+    name: str, *, ordered: bool = False, **settings: Unpack[QueueSettings]
+) -> None:
     """Do the same as queue, for settings that follow from a task or from a backend."""
     workers = settings.get("workers")
     if workers is not None and not (isinstance(workers, int) and workers > 0):
@@ -85,7 +96,16 @@ def add_settings(name: str, **settings: Unpack[QueueSettings]) -> None:
         raise TypeError(f"a queue has no setting {wrong}: {remedy}")
     if name == DEBOUNCED and not settings.setdefault("coalescing", True):
         raise ValueError(f"queue {name} always has coalescing: choose another name")
+    if not isinstance(ordered, bool):
+        raise TypeError("ordered takes True or False")
+    if ordered or queues.get(name, {}).get("ordered"):
+        merged = queues.get(name, {}) | settings
+        for key, value in ORDERED.items():
+            if merged.get(key) not in (None, value):
+                raise ValueError(f"queue {name} is ordered, so it cannot set {key}")
     known = queues.setdefault(name, {})
+    if ordered:
+        known["ordered"] = True
     if "max_attempts" in settings:
         # The server knows the largest limit of the tasks, and workers apply the others.
         limits = settings["max_attempts"], known.get("max_attempts", 0)
