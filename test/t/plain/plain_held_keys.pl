@@ -180,7 +180,7 @@ SQL
 	publish('due', 'a', 0) for 1 .. 2;
 	my ($before, $after) =
 	  map { ask(q{CALL ruststream.drain('job', 1)}, 'SELECT pg_stat_force_next_flush()', $pages) } 1 .. 2;
-	cmp_ok($after - $before, '<', 100, "$form$arguments: a claim skips the delayed tasks of its key");
+	cmp_ok($after - $before, '<', 80, "$form$arguments: a claim skips the delayed tasks of its key");
 }
 
 # A sleep stands for a claim that passes very many keys.
