@@ -716,6 +716,15 @@ sub policies
 	becomes(sub { ask($count_failed) - $failed_before }, 4, 'each 429 counts as a failure');
 	becomes($outcomes, 'dead,dead', '429 is retried up to max_attempts, whatever on_error says');
 	stop($worker);
+	return if $name ne 'postgres';
+
+	ask('CREATE INDEX ON ordered (partition_key, id) WHERE attempt > 1 AND processed_at IS NULL AND locked_until IS NULL'
+	);
+	$worker = work_in_order('retry');
+	answer_in_turn([ 429, 'Retry-After: 3000' ]);
+	becomes(sub { ask("SELECT id FROM ordered WHERE retry_after > now() + '40 min' AND locked_until IS NULL") },
+		'first', 'with the index of retries, the server stores Retry-After');
+	stop($worker);
 	return;
 }
 
