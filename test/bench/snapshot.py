@@ -14,7 +14,10 @@ import pg_ruststream
 
 RATE = 100
 ROUND = 3  # the tasks of a typical claim at that rate
+CLAIMS = 100  # that count for the mean of the buffers
+BACKLOG = 30  # the tasks that wait during those claims
 TASK_TABLE = "ruststream_tasks.task"
+TASK_SUBSCRIPTION = "default"
 PAYLOAD = '{"task": "empty", "args": [], "kwargs": {}}'
 
 SQL_HANDLER = """
@@ -62,6 +65,15 @@ SELECT ruststream.attach_queue('job', 'id', group_column => 'group_name',
     processed_at_column => 'processed_at', outcome_column => 'outcome',
     payload_column => 'payload');
 SELECT ruststream.subscribe('job', 'job', NULL, group_name => 'default')"""
+
+BUFFERS = """
+SELECT blks_hit + blks_read FROM pg_stat_database WHERE datname = current_database()"""
+
+# The claim has its own node of the plan, whose buffers exclude the ack.
+EXPLAIN_CLAIM = """
+EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON)
+WITH claimed AS MATERIALIZED (SELECT id, lease FROM ruststream.claim(%(name)s))
+SELECT ruststream.settle(%(name)s, id, ruststream.ack(), lease) FROM claimed"""
 
 
 @dataclass
@@ -190,42 +202,77 @@ def worker():
         process.join()
 
 
+@contextmanager
+def filled_queue(connection, case, ended):
+    """Create the queue and its finished tasks, and hold the snapshot.  Yield "publish"."""
+    publish = install(connection, case)
+    with psycopg.connect() as reader:
+        if case.has_snapshot:
+            reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
+        add_ended_tasks(connection, case, ended)
+        yield publish
+
+
+def paced(count):
+    """Yield the numbers of so many tasks, at RATE per second."""
+    began = time.monotonic()
+    for number in range(count):
+        time.sleep(max(0, began + number / RATE - time.monotonic()))
+        yield number
+
+
 def read_totals(connection, case):
     if case.is_python:
         tasks = done.value
     else:
         (tasks,) = connection.execute("SELECT last_value FROM done").fetchone()
-    return server_cpu(), tasks, time.monotonic()
+    (buffers,) = connection.execute(BUFFERS).fetchone()
+    return server_cpu(), buffers, tasks, time.monotonic()
 
 
 def measure_load(connection, case, ended, warm_up, seconds):
-    publish = install(connection, case)
-
-    def load(duration):
-        began = time.monotonic()
-        for number in range(duration * RATE):
-            time.sleep(max(0, began + number / RATE - time.monotonic()))
+    """Return the CPU time and the buffers per task, and the rate of a worker."""
+    with (
+        filled_queue(connection, case, ended) as publish,
+        worker() if case.is_python else nullcontext(),
+    ):
+        for number in paced(warm_up * RATE):
             publish(number)
+        before = read_totals(connection, case)
+        for number in paced(seconds * RATE):
+            publish(number)
+        after = read_totals(connection, case)
+    cpu, buffers, tasks, elapsed = (last - first for first, last in zip(before, after))
+    if not tasks:
+        return "no task ran", "", "0"
+    return (
+        f"{1000 * cpu / tasks:.1f} ms",
+        f"{buffers / tasks:.0f}",
+        f"{tasks / elapsed:.0f}",
+    )
 
-    with psycopg.connect() as reader:
-        if case.has_snapshot:
-            reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
-        add_ended_tasks(connection, case, ended)
-        with worker() if case.is_python else nullcontext():
-            load(warm_up)
-            before = read_totals(connection, case)
-            load(seconds)
-            after = read_totals(connection, case)
-    cpu, tasks, elapsed = (last - first for first, last in zip(before, after))
-    cost = f"{1000 * cpu / tasks:.1f} ms" if tasks else "no task ran"
-    return cost, f"{tasks / elapsed:.0f}"
+
+def measure_claims(connection, case, ended):
+    """Return the mean buffers of a claim of one task."""
+    parameters = {"name": "job" if case.create_job else TASK_SUBSCRIPTION}
+    buffers = []
+    with filled_queue(connection, case, ended) as publish:
+        for number in range(BACKLOG):
+            publish(number)
+        # The first half lets the session learn where the finished tasks are.
+        for number in paced(2 * CLAIMS):
+            publish(number)
+            (plans,) = connection.execute(EXPLAIN_CLAIM, parameters).fetchone()
+            claim = plans[0]["Plan"]["Plans"][0]
+            assert claim["Actual Rows"] == 1, "the claim has found no task"
+            buffers.append(claim["Shared Hit Blocks"] + claim["Shared Read Blocks"])
+    return [f"{sum(buffers[CLAIMS:]) / CLAIMS:.0f}"]
 
 
 def main():
-    case = CASES[sys.argv[1]]
-    ended, warm_up, seconds = map(int, sys.argv[2:])
+    measure = {"load": measure_load, "claims": measure_claims}[sys.argv[1]]
     with psycopg.connect(autocommit=True) as connection:
-        cells = measure_load(connection, case, ended, warm_up, seconds)
+        cells = measure(connection, CASES[sys.argv[2]], *map(int, sys.argv[3:]))
     print(*cells, sep="|")
 
 
