@@ -19,7 +19,8 @@
  * RS_CURSOR_MAX_LIFE.  It passes only times of the past, within one group, key and priority.  So it
  * does not hide these rows:
  *
- * - New, urgent, retried and redriven rows, which are due at the present time or later.
+ * - New, urgent, retried and redriven rows, which are due at the present time or later.  But a
+ *	 redriven row that goes before the other rows of its key gets an earlier time.
  * - Rows that are leased, locked or not yet committed, because their pages are not dead.
  *
  * It hides only an entry that is written later with a time of the past.  Statements that find the
