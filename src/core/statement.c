@@ -149,6 +149,11 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 		return false;
 	if (index == RS_INDEX_OUTCOME)
 		return table->column[RS_ROLE_OUTCOME] != NULL;
+	if (index == RS_INDEX_RETRY)
+		return ordering == RS_ORDERING_PARTITION_KEY && table->lock_key == NULL &&
+			   table->column[RS_ROLE_ATTEMPT] != NULL && table->column[RS_ROLE_RETRY_AFTER] != NULL;
+	if (index == RS_INDEX_HEAD)
+		return ordering == RS_ORDERING_PARTITION_KEY && rs_table_form(table) == RS_FORM_LEASE;
 	if (index == RS_INDEX_ORDERING_GROUP && dialect == RS_DIALECT_POSTGRESQL)
 		return ordering == RS_ORDERING_PARTITION_KEY;
 	if (index == RS_INDEX_ORDERING_GROUP)
@@ -184,12 +189,14 @@ index_has_role(rs_dialect dialect, const rs_table *table, rs_index index, rs_rol
 			/* MySQL has no partial indexes. */
 			return dialect == RS_DIALECT_MYSQL;
 		case RS_ROLE_PARTITION_KEY:
-			return index == RS_INDEX_ORDERING_GROUP;
+			return index != RS_INDEX_CLAIM;
+		case RS_ROLE_ATTEMPT:
+			return index == RS_INDEX_RETRY;
 		case RS_ROLE_PRIORITY:
 		case RS_ROLE_RETRY_AFTER:
 		case RS_ROLE_ID:
 			/* SQLite and MySQL use the ordering group index only to list a coalesced bundle. */
-			return index == RS_INDEX_CLAIM || is_postgresql;
+			return index == RS_INDEX_CLAIM || index == RS_INDEX_HEAD || is_postgresql;
 		default:
 			return false;
 	}
@@ -200,7 +207,8 @@ rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_r
 {
 	static const rs_role order[] = {
 		RS_ROLE_OUTCOME,  RS_ROLE_GROUP,       RS_ROLE_PROCESSED_AT, RS_ROLE_PARTITION_KEY,
-		RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER, RS_ROLE_ID,           RS_ROLE_LOCKED_UNTIL};
+		RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER, RS_ROLE_ID,           RS_ROLE_LOCKED_UNTIL,
+		RS_ROLE_ATTEMPT};
 	int count = 0;
 
 	for (size_t i = 0; i < sizeof(order) / sizeof(order[0]); i++)

@@ -105,6 +105,7 @@ typedef struct rs_table
 	rs_mode mode;            /* SQLite: the transaction mode */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
 	const char *id_index;    /* MySQL: the same for statements on a list of ids */
+	const char *retry_index; /* MySQL: the same for the search for a key's failed row */
 	uint32_t name_variant;   /* client: each value gives a new index another name */
 	bool coalescing;         /* SQLite, MySQL: one handler call for a partition key's due rows */
 	int workers_per_key;     /* PostgreSQL: if above 1, the rows of a partition key may overlap */

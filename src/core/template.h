@@ -12,6 +12,7 @@
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key
  *	{may_start_bundle}		SQLite, MySQL: false while the row's key waits for a first retry
+ *	{follows_holder}	SQLite, MySQL: true if another row holds the row's key (holder_client.h)
  *	{due}, {due alias}	SQLite, MySQL: the value by which retry_after is compared and sorted
  *	{due:now}			a time parameter, for a comparison with {due}
  *	{lease}, {lease:now}	SQLite, MySQL: the same for locked_until
@@ -20,6 +21,7 @@
  *	{published_in_utc}	MySQL: the published_at of ruststream_row, in UTC
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
  *	{id_index}			MySQL: the same for the unique index of the id
+ *	{by_attempt}		MySQL: the same for the index of retries
  *	{last_counted}		the largest attempt to which its column can add 1
  *	{other_workers}		workers_per_key minus 1
  *	{a|b}				the separator of a list with optional items: a before the first
@@ -30,6 +32,8 @@
  *						the name of the index that finds the rows of a partition key
  *	{lease_index}		the name of the index that finds leased rows
  *	{outcome_index}		the name of the index that finds ended rows
+ *	{retry_index}		the name of the index that finds the failed row of a partition key
+ *	{head_index}		the name of the index that finds the first row of a partition key
  *	{unique_index}		the name of the index for the unique keys of a new queue
  *	:id, :group, ..		a parameter: $1, $2, .. or ?1, ?2, .. by first use, or ?
  *	[role:text]			text, if the table has the role

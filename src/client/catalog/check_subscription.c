@@ -26,7 +26,7 @@ refuse_if_lasting(rs_session *session)
 bool
 rs_require_indexes(rs_session *session, rs_plan *plan)
 {
-	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
+	for (rs_index index = 0; index < RS_FIRST_OPTIONAL_INDEX; index++)
 	{
 		const char *missing;
 		const char *hint;

@@ -126,6 +126,38 @@ move_along(redriving *work, rs_binding *with, const rs_value *route)
 	return true;
 }
 
+/* Put the rows that have just been redriven before the later rows of their keys, if those wait. */
+static bool
+restore_places(rs_binding with)
+{
+	const rs_value *id = rs_find_column(&with.plan->columns, with.plan->queue.id_column);
+	int64_t unit = with.plan->due_unit > 0 ? with.plan->due_unit : RS_MILLISECOND;
+	rs_rows groups = {.arena = &with.plan->arena};
+
+	if (!rs_can_keep_place(with.session, with.plan))
+		return true;
+	if (!rs_list_ordered_groups(with.session, with.plan, &groups))
+		return false;
+	/* An integer id orders the rows of one time, but a UUID does not. */
+	with.value[RS_PARAM_OFFSET] = rs_integer(strstr(id[RS_COLUMN_TYPE].text, "int") ? 0 : unit);
+	for (int i = 0; i < groups.count; i++)
+	{
+		rs_rows overtaken = {.arena = groups.arena};
+
+		with.value[RS_PARAM_GROUP] = groups.row[i][0];
+		if (!rs_run_one(&with, RS_OP_RESTORE_PLACE, 0, &overtaken))
+			return false;
+		for (int n = 0; n < overtaken.count; n++)
+		{
+			with.value[RS_PARAM_ID] = overtaken.row[n][0];
+			with.value[RS_PARAM_LOWER_BOUND_DUE] = overtaken.row[n][1];
+			if (!rs_run_one(&with, RS_OP_RESTORE_PLACE, 1, NULL))
+				return false;
+		}
+	}
+	return true;
+}
+
 static bool
 move_back(rs_session *session, void *arg)
 {
@@ -150,7 +182,7 @@ move_back(rs_session *session, void *arg)
 			return false;
 	}
 	with.value[RS_PARAM_GROUP] = rs_text(work->group);
-	return move(work, &with, RS_OP_REOPEN);
+	return move(work, &with, RS_OP_REOPEN) && (work->moved == 0 || restore_places(with));
 }
 
 bool

@@ -63,7 +63,8 @@ rs_search_cascades(ruststream_worker *worker, const rs_plan *plan)
  * our statements would be off by the server's offset from UTC.  With other decimals, we would round
  * due times wrongly.  And an SQL handler should not start if it would fail at a later statement,
  * because it may not be transactional.  Nor should any handler if its task could not be settled.
- * Finally, the statements of a batch name the index of the id, which may have been renamed.
+ * Finally, the statements of a batch name the index of the id, which may have been renamed.  The
+ * optional indexes decide which statements we use.
  */
 bool
 rs_still_fits_schema(ruststream_worker *worker)
@@ -80,6 +81,13 @@ rs_still_fits_schema(ruststream_worker *worker)
 					 sizeof(current.table.is_zoned)) == 0 &&
 			  current.due_unit == worker->plan.due_unit &&
 			  strcmp(current.table.id_index, worker->plan.table.id_index) == 0;
+	for (rs_index index = RS_FIRST_OPTIONAL_INDEX; index < RS_INDEX_COUNT; index++)
+	{
+		rs_value old = rs_text(worker->plan.index[index]);
+		rs_value new = rs_text(current.index[index]);
+
+		is_same = is_same && rs_value_equal(&old, &new);
+	}
 	rs_arena_free(&current.arena);
 	return is_same && rs_check_settlements(session, &worker->plan) &&
 		   (rs_monotonic() < worker->next_cascades || rs_search_cascades(worker, &worker->plan)) &&

@@ -70,7 +70,7 @@ rs_start_requests(const rs_claim *claim)
 		.is_scheduled = plan->subscription.schedule != NULL,
 		.timeout = plan->subscription.timeout,
 		.max_delay = plan->policy.max_retry_delay,
-		.keeps_place = plan->policy.on_error == RS_OUTCOME_RETRY,
+		.keeps_place = plan->policy.on_error == RS_OUTCOME_RETRY && !plan->table.keeps_place,
 		.max_attempts = plan->policy.max_attempts,
 	};
 

@@ -189,9 +189,11 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 	char explain[16384];
 	MYSQL_BIND bound[RS_MAX_PARAMETERS];
 	MYSQL_STMT *prepared = mysql_stmt_init(db);
-	/* Counting dead letters or a whole queue reads the rows in any order up to a limit. */
-	bool any_order = operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_COUNT_DEAD ||
-					 operation == RS_OP_DEPTH_OF_QUEUE || operation == RS_OP_PUBLISH;
+	/* Counting dead letters or a whole queue reads the rows in any order up to a limit.  A redrive
+	 * sorts the waiting rows once. */
+	bool any_order = operation == RS_OP_RESTORE_PLACE || operation == RS_OP_DEPTH_DEAD_GROUP ||
+					 operation == RS_OP_COUNT_DEAD || operation == RS_OP_DEPTH_OF_QUEUE ||
+					 operation == RS_OP_PUBLISH;
 
 	statements++;
 	(void) snprintf(explain, sizeof(explain), "%s%s", any_order ? "" : prefix, text);
@@ -253,17 +255,17 @@ check_table(const rs_table *table)
 	}
 }
 
-/* Return the name of the index for claims, which is valid until the next call. */
+/* Return the name of an index, which is valid until the next call for that index. */
 static const char *
-claim_index(const rs_table *table)
+index_name(const rs_table *table, rs_index index)
 {
-	static char index[65];
+	static char names[RS_INDEX_COUNT][65];
 	char text[1000];
 
-	(void) rs_index_render(RS_DIALECT_MYSQL, table, RS_INDEX_CLAIM, text, sizeof(text));
-	if (sscanf(text, "ALTER TABLE %*s ADD INDEX %64s", index) != 1)
+	(void) rs_index_render(RS_DIALECT_MYSQL, table, index, text, sizeof(text));
+	if (sscanf(text, "ALTER TABLE %*s ADD INDEX %64s", names[index]) != 1)
 		complain(text, "names no index");
-	return index;
+	return names[index];
 }
 
 int
@@ -309,8 +311,13 @@ main(int argc, char **argv)
 			if (rs_table_check(&table).code != RS_OK)
 				continue;
 			tables++;
-			table.claim_index = claim_index(&table);
+			table.claim_index = index_name(&table, RS_INDEX_CLAIM);
 			table.id_index = "PRIMARY";
+			check_table(&table);
+			table.keeps_place = rs_index_is_needed(RS_DIALECT_MYSQL, &table, RS_INDEX_RETRY);
+			if (!table.keeps_place)
+				continue;
+			table.retry_index = index_name(&table, RS_INDEX_RETRY);
 			check_table(&table);
 		}
 	}

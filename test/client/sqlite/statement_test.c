@@ -64,16 +64,16 @@ never_held(sqlite3_context *context, int count, sqlite3_value **values)
  * id. A sort would read all rows.
  */
 static bool
-is_harmless(const char *step, bool by_id_alone)
+is_harmless(const char *step, bool by_id_alone, bool may_sort)
 {
 	if (strstr(step, "TEMP B-TREE") != NULL)
-		return false;
+		return may_sort;
 	return strncmp(step, "SCAN ruststream_row", 19) != 0 || by_id_alone ||
 		   strstr(step, "USING") != NULL;
 }
 
 static void
-check_plan(const char *text, bool by_id_alone)
+check_plan(const char *text, bool by_id_alone, bool may_sort)
 {
 	char explain[36864];
 	sqlite3_stmt *statement;
@@ -88,7 +88,7 @@ check_plan(const char *text, bool by_id_alone)
 	{
 		const char *step = (const char *) sqlite3_column_text(statement, 3);
 
-		if (!is_harmless(step, by_id_alone))
+		if (!is_harmless(step, by_id_alone, may_sort))
 			complain(text, step);
 	}
 	(void) sqlite3_finalize(statement);
@@ -117,7 +117,10 @@ check_statement(const char *text, rs_operation operation, const rs_table *table,
 	if (operation == RS_OP_DEPTH_DEAD_GROUP ||
 		(operation == RS_OP_DEPTH_OF_QUEUE && table->column[RS_ROLE_PROCESSED_AT] == NULL))
 		return;
-	check_plan(text, by_id_alone);
+	/* A redrive reads all waiting rows once.  A search by keys sorts the heads that it has found.
+	 */
+	if (operation != RS_OP_RESTORE_PLACE)
+		check_plan(text, by_id_alone, operation == RS_OP_BEST_HEAD);
 }
 
 static void
@@ -286,6 +289,9 @@ main(void)
 				rs_table_check_dialect(RS_DIALECT_SQLITE, &table).code != RS_OK)
 				continue;
 			check_table(&table);
+			table.keeps_place = rs_index_is_needed(RS_DIALECT_SQLITE, &table, RS_INDEX_RETRY);
+			if (table.keeps_place)
+				check_table(&table);
 			tables++;
 		}
 	}

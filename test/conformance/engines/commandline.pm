@@ -89,7 +89,8 @@ sub subscribe
 		$self->sql(
 			"INSERT IGNORE INTO ruststream_subscription (name, queue, program) VALUES ('jobs', 'jobs', $command)");
 	}
-	push @options, '--coalescing', '--create-index' if delete $settings{coalescing};
+	push @options, '--create-index' if $settings{coalescing} || ($settings{on_error} // '') eq 'retry';
+	push @options, '--coalescing' if delete $settings{coalescing};
 	$settings{dead_letter} = 'graveyard' if $settings{dead_letter};
 	push @options, '--' . tr/_/-/r, $settings{$_} for sort keys %settings;
 	my ($text, $well) = $self->run($self->{program}, 'subscribe', $self->url, 'jobs', 'jobs', @options);

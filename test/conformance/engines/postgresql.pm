@@ -91,12 +91,28 @@ sub setup
 		q{INSERT INTO seen VALUES ('x', 1)},
 		q{SELECT setval('tries', 1, false)},
 		"CREATE TABLE jobs ($columns)");
+	$self->create_retry_index($scenario) if ($scenario->{settings}{on_error} // '') eq 'retry';
 
 	# Both editions ack a row directly only if its table has no trigger.  So add one only if the scenario needs it.
 	$self->sql(
 		q{CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW WHEN (OLD.payload IN ('kept', 'kept_once')) EXECUTE FUNCTION keep()}
 	) if grep { ($_->{payload} // '') =~ /^kept/ } @{ $scenario->{rows} };
 	$self->set_default_level($scenario->{server_isolation}) if $scenario->{server_isolation};
+	return;
+}
+
+# Create the index with which a failed row holds its partition key, if the table has the columns for that.
+sub create_retry_index
+{
+	my ($self, $scenario) = @_;
+	my %has = map { $_ => 1 } @{ $scenario->{roles} };
+
+	return if grep { !$has{$_} } qw(partition_key attempt retry_after);
+	$self->sql('CREATE INDEX ON jobs ('
+		  . ($has{group} ? 'group_name, ' : '')
+		  . 'partition_key, id) WHERE attempt > 1'
+		  . ($has{processed_at} ? ' AND processed_at IS NULL' : '')
+		  . ($scenario->{form} eq 'lease' ? ' AND locked_until IS NULL' : ''));
 	return;
 }
 

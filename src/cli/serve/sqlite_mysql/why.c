@@ -13,6 +13,7 @@
 #include "cli/serve/sqlite_mysql/inquiry.h"
 #include "cli/serve/sqlite_mysql/rows.h"
 #include "cli/serve/sqlite_mysql/why.h"
+#include "core/holder_client.h"
 #include "core/template.h"
 
 #include <string.h>
@@ -340,7 +341,7 @@ is_broken(inquiry *why)
 
 	if (why->problem.code != RUSTSTREAM_OK)
 	{
-		for (rs_index index = 0; index < RS_INDEX_COUNT && remedy == NULL; index++)
+		for (rs_index index = 0; index < RS_FIRST_OPTIONAL_INDEX && remedy == NULL; index++)
 		{
 			/* If no statement can create the index, the problem is the whole answer. */
 			if (!rs_missing_index(why->me->db->session, why->plan, index, &remedy))
@@ -518,6 +519,9 @@ is_behind_in_key(inquiry *why)
 		" LIMIT 1000) AS front WHERE " SAME_KEY "[retry_after: AND {due} <= {due:now}]" CLAIM_ORDER
 		" LIMIT 1";
 	static const char lock[] = "SELECT {partition} FROM {table} AS ruststream_row WHERE {id} = :id";
+	static const char failed[] =
+		"SELECT CAST(" HOLDER " AS CHAR) FROM {table} AS ruststream_row WHERE {id} = :id";
+	const json_t *first = NULL;
 
 	if (why->is_first || text_of(why->task, "partition_key") == NULL)
 		return false;
@@ -531,7 +535,11 @@ is_behind_in_key(inquiry *why)
 		if (answer_locked(why, found, PRINT("the partition key of task %s", why->id)))
 			return true;
 	}
-	return is_behind(why, find_row(why, "id", head), "partition_key", "partition key");
+	if (why->plan->table.keeps_place)
+		first = find_row(why, "id", failed);
+	if (text_of(first, "id") == NULL)
+		first = find_row(why, "id", head);
+	return is_behind(why, first, "partition_key", "partition key");
 }
 
 static bool

@@ -7,6 +7,10 @@
  * process may serve a database's advisory lock queues.  It locks the file <database>-ruststream.
  * The system releases that lock when the process ends, even in a crash.
  *
+ * An ordinary search reads each row of a busy partition key that precedes the first free row.  A
+ * search by keys finds the same row, but reads the first row of every key.  Either can be far
+ * cheaper.  So after an expensive ordinary search, the next ones go by keys while that costs less.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/driver/sqlite/internal.h"
@@ -16,6 +20,18 @@
 #include <pthread.h>
 #include <sys/file.h>
 #include <unistd.h>
+
+/* A search by keys takes about this many steps of the virtual machine for each key. */
+#define STEPS_PER_KEY 200
+
+/* The least credit that is worth such a search, in steps. */
+#define LEAST_CREDIT (20 * STEPS_PER_KEY)
+
+/* Each such search uses credit, because an ordinary one may have become cheap again. */
+#define CREDIT_DIVISOR 16
+
+/* If a queue has too many keys for the credit, this many ordinary searches follow. */
+#define HEAD_PAUSE 32
 
 typedef struct rs_sqlite_key
 {
@@ -282,25 +298,61 @@ rs_sqlite_register_claims(rs_session *base)
 
 /* ----------------------------------------------------------------- claims */
 
+/* Do the same as find_row with a search by keys.  Clear *is_complete if there are too many keys. */
+static bool
+find_by_keys(rs_binding *with, rs_operation operation, rs_rows *rows, bool *is_complete)
+{
+	rs_plan *plan = with->plan;
+	rs_rows best = {.arena = rows->arena};
+	int limit = plan->head_credit / STEPS_PER_KEY;
+
+	with->value[RS_PARAM_LIMIT] = rs_integer(limit);
+	if (!rs_run(with, RS_OP_BEST_HEAD, &best))
+		return false;
+	*is_complete = best.row[0][0].integer < limit;
+	plan->head_credit -= rs_sqlite_of(with->session)->steps / CREDIT_DIVISOR;
+	with->value[RS_PARAM_ID] = best.row[0][1];
+	return rs_run(with,
+				  operation == RS_OP_CLAIM_ROW ? RS_OP_CLAIM_ORDERING_GROUP_ROW : RS_OP_FIND_TASK,
+				  rows);
+}
+
+/* Run RS_OP_CLAIM_ROW or RS_OP_CANDIDATES, or find the same row more cheaply.  rows may get one. */
+static bool
+find_row(rs_binding *with, rs_operation operation, rs_rows *rows)
+{
+	rs_plan *plan = with->plan;
+	bool is_complete;
+
+	if (plan->head_pause > 0)
+		plan->head_pause--;
+	else if (plan->head_credit >= LEAST_CREDIT)
+	{
+		if (!find_by_keys(with, operation, rows, &is_complete))
+			return false;
+		if (is_complete)
+			return true;
+		plan->head_pause = HEAD_PAUSE;
+	}
+	if (!rs_run_one(with, operation, 0, rows))
+		return false;
+	rs_sqlite_note_search(with->session);
+	if (plan->index[RS_INDEX_HEAD] != NULL && rs_count_statements(with, RS_OP_BEST_HEAD) > 0 &&
+		!plan->table.coalescing)
+		plan->head_credit = rs_sqlite_of(with->session)->steps;
+	return true;
+}
+
 /*
  * Fail if a row is due although a claim has leased none.  A trigger has then skipped the UPDATE,
  * and would do so for each later claim.  The write lock and the bound time exclude other causes.
  */
 static bool
-check_none_is_due(rs_binding *with)
+check_none_is_due(rs_binding *with, rs_arena *arena)
 {
-	if (!rs_run(with, RS_OP_CANDIDATES, NULL))
+	if (!find_row(with, RS_OP_CANDIDATES, &(rs_rows){.arena = arena}))
 		return false;
 	return with->session->found == 0 || rs_fail_skipped_lease(with->session);
-}
-
-static bool
-find_row(rs_binding *with, rs_operation operation, rs_rows *rows)
-{
-	if (!rs_run_one(with, operation, 0, rows))
-		return false;
-	rs_sqlite_note_search(with->session);
-	return true;
 }
 
 /*
@@ -334,6 +386,6 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 	} while (with->session->found > 0 && --limit > 0 &&
 			 (leases || with->plan->subscription.batch_size > 0));
 	if (leases && rows->count == 0)
-		return check_none_is_due(with);
+		return check_none_is_due(with, rows->arena);
 	return true;
 }
