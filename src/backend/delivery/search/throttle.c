@@ -13,7 +13,7 @@
  *
  * The later rows of a key that a failed row holds are due, so no index leads past such keys. During
  * an outage, each new task would wake a worker only to pass all of them again.  So a worker rests
- * after an empty search.  drain and ruststream.claim do not, because their callers take an empty
+ * after an empty search.  drain, wait_for and ruststream.claim do not, because they take an empty
  * result for an empty queue.
  *
  *-------------------------------------------------------------------------
@@ -75,8 +75,9 @@ bool
 rs_is_resting(RsClaim *claim)
 {
 	int64 rest = claim->engine->claims.skipped.rests_until - rs_steady_now();
+	bool is_in_wait = claim->is_requested && claim->only_peeks; /* of ruststream.wait */
 
-	if (rest <= 0 || !(claim->engine->claims_again || claim->only_peeks))
+	if (rest <= 0 || !(claim->engine->claims_again || is_in_wait))
 		return false;
 	rs_note_due(&claim->remaining, GetCurrentTimestamp() + rest);
 	return true;
