@@ -102,7 +102,7 @@ INSERT INTO job (payload, group_name) VALUES (($EXPLODING)::jsonb, 'a'), ('2', '
 SQL
 	is(sql('SELECT claim_ids(1); SELECT claim_ids(10) IS NULL'),
 		"3\nt", "$label: only its FIFO group waits for the row");
-	sql(q{UPDATE job SET payload = '1' WHERE id = 1});
+	sql(q{UPDATE job SET payload = '1' WHERE id = 1; SELECT ruststream.resume('job')});
 	is(sql('SELECT claim_ids(10); SELECT claim_ids(10)', new_session => 1),
 		"1\n2", '.. and runs in order after a correction');
 	return;
