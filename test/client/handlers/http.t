@@ -716,14 +716,16 @@ sub policies
 	becomes(sub { ask($count_failed) - $failed_before }, 4, 'each 429 counts as a failure');
 	becomes($outcomes, 'dead,dead', '429 is retried up to max_attempts, whatever on_error says');
 	stop($worker);
-	return if $name ne 'postgres';
 
-	ask('CREATE INDEX ON ordered (partition_key, id) WHERE attempt > 1 AND processed_at IS NULL AND locked_until IS NULL'
-	);
+	ask($name eq 'postgres'
+		? 'CREATE INDEX ON ordered (partition_key, id) WHERE attempt > 1 AND processed_at IS NULL AND locked_until IS NULL'
+		: $name eq 'mysql' ? 'CREATE INDEX retries ON ordered (processed_at, partition_key, attempt)'
+		: 'CREATE INDEX retries ON ordered (partition_key, attempt) WHERE processed_at IS NULL');
 	$worker = work_in_order('retry');
+	my $soon = POSIX::strftime('%F %T', gmtime(time + 40 * 60)) . ($name eq 'postgres' ? '+00' : '');
 	answer_in_turn([ 429, 'Retry-After: 3000' ]);
-	becomes(sub { ask("SELECT id FROM ordered WHERE retry_after > now() + '40 min' AND locked_until IS NULL") },
-		'first', 'with the index of retries, the server stores Retry-After');
+	becomes(sub { ask("SELECT id FROM ordered WHERE retry_after > '$soon' AND locked_until IS NULL") },
+		'first', 'with the index of retries, the task stores Retry-After');
 	stop($worker);
 	return;
 }
