@@ -25,7 +25,8 @@
 #define MOST_TRIED(selected)                                                                       \
 	"(SELECT " selected ROWS_OF_KEY " ORDER BY ruststream_tried.{attempt} DESC LIMIT 1)"
 /* The + keeps SQLite from reading the whole table in the order of its ids. */
-#define HOLDER "(SELECT MIN(+ruststream_tried.{id})" ROWS_OF_KEY " AND ruststream_tried.{attempt} > 1)"
+#define HOLDER                                                                                     \
+	"(SELECT MIN(+ruststream_tried.{id})" ROWS_OF_KEY " AND ruststream_tried.{attempt} > 1)"
 #define FOLLOWS_HOLDER                                                                             \
 	"CASE WHEN ruststream_row.{attempt} > 1 THEN " HOLDER " <> ruststream_row.{id}"                \
 	" ELSE " MOST_TRIED("ruststream_tried.{attempt} > 1") " END"

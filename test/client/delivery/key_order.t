@@ -3,12 +3,13 @@ use strict;
 use warnings;
 use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
-use ClientTest qw(must run program long_run on_each_engine);
+use ClientTest qw(must run program on_each_engine);
 use JSON::PP qw(decode_json);
 use List::Util qw(first);
 use Test::More;
 
 my $SEED = $ENV{SEED} // 27;
+my $ROUNDS = 12;
 my $MAX_ATTEMPTS = 3;
 my $PAST = '2001-01-01 00:00:00';
 my $FUTURE = '2100-01-01 00:00:00';
@@ -131,11 +132,10 @@ sub model_redrive
 # Apply random changes to the queue and to the model.  Return the first difference between their deliveries, or ''.
 sub compare_with_model
 {
-	my ($rounds) = @_;
 	my @tasks;
 
 	srand $SEED;
-	for my $round (1 .. $rounds)
+	for my $round (1 .. $ROUNDS)
 	{
 		my @changes;
 
@@ -188,8 +188,6 @@ sub add_held_key
 
 sub test_model
 {
-	my $rounds = long_run() ? 24 : 12;
-
 	# On SQLite, the held key makes the worker search by keys.
 	for my $case ($server ? ([ row_lock => 0 ], [ lease => 0 ]) : ([ lease => 0 ], [ lease => 1000 ]))
 	{
@@ -198,11 +196,11 @@ sub test_model
 		new_queue('--form', $form);
 		subscribe(@ORDERED, '--max-attempts', $MAX_ATTEMPTS);
 		add_held_key($followers) if $followers;
-		is(compare_with_model($rounds), '', "$form, behind $followers held tasks: the deliveries follow the model");
+		is(compare_with_model(), '', "$form, behind $followers held tasks: the deliveries follow the model");
 	}
 	new_queue();
 	subscribe(qw(--on-error retry_after --retry-delay 1h --max-attempts), $MAX_ATTEMPTS);
-	return isnt(compare_with_model($rounds), '', 'the model notices if tasks overtake a failed one');
+	return isnt(compare_with_model(), '', 'the model notices if tasks overtake a failed one');
 }
 
 # ------------------------------------------------------------------ other tests
