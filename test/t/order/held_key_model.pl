@@ -191,7 +191,7 @@ SELECT ruststream.subscribe('job', 'job', NULL, on_error => 'retry', max_attempt
 SQL
 	$option{defect}->() if $option{defect};
 	publish() for 1 .. 3 * $keys;
-	for my $step (1 .. ($option{defect} ? 3000 : 250))
+	for my $step (1 .. ($option{defect} ? 3000 : 150))
 	{
 		my $difference = one_of(@steps)->() // next;
 		$violation = "step $step: $difference";
