@@ -7,7 +7,8 @@
  * have several such rows, as after a change of on_error.  The least id then goes first.
  *
  * MySQL does not begin a range of an index at the values of an outer row.  So MOST_TRIED reads the
- * key's last entry in the index of retries, instead of searching for an attempt above 1.
+ * key's last entry in the index of retries, instead of searching for an attempt above 1.  Unless
+ * its order names the key too, MySQL sorts the key's rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -23,7 +24,8 @@
 	"[group: AND ruststream_tried.{group} = :group]"                                               \
 	"[processed_at: AND ruststream_tried.{processed_at} IS NULL]"
 #define MOST_TRIED(selected)                                                                       \
-	"(SELECT " selected ROWS_OF_KEY " ORDER BY ruststream_tried.{attempt} DESC LIMIT 1)"
+	"(SELECT " selected ROWS_OF_KEY                                                                \
+	" ORDER BY ruststream_tried.{partition_key} DESC, ruststream_tried.{attempt} DESC LIMIT 1)"
 /* The + keeps SQLite from reading the whole table in the order of its ids. */
 #define HOLDER                                                                                     \
 	"(SELECT MIN(+ruststream_tried.{id})" ROWS_OF_KEY " AND ruststream_tried.{attempt} > 1)"
