@@ -38,7 +38,7 @@ LANGUAGE sql AS $$
 
 SELECT ruststream.subscribe('a', 'fifo', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
 SELECT ruststream.subscribe('all', 'fifo', 'work', workers => 0, group_name => '*', dead_letter => 'dead', retry_delay => '50 ms', on_error => 'retry');
-SELECT ruststream.subscribe('keys', 'keys', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
+SELECT ruststream.subscribe('keys', 'keys', 'work', workers => 0, on_error => 'retry', retry_delay => '0');
 
 -- order, retries that keep their place, and delays
 SELECT count(add(q, l, i::text, priority => 3 - i / 3)) FROM generate_series(1, 4) AS i, unnest('{a,b}'::text[]) AS l, unnest('{fifo,keys}'::regclass[]) AS q;
@@ -59,7 +59,7 @@ SELECT add('fifo', 'a', '1', '{"do": "dead_letter"}'), add('fifo', 'a', '2');
 CALL ruststream.drain('all');
 SELECT handled(), group_name, locked_until IS NULL AS free FROM fifo;
 DELETE FROM fifo;
-SELECT add('keys', 'a', '1', '{"do": "fail", "until": 2}'), add('keys', 'a', '2', '{"do": "retry_after"}'), add('keys', 'a', '3'), add('keys', 'a', '4', priority => 1);
+SELECT add('keys', 'a', '1', '{"do": "fail", "until": 2}'), add('keys', 'a', '2', delay => '1 hour'), add('keys', 'a', '3'), add('keys', 'a', '4', priority => 1);
 SET client_min_messages = error;
 CALL ruststream.drain('keys');
 RESET client_min_messages;

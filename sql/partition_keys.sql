@@ -43,7 +43,7 @@ CREATE FUNCTION add(key text, job text, payload jsonb DEFAULT '{}', priority int
 	queue regclass DEFAULT 'rs_partition.jobs') RETURNS void
 LANGUAGE sql AS $$ SELECT ruststream.publish(queue, payload || jsonb_build_object('key', key, 'job', job), NULL, priority, delay, NULL, key) $$;
 
-SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
+SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, on_error => 'retry', retry_delay => '0');
 
 -- claim order within a key, and between keys that are free
 SELECT count(add(k, i::text, priority => 3 - i / 3)) FROM generate_series(1, 4) AS i, unnest('{a,b}'::text[]) AS k;
@@ -62,8 +62,8 @@ SET client_min_messages = error;
 CALL ruststream.drain('jobs');
 RESET client_min_messages;
 SELECT handled_by_key(), count(*) AS left FROM jobs;
--- a delayed row lets other rows of its key pass
-SELECT add('a', '1', '{"do": "retry_after"}'), add('a', '2'), add('a', '3');
+-- a delayed row lets other rows of its key pass, unless it has used an attempt
+SELECT add('a', '1', delay => '1 hour'), add('a', '2'), add('a', '3', '{"do": "retry_after"}'), add('a', '4');
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 DELETE FROM jobs;
