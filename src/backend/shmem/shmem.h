@@ -201,6 +201,9 @@ extern void rs_wake_pruner_at_commit(void);
  */
 extern void rs_sub_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
+/* Return true if its workers or the supervisor have stored a reason why it cannot deliver. */
+extern bool rs_sub_has_trouble(int32 subscription_id);
+
 /*
  * If workers have failed to serve a subscription, let them try again after the shortest cooldown.
  * Otherwise undo rs_sub_cool_down.

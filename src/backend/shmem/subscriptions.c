@@ -439,6 +439,23 @@ rs_sub_shorten_cooldown(int32 subscription_id)
 	LWLockRelease(rs_shared->lock);
 }
 
+bool
+rs_sub_has_trouble(int32 subscription_id)
+{
+	const RsSharedSub *sub;
+	bool has_trouble;
+
+	if (rs_shared == NULL)
+		return false;
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	sub = rs_sub_find(subscription_id);
+	has_trouble =
+		sub != NULL && (trouble_of(sub)->broken[0] != '\0' || trouble_of(sub)->problem[0] != '\0');
+	LWLockRelease(rs_shared->lock);
+	return has_trouble;
+}
+
 /* -------------------------------------------------------- called by workers */
 
 void

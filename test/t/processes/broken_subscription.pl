@@ -277,7 +277,12 @@ $node->safe_psql('postgres', 'ALTER ROLE application RENAME TO app');
 # Revoke and grant privileges on the handler, the schema and the table.
 $node->safe_psql('postgres', 'REVOKE ALL ON FUNCTION app.handle(app.jobs) FROM PUBLIC, app');
 stops('app', '%may not execute%', 'no EXECUTE');
-$node->safe_psql('postgres', 'GRANT EXECUTE ON FUNCTION app.handle(app.jobs) TO app');
+my $row_version = q{SELECT xmin FROM ruststream_internal.subscription WHERE name = 'app'};
+my $broken_version = $node->safe_psql('postgres', $row_version);
+as( 'app', q{BEGIN; GRANT EXECUTE ON FUNCTION app.handle(app.jobs) TO app;
+	SELECT ruststream.subscribe('app', 'app.jobs', 'app.handle', retry_delay => '10 ms'); COMMIT});
+isnt($node->safe_psql('postgres', $row_version),
+	$broken_version, 'an unchanged subscribe renews a broken subscription, which ends the delay of its next start');
 recovers('app', 'no EXECUTE');
 
 $node->safe_psql(
