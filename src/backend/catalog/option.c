@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * option.c
- *	  Read and set the options of a subscription by their names, and pass rows of our catalogs to
- *SQL.
+ *	  Read and set the options of a subscription by name, and pass our catalogs' rows to SQL.
  *
  * src/options.txt has their defaults and allowed values.
  *
