@@ -308,6 +308,6 @@ BEGIN
 				AND NOT ruststream_internal.is_asked()
 			THEN 'tasks have no age, so a backlog causes no state: attach the table with a published_at_column' END,
 		floor_problem,
-		'only the worker that ran a failed task waits for its backoff: run ' || retry_index,
+		'the backoff of a failed task is kept only in memory: run ' || retry_index,
 		'not pruned: ' || cascade_refusal), ''), 10000);
 END $$;
