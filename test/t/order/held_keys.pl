@@ -90,6 +90,26 @@ SELECT add('soon', t) FROM unnest('{a1!, a2!, a3}'::text[]) AS t
 SQL
 wait_for($node, $done, 'a worker wakes when the holder of a key is due', 'a1! a2! a3');
 
+# With advisory locks, or without the index of retries, the backoff stays in shared memory.
+ask(<<"SQL");
+TRUNCATE done;
+SELECT ruststream.create_queue('advisory', 'advisory_lock', lock_key => 'advisory-{id}', partition_key => true);
+SELECT ruststream.create_queue('unindexed', partition_key => true);
+SELECT ruststream.subscribe(q, q::regclass, 'handle', $waits, workers => 0) FROM unnest('{advisory, unindexed}'::text[]) AS q
+SQL
+my $index = ask(q{SELECT indexname FROM pg_indexes WHERE tablename = 'unindexed' AND indexdef LIKE '%attempt%'});
+ask("DROP INDEX $index");
+foreach my $queue (qw(advisory unindexed))
+{
+	ask("SELECT add('$queue', t) FROM unnest('{a1!, a2}'::text[]) AS t");
+	ask($_, "CALL ruststream.work('0', '$queue')") for $session, $other;
+	is(ask("SELECT string_agg(attempt::text, ' ' ORDER BY id) FROM $queue WHERE processed_at IS NULL"),
+		'2 1', "$queue: the first retry waits for all sessions");
+}
+
+ask(q{SELECT ruststream.alter_subscription('unindexed', workers => 1)});
+wait_for($node, $done, 'a changed definition ends that wait', 'a1! a2');
+
 # ----------------------------------------------- workers outside the server
 
 # Claim tasks, settle them, and return their payloads.
