@@ -47,14 +47,14 @@ sub create_queue
 CREATE TABLE $queue (id int PRIMARY KEY, channel text COLLATE "C" NOT NULL, account text COLLATE "C",
 	priority int NOT NULL, due timestamptz NOT NULL DEFAULT now(), attempt int DEFAULT 1, leased timestamptz,
 	done timestamptz);
+INSERT INTO $queue (id, channel, account, priority)
+SELECT n, '$name', CASE WHEN n IN (3, 5) THEN n::text ELSE '$name' END, (n % 100 = 0)::int
+FROM generate_series(1, $tasks) AS n;
 @{[ map { "CREATE INDEX ON $queue $_;" } @indexes ]}
 SELECT ruststream.attach_queue('$queue', 'id', @{[ join ', ', @roles ]});
 CREATE FUNCTION $queue($queue) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 0,
 	group_name => @{[ $has_groups ? "'$name'" : 'NULL' ]}, on_error => '@{[ $ordering eq 'keys' ? 'retry_after' : 'retry' ]}');
-INSERT INTO $queue (id, channel, account, priority)
-SELECT n, '$name', CASE WHEN n IN (3, 5) THEN n::text ELSE '$name' END, (n % 100 = 0)::int
-FROM generate_series(1, $tasks) AS n;
 ANALYZE $queue
 SQL
 	return;
