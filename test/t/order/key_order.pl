@@ -125,6 +125,13 @@ SELECT 'a', '1', now() - '1 h'::interval, now() - '1 h'::interval FROM generate_
 SQL
 	is(status('made', 'state, ready, waiting, oldest'),
 		'ok|0|10000|', "$edition: the failed task is found behind more tasks than status counts");
+	sql(q{UPDATE made SET attempt = 4, published_at = now() - '2 h'::interval WHERE id = 1});
+	like(
+		status('made', 'state, explanation'),
+		qr/\Adegraded\|task 1 is unfinished after three attempts/,
+		'.. and reported if it keeps failing');
+	sql(q{UPDATE made SET retry_after = now() - '30 min'::interval WHERE id = 1});
+	is(status('made', q{healthy, oldest >= '30 min'}), 'f|t', '.. or if no worker retries it');
 	return;
 }
 

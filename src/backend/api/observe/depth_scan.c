@@ -219,8 +219,8 @@ search_head(const RsRowRange *rows, TupleTableSlot *slot, const RsDepth *depth, 
 	return hash_search(depth->heads, &hash, action, found);
 }
 
-/* Note a row if it has used an attempt, and its key has no head yet. */
-static void
+/* Return true if a row has used an attempt, and its key has no head yet.  If so, note the row. */
+static bool
 note_head(const RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
 {
 	char *attempt = read_text(rows, slot, RS_ROLE_ATTEMPT);
@@ -232,10 +232,12 @@ note_head(const RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
 	if (attempt == NULL || pg_strtoint64(attempt) <= first_attempt ||
 		read_time(rows, slot, RS_ROLE_PROCESSED_AT, &time) ||
 		(rows->group != NULL && !has_text(rows, slot, RS_ROLE_GROUP, rows->group)))
-		return;
+		return false;
 	head = search_head(rows, slot, depth, HASH_ENTER, &found);
-	if (head != NULL && !found)
-		*head = (Head){head->key_hash, slot->tts_tableOid, slot->tts_tid};
+	if (head == NULL || found)
+		return false;
+	*head = (Head){head->key_hash, slot->tts_tableOid, slot->tts_tid};
+	return true;
 }
 
 /* Return true if another task holds a task's key. */
@@ -404,7 +406,12 @@ count_row(RsRowRange *rows, TupleTableSlot *slot, RsDepth *depth)
 	}
 	if (rows->kind == RS_ROWS_HEADS)
 	{
-		note_head(rows, slot, depth);
+		/* A head is behind its followers in the index of the claims, so the count may miss it. */
+		if (note_head(rows, slot, depth))
+		{
+			note_if_stuck(rows, slot, depth);
+			(void) note_if_due(rows, slot, depth);
+		}
 		return ++rows->count < DEPTH_LIMIT;
 	}
 	if (rows->sender != NULL && rows->count + rows->foreign >= SHARED_LIMIT)

@@ -187,14 +187,32 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
+	is_follower pg_catalog.text := ruststream_internal.follower_test(s, queue);
+	tasks pg_catalog.text;
+	retries pg_catalog.text;
 BEGIN
+	tasks := format('(%1$s OPERATOR(pg_catalog.>) $1%2$s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since,
+			(%4$s) IS TRUE AS runs, %3$s AS published_at, q.%5$I AS id, %6$s AS attempt FROM %7$s AS q WHERE %8$s',
+		due,
+		CASE WHEN s.queue = 'ruststream.schedule'::regclass
+			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at'
+			ELSE ' OR ' || is_follower END,
+		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL::pg_catalog.timestamptz'),
+		ruststream_internal.row_is_running(s.id, queue),
+		queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'),
+		label, ruststream_internal.own_rows(s, queue));
+	-- A task that holds its key is behind its followers in the order of claims, so the count may miss it.
+	IF is_follower IS NOT NULL THEN
+		retries := format('UNION ALL (SELECT false, %s AND q.%I OPERATOR(pg_catalog.>) 1%s '
+				'ORDER BY q.%I, q.%I LIMIT 10000)',
+			tasks, queue.attempt_column, ' AND q.' || quote_ident(queue.locked_until_column) || ' IS NULL',
+			queue.partition_key_column, queue.id_column);
+	END IF;
 	RETURN format($query$
-		WITH task AS (
-			SELECT (%1$s OPERATOR(pg_catalog.>) $1%2$s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since,
-				(%7$s) IS TRUE AS runs, %3$s AS published_at, q.%8$I AS id, %9$s AS attempt
-			FROM %4$s AS q WHERE %5$s ORDER BY %6$s LIMIT 10001)
+		WITH task AS ((SELECT true AS counts, %s ORDER BY %s LIMIT 10001) %s)
 		SELECT *
-		FROM (SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
+		FROM (SELECT pg_catalog.count(*) FILTER (WHERE c.counts AND NOT c.waits),
+				pg_catalog.count(*) FILTER (WHERE c.counts AND c.waits),
 				pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since))
 			FROM task AS c) AS total
 			LEFT JOIN (
@@ -203,19 +221,11 @@ BEGIN
 				ORDER BY 1 LIMIT 1) AS unstarted ON true
 			LEFT JOIN (
 				SELECT c.published_at, pg_catalog.concat(c.id) FROM task AS c
-				WHERE c.attempt OPERATOR(pg_catalog.>) CASE WHEN c.runs AND %10$L THEN 4 ELSE 3 END
+				WHERE c.attempt OPERATOR(pg_catalog.>) CASE WHEN c.runs AND %L THEN 4 ELSE 3 END
 					AND pg_catalog.isfinite(c.published_at)
 				ORDER BY 1 LIMIT 1) AS stuck ON true
 		$query$,
-		due,
-		CASE WHEN s.queue = 'ruststream.schedule'::regclass
-			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at'
-			ELSE ' OR ' || ruststream_internal.follower_test(s, queue) END,
-		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL::pg_catalog.timestamptz'),
-		label, ruststream_internal.own_rows(s, queue),
-		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)),
-		ruststream_internal.row_is_running(s.id, queue),
-		queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'),
+		tasks, concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)), retries,
 		-- In these forms, the claim has already counted a running attempt, which may still succeed.
 		queue.locked_until_column IS NOT NULL OR queue.lock_key IS NOT NULL);
 END $$;
