@@ -72,6 +72,14 @@ class Admin(TestCase):
         query("SELECT ruststream.claim('default')")
         self.assertEqual(self.rows(f"{TASKS}?state=running"), {5: "running"})
 
+    def test_a_task_behind_a_failed_one_waits(self):
+        query("UPDATE ruststream_tasks.task SET partition_key = 'a' WHERE id IN (4, 5)")
+        self.assertEqual(self.rows(f"{TASKS}?state=ready"), {5: "ready"})
+        query("SELECT ruststream.alter_subscription('default', on_error => 'retry')")
+        self.assertEqual(list(self.rows(f"{TASKS}?state=waiting")), [5, 4])
+        query("SELECT ruststream.retry_now('ruststream_tasks.task')")
+        self.assertEqual(self.rows(f"{TASKS}?state=ready"), {4: "ready"})
+
     def test_huge_tasks_are_clipped(self):
         numbers = f"[{'1e131000, ' * 10000}0]"
         for payload in (

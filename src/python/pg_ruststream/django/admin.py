@@ -37,10 +37,12 @@ _ACTION_LIMIT = 20
 _UNFINISHED = ["ready", "waiting", "running"]
 _OUTCOMES = ["dead", "completed", "discarded", "cancelled"]
 
-_STATE = f"""CASE WHEN processed_at IS NOT NULL THEN coalesce(outcome, 'completed')
-    WHEN {IS_LEASED} THEN 'running'
-    WHEN greatest(retry_after, locked_until) > pg_catalog.clock_timestamp() THEN 'waiting'
-    ELSE 'ready' END"""
+# For each ordered queue, the condition that row "q" waits for a failed task of its key.
+_FOLLOWER_TESTS = f"""
+    SELECT pg_catalog.format('q.group_name = %L AND %s', s.name, test)
+    FROM ruststream.subscriptions AS s,
+        ruststream_internal.listed_follower_test(s.queue, pg_catalog.to_jsonb(s)) AS test
+    WHERE s.queue = '{TABLE}'::regclass AND test IS NOT NULL"""
 
 _MAX_TEXT = 20_000  # the characters of a payload or a traceback that a page shows
 
@@ -71,6 +73,18 @@ _FAILURES = f"""
 _PRE = (
     '<pre style="white-space: pre-wrap; margin: 0; padding: 0; color: inherit">{}</pre>'
 )
+
+
+def _state() -> RawSQL:
+    """Return the expression for a task's state, as the view status counts it."""
+    follows = " OR ".join(test for (test,) in query(_FOLLOWER_TESTS)) or "false"
+    state = f"""CASE WHEN processed_at IS NOT NULL THEN coalesce(outcome, 'completed')
+        WHEN {IS_LEASED} THEN 'running'
+        WHEN greatest(retry_after, locked_until) > pg_catalog.clock_timestamp()
+            OR (SELECT {follows} FROM (SELECT id, group_name, partition_key) AS q)
+            THEN 'waiting'
+        ELSE 'ready' END"""
+    return RawSQL(state.replace("%", "%%"), [], TextField())
 
 
 def _of_each_queue(condition: str, order: str) -> str:
@@ -329,14 +343,13 @@ class TaskAdmin(ReadOnlyAdmin):
 
     def get_queryset(self, request: Any) -> Any:
         function = RawSQL(_FUNCTION, [], TextField())
-        state = RawSQL(_STATE, [], TextField())
         reason = RawSQL(_REASON, [], TextField())
         queue = RawSQL(
             "ruststream_internal.readable(group_name, %s)", [MAX_NAME], TextField()
         )
         tasks = super().get_queryset(request)
         return tasks.annotate(
-            function=function, state=state, reason=reason, queue=queue
+            function=function, state=_state(), reason=reason, queue=queue
         )
 
     def get_search_results(self, request: Any, queryset: Any, search_term: str) -> Any:
