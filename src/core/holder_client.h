@@ -39,10 +39,13 @@
 	"CASE WHEN " row ".{attempt} > 1 THEN " row ".{attempt} - 1"                                   \
 	"[locked_until: - (" row ".{locked_until} IS NOT NULL)] ELSE 0 END"
 
+/* Such a row counts as waiting.  A row behind a first attempt that still runs counts as ready. */
+#define FOLLOWS_FAILED MOST_TRIED(ENDED_ATTEMPTS("ruststream_tried")) " > 0 AND {follows_holder}"
+
 /* The time from which a row counts as ready.  A row behind a failed one waits, until "never". */
 #define READY_AT(never)                                                                            \
-	"[keeps_place:CASE WHEN " MOST_TRIED(ENDED_ATTEMPTS("ruststream_tried")) " > 0"                \
-	" AND {follows_holder} THEN " never " ELSE ]{due ruststream_row}[keeps_place: END]"
+	"[keeps_place:CASE WHEN " FOLLOWS_FAILED " THEN " never " ELSE ]{due ruststream_row}"          \
+	"[keeps_place: END]"
 /* clang-format on */
 
 #endif /* RUSTSTREAM_HOLDER_CLIENT_H */

@@ -345,6 +345,19 @@ sub check_limits
 	return;
 }
 
+sub check_held_keys
+{
+	must('create-queue', $url, qw(held --partition-key));
+	must('subscribe', $url, qw(held held --on-error retry --handler), 'SELECT 1');
+	$sql->( q{INSERT INTO held (partition_key, attempt, retry_after)}
+		  . q{ VALUES ('a', 2, '2100-01-01'), ('a', 1, '2001-01-01'), ('b', 1, '2001-01-01')});
+	is(join('/', map { listed('held', state => $_) } qw(waiting ready running)),
+		'2 1/3/', 'a task waits behind a failed one');
+	is(list('held', id => '2')->{tasks}[0]{state}, 'waiting', '.. and has that state');
+	is(act('retry', 'held', [ 1, 2 ]), 1, 'only the failed task can be retried now');
+	return is(listed('held', state => 'ready'), '3 1', '.. and its follower still waits');
+}
+
 sub check_running
 {
 	must('subscribe', $url, $_, qw(--schedule @yearly --exec), 'exec sleep 600') for qw(report other);
@@ -436,6 +449,7 @@ on_each_engine
 	check_many();
 	check_search($_) for qw(TEXT BLOB), $server ? 'JSON' : ();
 	check_limits();
+	check_held_keys();
 	check_running();
 	stop($console);
 	check_lost_commit() if $server;

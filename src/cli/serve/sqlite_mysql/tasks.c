@@ -10,10 +10,15 @@
 #include "cli/serve/sqlite_mysql/rows.h"
 #include "cli/serve/sqlite_mysql/search.h"
 #include "cli/serve/sqlite_mysql/tasks.h"
+#include "core/holder_client.h"
 
 /* clang-format off */
 #define IN_DEAD_GROUP "[group:{group} = :dead_group][!group:FALSE]"
 #define IS_DUE "[retry_after:{due} <= {due:now}][!retry_after:TRUE]"
+#define IS_WAITING "(" IS_DELAYED "[keeps_place: OR " FOLLOWS_FAILED "])"
+
+/* FOLLOWS_FAILED needs this alias. */
+#define AS_ROW " AS ruststream_row"
 
 /* Without leases, the workers report their tasks.  These ids are untrusted, so they are written in hex. */
 #define IS_RUNNING \
@@ -21,7 +26,7 @@
 	"[!locked_until:(HEX(CAST({id} AS CHAR)) IN (%s) OR HEX(" ID_TEXT ") IN (%s))]"
 #define STATE \
 	"CASE WHEN " HAS_ENDED " THEN " OUTCOME " WHEN " IN_DEAD_GROUP " THEN 'dead'" \
-	" WHEN " IS_RUNNING " THEN 'running' WHEN " IS_DELAYED " THEN 'waiting' ELSE 'ready' END"
+	" WHEN " IS_RUNNING " THEN 'running' WHEN " IS_WAITING " THEN 'waiting' ELSE 'ready' END"
 
 #define MEMBERS "id,state,attempt,payload,headers,due,ended,lacks_origin"
 #define SELECT \
@@ -35,7 +40,7 @@
 /* These limit the lists that no index finds. */
 #define QUEUED "{table}{index} WHERE " IN_GROUP " AND " IS_OPEN
 #define FRONT_ROWS 10000
-#define FRONT "(SELECT * FROM " QUEUED CLAIM_ORDER " LIMIT %d) AS front"
+#define FRONT "(SELECT * FROM " QUEUED CLAIM_ORDER " LIMIT %d)" AS_ROW
 #define IS_RECENT "{id} >= (SELECT MIN({id}) FROM (SELECT {id} FROM {table}" NEWEST_FIRST " LIMIT %d) AS recent)"
 /* clang-format on */
 
@@ -95,7 +100,7 @@ condition_of(sqlite_mysql *me, const rs_plan *plan, const char *state, const cha
 	/* The comparison of the time lets the index skip the rows of the other state. */
 	if (is_equal(state, "ready") || is_equal(state, "waiting"))
 		return rs_print(&me->arena, IN_GROUP " AND " IS_OPEN " AND %s AND %s = '%s'" CLAIM_ORDER,
-						is_equal(state, "ready") ? IS_DUE : IS_DELAYED, state_of_row, state);
+						is_equal(state, "ready") ? IS_DUE : IS_WAITING, state_of_row, state);
 	if (is_equal(state, "running"))
 		return rs_print(&me->arena, "%s = 'running'" CLAIM_ORDER, state_of_row);
 	if (is_equal(state, "completed"))
@@ -179,7 +184,7 @@ find_by_state(listing *list, const char *state)
 
 	if (condition == NULL)
 		return;
-	read_rows(list, is_running ? rs_print(arena, FRONT, FRONT_ROWS) : "{table}",
+	read_rows(list, is_running ? rs_print(arena, FRONT, FRONT_ROWS) : "{table}" AS_ROW,
 			  rs_print(arena, "%s LIMIT %d OFFSET %d", condition, number_of(list->choice, "limit"),
 					   number_of(list->choice, "skip")));
 	if (is_running)
@@ -303,7 +308,8 @@ list_tasks(sqlite_mysql *me, rs_plan *plan, const json_t *choice)
 	if (text_of(choice, "function") == NULL)
 		find_tasks(&list);
 	if (list.ids.count > 0)
-		read_rows(&list, "{table}{id_index}", "{id} IN (:ids) AND " IS_LISTED NEWEST_FIRST);
+		read_rows(&list, "{table}" AS_ROW "{id_index}",
+				  "{id} IN (:ids) AND " IS_LISTED NEWEST_FIRST);
 	return json_pack("{s:o, s:b, s:b}", "tasks", describe_tasks(&list), "timed_out", list.is_late,
 					 "capped", list.is_capped);
 }
