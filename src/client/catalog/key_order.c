@@ -70,17 +70,3 @@ rs_wants_index(rs_dialect dialect, const rs_plan *plan, rs_index index)
 		return false;
 	return rs_index_is_needed(dialect, &plan->table, index);
 }
-
-/* Set *warning if a bound subscription lacks only the index for keeps_place, otherwise to NULL. */
-bool
-rs_explain_lost_backoff(rs_session *session, rs_plan *plan, const char **warning)
-{
-	if (!rs_missing_index(session, plan, RS_INDEX_RETRY, warning))
-		return false;
-	if (*warning != NULL)
-		*warning = rs_print(&plan->arena,
-							"table \"%s\" lacks the index for retries, so another worker can "
-							"repeat a failed task early; run: %s;",
-							plan->table.name, *warning);
-	return rs_check_memory(session, &plan->arena);
-}

@@ -252,6 +252,23 @@ sub test_indexes
 	return is(starts(), '1 1', 'the statement that status names makes the backoff hold');
 }
 
+# MySQL cannot index such a key, but the subscription must still work.
+sub test_long_keys
+{
+	my @attach = (
+		'attach', $url,
+		qw(jobs --id id --partition-key partition_key --priority priority --retry-after retry_after),
+		qw(--attempt attempt --processed-at processed_at --payload payload --no-guard --create-index));
+
+	new_queue();
+	$sql->('ALTER TABLE jobs MODIFY partition_key TEXT');
+	must(@attach);
+	like(subscribe(@ORDERED), qr/^0 .*warning: .* "partition_key" to a shorter type/s, 'a long key gets a warning');
+	is((run(@attach))[0], 0, '.. and can be attached again');
+	like("@{ status() }{qw(state explanation)}", qr/^degraded .* shorter type/, '.. and status names the remedy');
+	return;
+}
+
 sub test_redrive_of_text_ids
 {
 	$sql->( 'CREATE TABLE named (id VARCHAR(9) NOT NULL PRIMARY KEY, account VARCHAR(9), due DATETIME NOT NULL,'
@@ -320,6 +337,7 @@ on_each_engine
 	test_model();
 	test_status_and_why();
 	test_indexes();
+	test_long_keys() if $server;
 	test_costs();
 	test_redrive_of_text_ids();
 };
