@@ -29,8 +29,12 @@
 /* The + keeps SQLite from reading the whole table in the order of its ids. */
 #define HOLDER                                                                                     \
 	"(SELECT MIN(+ruststream_tried.{id})" ROWS_OF_KEY " AND ruststream_tried.{attempt} > 1)"
+/* HOLDER reads all tried rows of the key.  So first try those with the same attempt. */
 #define FOLLOWS_HOLDER                                                                             \
-	"CASE WHEN ruststream_row.{attempt} > 1 THEN " HOLDER " <> ruststream_row.{id}"                \
+	"CASE WHEN ruststream_row.{attempt} > 1 THEN COALESCE((SELECT 1" ROWS_OF_KEY                   \
+	" AND ruststream_tried.{attempt} = ruststream_row.{attempt}"                                   \
+	" AND +ruststream_tried.{id} < ruststream_row.{id} LIMIT 1),"                                  \
+	" " HOLDER " <> ruststream_row.{id})"                                                          \
 	" ELSE " MOST_TRIED("ruststream_tried.{attempt} > 1") " END"
 #define NOT_HELD "[keeps_place: AND ({follows_holder}) IS NOT TRUE]"
 

@@ -326,6 +326,19 @@ sub test_costs
 		'each held key costs one lookup');
 }
 
+# An outage has failed all tasks of a key before the subscription asked for order.
+sub test_cost_of_many_failures
+{
+	my $ROWS = 300;
+
+	new_queue(qw(--form lease));
+	subscribe(@ORDERED);
+	add_held_key($ROWS);
+	$sql->('UPDATE jobs SET attempt = 2 + id % 2');
+	cmp_ok(cost_of_drain(), '<', $ROWS * $ROWS, "a claim does not read a key's failed tasks again for each of them");
+	return is(starts(), '', '.. and they all wait for the first');
+}
+
 on_each_engine
 {
 	($url, $sql, $server) = @_;
@@ -339,6 +352,7 @@ on_each_engine
 	test_indexes();
 	test_long_keys() if $server;
 	test_costs();
+	test_cost_of_many_failures();
 	test_redrive_of_text_ids();
 };
 
