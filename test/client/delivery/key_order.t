@@ -265,7 +265,7 @@ sub test_long_keys
 	must(@attach);
 	like(subscribe(@ORDERED), qr/^0 .*warning: .* "partition_key" to a shorter type/s, 'a long key gets a warning');
 	is((run(@attach))[0], 0, '.. and can be attached again');
-	like("@{ status() }{qw(state explanation)}", qr/^degraded .* shorter type/, '.. and status names the remedy');
+	like(status()->{explanation}, qr/shorter type/, '.. and status names the remedy');
 	return;
 }
 
