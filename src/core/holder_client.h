@@ -8,7 +8,8 @@
  *
  * MySQL does not begin a range of an index at the values of an outer row.  So MOST_TRIED reads the
  * key's last entry in the index of retries, instead of searching for an attempt above 1.  Unless
- * its order names the key too, MySQL sorts the key's rows.
+ * its order names the key too, MySQL sorts the key's rows.  And unless it mentions a JSON or TEXT
+ * column, InnoDB fetches a hundred entries in advance, which takes five times as long.
  *
  *-------------------------------------------------------------------------
  */
@@ -25,6 +26,7 @@
 	"[processed_at: AND ruststream_tried.{processed_at} IS NULL]"
 #define MOST_TRIED(selected)                                                                       \
 	"(SELECT " selected ROWS_OF_KEY                                                                \
+	"[mysql:[headers: AND (ruststream_tried.{headers} IS NULL) IS NOT NULL]]"                      \
 	" ORDER BY ruststream_tried.{partition_key} DESC, ruststream_tried.{attempt} DESC LIMIT 1)"
 /* The + keeps SQLite from reading the whole table in the order of its ids. */
 #define HOLDER                                                                                     \
