@@ -5,7 +5,7 @@ use FindBin;
 use lib "$FindBin::Bin/../lib", "$FindBin::Bin/../../conformance";
 use ClientTest qw(must run program on_each_engine);
 use JSON::PP qw(decode_json);
-use List::Util qw(first);
+use List::Util qw(first sum);
 use Test::More;
 
 my $SEED = $ENV{SEED} // 27;
@@ -63,21 +63,21 @@ sub index_named
 
 sub drop_index { return $sql->('DROP INDEX ' . index_named($_[0]) . ($server ? ' ON jobs' : '')); }
 
+# Run a function, and return the number of rows that the server has read meanwhile.
+sub rows_read_by
+{
+	my ($work) = @_;
+	my $reads = sub { sum($sql->(q{SHOW GLOBAL STATUS LIKE 'Handler_read%'}) =~ /(\d+)$/mg) };
+	my $before = $reads->();
+
+	$work->();
+	return $reads->() - $before;
+}
+
 # Drain the queue.  Return SQLite's steps, or the rows that a server has read.
 sub cost_of_drain
 {
-	my $reads = sub {
-		my $sum = 0;
-		$sum += $_ for $sql->(q{SHOW GLOBAL STATUS LIKE 'Handler_read%'}) =~ /(\d+)$/mg;
-		return $sum;
-	};
-
-	if ($server)
-	{
-		my $before = $reads->();
-		drain();
-		return $reads->() - $before;
-	}
+	return rows_read_by(\&drain) if $server;
 	open(my $output, '-|', program('steps_call'), $url, 's') or die "steps_call: $!";
 	my $steps = <$output>;
 	close $output or die 'steps_call has failed';
@@ -339,6 +339,18 @@ sub test_cost_of_many_failures
 	return is(starts(), '', '.. and they all wait for the first');
 }
 
+sub test_cost_of_redrive
+{
+	my $ROWS = 1000;
+
+	new_queue();
+	subscribe(@ORDERED);
+	add_held_key($ROWS);
+	$sql->("UPDATE jobs SET processed_at = '$PAST', outcome = 'dead' WHERE id = 100000");
+	cmp_ok(rows_read_by(sub { must('redrive', $url, 'jobs') }), '<', 30 * $ROWS, 'redrive takes linear time');
+	return is($sql->('SELECT id FROM jobs ORDER BY retry_after, id LIMIT 1'), 100000, '.. and puts the task first');
+}
+
 on_each_engine
 {
 	($url, $sql, $server) = @_;
@@ -353,6 +365,7 @@ on_each_engine
 	test_long_keys() if $server;
 	test_costs();
 	test_cost_of_many_failures();
+	test_cost_of_redrive() if $server;
 	test_redrive_of_text_ids();
 };
 
