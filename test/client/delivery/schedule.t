@@ -201,7 +201,7 @@ sub repairs
 
 sub coalescing
 {
-	my ($form) = @_;
+	my ($name, $form) = @_;
 	my $scenario = { form => $form, roles => [qw(attempt retry_after partition_key)], rows => [] };
 	my @subscribe = (
 		'jobs', 'jobs', '--coalescing', '--handler',
@@ -210,6 +210,9 @@ sub coalescing
 
 	$engine->setup($scenario);
 	$engine->attach($scenario);
+	# On SQLite, attach has created the index for busy keys, which would serve coalescing too.
+	$engine->sql('DROP INDEX ' . one(q{SELECT name FROM sqlite_schema WHERE name LIKE 'ruststream_head_%'}))
+	  if $name eq 'sqlite';
 	like(
 		(run('subscribe', $engine->url, @subscribe))[2],
 		qr/no index.*--create-index.*partition_key/s,
@@ -272,7 +275,7 @@ for my $name (qw(sqlite mariadb mysql))
 		long_steps();
 		failures();
 		repairs();
-		coalescing($_) for 'lease', $name eq 'sqlite' ? () : 'row_lock';
+		coalescing($name, $_) for 'lease', $name eq 'sqlite' ? () : 'row_lock';
 	};
 	$engine->stop;
 }

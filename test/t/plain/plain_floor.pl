@@ -136,6 +136,7 @@ $with_key = publish('grouped_keys', q{'grouped_keys'}, q{partition_key => 'a'});
 $before = blocks_read($key_index);
 is(deliver('grouped_keys'), $with_key, 'a worker delivers the task of a key that has ended tasks');
 cmp_ok(blocks_read($key_index) - $before, '<', 10, '.. and reads no index pages of these tasks');
+
 for my $queue (@handled)
 {
 	my $id = publish($queue, $queue =~ /lock/ ? q{partition_key => 'a'} : ());
