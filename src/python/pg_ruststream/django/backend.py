@@ -175,7 +175,8 @@ def options[T: base.Task](**given: Unpack[DjangoOptions]) -> Callable[[T], T]:
                 definitions.add_settings(queue, max_attempts=own.attempt_limit())
             if own.queue == definitions.DEBOUNCED:  # QUEUES need not list it.
                 known = definitions.queues.get(own.queue, {})
-                shared = backend.queue_settings() | {"ordered": False}
+                # Coalescing excludes an order, so the backend's choice does not apply.
+                shared: dict[str, Any] = backend.queue_settings() | {"ordered": False}
                 definitions.add_settings(own.queue, **shared | known)
                 definitions.add_settings(own.queue, max_attempts=own.attempt_limit())
         return task
