@@ -288,13 +288,14 @@ sub finishing_cascades
 	ask("$bill CASCADE)");
 	like(must('status', $url), qr/broken.*$reason/s, 'status reports a new key');
 	# On MySQL, a worker looks for new keys only every few seconds, and not while it rests.
+	my $added = 0;
 	eventually
 	{
-		ask('REPLACE INTO brief (id) VALUES (2)');
+		ask('INSERT INTO brief (id) VALUES (' . (2 + $added++) . ')');
 		ask(q{SELECT state FROM ruststream_status WHERE subscription = 'billing'}) eq 'broken';
 	};
 	like((stop($worker))[2], $reason, '.. which stops a running worker');
-	is($left->(), '1 0', '.. before its first task') if !$server;
+	is($left->(), "$added 0", '.. before its first task') if !$server;
 	ask('DELETE FROM brief; INSERT INTO brief (id) VALUES (2); INSERT INTO bill VALUES (2)');
 	like(must('why', $url, qw(brief 2)), $reason, 'why names the key without a worker');
 	for my $command (\@attach, \@subscribe, [ 'cancel', $url, qw(brief 2) ], [ 'work', $url, qw(billing --drain) ])
