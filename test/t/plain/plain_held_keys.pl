@@ -166,7 +166,10 @@ SQL
 }
 
 # The first due task of a key is behind delayed ones with a more urgent priority.
-for my $case ([ q{'advisory_lock', lock_key => '{id}'}, '' ], [ q{'row_lock'}, ', workers_per_key => 2' ])
+my @cases = map { [ $_, '' ] } q{'row_lock'}, q{'advisory_lock', lock_key => '{id}'};
+# From PostgreSQL 18 on, the scan for several workers per key reads the index pages of such tasks.
+push @cases, [ q{'row_lock'}, ', workers_per_key => 2' ] if ask('SHOW server_version_num') < 180000;
+for my $case (@cases)
 {
 	my ($form, $arguments) = @$case;
 	my $pages = q{SELECT sum(pg_stat_get_blocks_fetched(indexrelid)) FROM pg_index WHERE indrelid = 'job'::regclass};
