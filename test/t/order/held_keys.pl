@@ -196,5 +196,16 @@ foreach my $fair (qw(false true))
 	is(ask("$poll; SELECT add('many', '$task'); $claim"), $task, "fair $fair: a claim does not rest");
 }
 
+# The first search shows all due tasks, so a scan of the keys could find no further one.
+ask($other, <<'SQL');
+SELECT ruststream.subscribe('few', ruststream.create_queue('few', 'lease', partition_key => true), NULL);
+SELECT add('few', t) FROM unnest('{a1, a2, a3}'::text[]) AS t;
+SELECT FROM ruststream.claim('few')
+SQL
+is_deeply(
+	with_pages(q{SELECT id FROM ruststream.claim('few')}, 'few_partition_key_priority%'),
+	{ result => '', pages => 0 },
+	'a claim does not scan the keys if a few due tasks wait for a running one');
+
 $node->stop;
 done_testing();
