@@ -137,6 +137,43 @@ $before = blocks_read($key_index);
 is(deliver('grouped_keys'), $with_key, 'a worker delivers the task of a key that has ended tasks');
 cmp_ok(blocks_read($key_index) - $before, '<', 10, '.. and reads no index pages of these tasks');
 
+# Return by how much a statement increases a counter of its transaction.
+sub increase_of
+{
+	my ($counter, $statement) = @_;
+	my $start = sql("SELECT coalesce($counter, 0)");
+
+	sql($statement);
+	return sql("SELECT coalesce($counter, 0)") - $start;
+}
+
+# Each search passes the tasks that have just ended, so a claim must not repeat one.  The last claim has had a key.
+my $grouped_id = sql(q{SELECT id FROM floors WHERE name = 'grouped_keys'});
+my $claim_grouped = q{SELECT FROM ruststream.claim('grouped_keys')};
+sql('BEGIN');
+publish('grouped_keys', q{'grouped_keys'}, "partition_key => '$_'") for qw(a b);
+is( increase_of(q{pg_stat_get_xact_numscans('grouped_keys_partition_key_locked_until_idx'::regclass)}, $claim_grouped),
+	1,
+	"a claim reads its key's leases once");
+is(increase_of("pg_stat_get_xact_function_calls('ruststream_internal.lease_$grouped_id'::regproc)", $claim_grouped),
+	0, '.. and does not try the statement for tasks without keys');
+sql(<<'SQL');
+ROLLBACK; BEGIN;
+INSERT INTO grouped_keys (group_name, partition_key, retry_after)
+SELECT 'grouped_keys', 'b', now() - interval '0.1 s' FROM generate_series(1, 200);
+UPDATE grouped_keys SET processed_at = now() WHERE processed_at IS NULL;
+INSERT INTO grouped_keys (group_name, partition_key, retry_after) VALUES ('grouped_keys', 'a', now())
+SQL
+cmp_ok(
+	increase_of(
+		q{pg_stat_get_xact_tuples_returned('grouped_keys_group_name_priority_retry_after_id_idx'::regclass)},
+		"SELECT FROM ruststream_internal.first_$grouped_id(ARRAY[ (0, 0, now() - interval '1 s', 'infinity'),
+			(1, 1, now(), 'infinity') ]::ruststream_internal.search_range[], NULL, NULL, 'a')"),
+	'<',
+	10,
+	"the search for a key's first task skips the ended tasks of other keys");
+sql('ROLLBACK');
+
 for my $queue (@handled)
 {
 	my $id = publish($queue, $queue =~ /lock/ ? q{partition_key => 'a'} : ());

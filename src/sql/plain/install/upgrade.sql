@@ -42,6 +42,12 @@
 			ADD ATTRIBUTE unexplained_errors integer;
 	END IF;
 
+	IF NOT EXISTS (SELECT FROM pg_attribute AS a
+		WHERE a.attrelid = 'ruststream_internal.delivery'::regclass AND a.attname = 'is_only_lease')
+	THEN
+		ALTER TYPE ruststream_internal.delivery ADD ATTRIBUTE is_only_lease boolean;
+	END IF;
+
 	CREATE UNLOGGED SEQUENCE IF NOT EXISTS ruststream_internal.next_long_search;
 	CREATE UNLOGGED TABLE IF NOT EXISTS ruststream_internal.unsettled_claim (subscription text, row_id text);
 	ALTER TABLE ruststream_internal.claim_record ADD COLUMN IF NOT EXISTS crashes integer NOT NULL DEFAULT 0;

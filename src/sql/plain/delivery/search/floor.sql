@@ -167,8 +167,11 @@ END $$;
  * A B-tree scan can begin and stop at a column only if all earlier columns are compared for equality.  So a single
  * priority has its own statement.  The key is compared with an array, which leaves it in the order: see {of_key}.
  * Before PostgreSQL 17, an ordered scan can use an array only for its first column.  So after a group, the key is
- * compared with a range.  That scan would pass the index pages of all ended rows of the key, so it begins at the first
- * open row of any key.
+ * compared with a range.  That scan cannot stop at the end of a range, and would pass the index pages of the key's
+ * later ended rows.  So it runs only if the range has an open row of any key.
+ *
+ * The newest range begins with the rows that have just ended, and ends with the open ones.  So search it backward for
+ * such a row.  Any other range may have very many ended rows at its end.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.first_template()
 RETURNS text
@@ -190,7 +193,13 @@ search (template) AS (SELECT $template$
 					WHERE {own_rows} %1$s AND q.{priority} >= r.first_priority AND q.{priority} <= r.last_priority
 						AND q.{retry_after} >= r.first_due
 					%2$s LIMIT 1;
-			END IF;$template$)
+			END IF;$template$),
+newest (has_open_row) AS (SELECT $template$
+			r.first_priority = r.last_priority AND r.first_due > (now() - interval '2 s') AND (
+				SELECT true FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} = r.first_priority
+					AND q.{retry_after} >= r.first_due AND q.{retry_after} <= LEAST(r.last_due, now())
+				ORDER BY q.{retry_after} DESC, q.{id} DESC LIMIT 1)$template$)
 SELECT $template$
 DECLARE
 	r ruststream_internal.search_range;
@@ -211,8 +220,14 @@ BEGIN
 		[[partition_key: ELSE $template$
 			|| CASE WHEN current_setting('server_version_num')::integer >= 170000
 				THEN format(s.template, k.in_array, '{key_order}')
-				ELSE format('[[!group: %s ]] [[group: %s CONTINUE WHEN NOT FOUND; %s ]]',
-					format(s.template, k.in_array, '{key_order}'),
+				ELSE format('[[!group: %s ]] [[group:
+					IF %s THEN
+						priority := r.first_priority;
+						due := r.first_due;
+					ELSE %s
+						CONTINUE WHEN NOT FOUND;
+					END IF; %s ]]',
+					format(s.template, k.in_array, '{key_order}'), n.has_open_row,
 					format(s.template, '', 'ORDER BY {order}'), format(s.template, k.in_range, '{key_order}')) END
 			|| $template$ ]]
 		END IF;
@@ -227,7 +242,7 @@ BEGIN
 		due := r.last_due;
 	END IF;
 END$template$
-FROM key AS k, search AS s;
+FROM key AS k, search AS s, newest AS n;
 $$;
 
 /*
