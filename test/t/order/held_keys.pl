@@ -198,14 +198,15 @@ foreach my $fair (qw(false true))
 
 # The first search shows all due tasks, so a scan of the keys could find no further one.
 ask($other, <<'SQL');
-SELECT ruststream.subscribe('few', ruststream.create_queue('few', 'lease', partition_key => true), NULL);
+SELECT ruststream.create_queue('few', 'lease', partition_key => true);
+SELECT ruststream.subscribe('few', 'few', NULL, lease => '1 h');
 SELECT add('few', t) FROM unnest('{a1, a2, a3}'::text[]) AS t;
 SELECT FROM ruststream.claim('few')
 SQL
-is_deeply(
-	with_pages(q{SELECT id FROM ruststream.claim('few')}, 'few_partition_key_priority%'),
-	{ result => '', pages => 0 },
-	'a claim does not scan the keys if a few due tasks wait for a running one');
+my $blocked = with_pages(q{SELECT id FROM ruststream.claim('few')}, 'few_partition_key_priority%');
+is($blocked->{result}, '', 'a few due tasks wait for a running one');
+# The planner reads the metapage.
+cmp_ok($blocked->{pages}, '<=', 1, '.. and a claim does not scan the keys');
 
 $node->stop;
 done_testing();
