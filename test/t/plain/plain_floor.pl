@@ -150,13 +150,15 @@ sub increase_of
 # Each search passes the tasks that have just ended, so a claim must not repeat one.  The last claim has had a key.
 my $grouped_id = sql(q{SELECT id FROM floors WHERE name = 'grouped_keys'});
 my $claim_grouped = q{SELECT FROM ruststream.claim('grouped_keys')};
+my $set_claims = "pg_stat_get_xact_function_calls('ruststream_internal.lease_$grouped_id'::regproc)";
 sql('BEGIN');
 publish('grouped_keys', q{'grouped_keys'}, "partition_key => '$_'") for qw(a b);
 is( increase_of(q{pg_stat_get_xact_numscans('grouped_keys_partition_key_locked_until_idx'::regclass)}, $claim_grouped),
 	1,
 	"a claim reads its key's leases once");
-is(increase_of("pg_stat_get_xact_function_calls('ruststream_internal.lease_$grouped_id'::regproc)", $claim_grouped),
-	0, '.. and does not try the statement for tasks without keys');
+is(increase_of($set_claims, $claim_grouped), 0, '.. and does not try the statement for tasks without keys');
+publish('grouped_keys', q{'grouped_keys'}) for 1 .. 2;
+is(increase_of($set_claims, "$claim_grouped; $claim_grouped"), 1, '.. until it has claimed such a task');
 sql(<<'SQL');
 ROLLBACK; BEGIN;
 INSERT INTO grouped_keys (group_name, partition_key, retry_after)
