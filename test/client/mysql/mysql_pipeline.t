@@ -253,6 +253,8 @@ for my $queue ([qw(row_lock 1h)], [qw(lease 1h)], [qw(row_lock 0)])
 	my $killer = $server->session;
 
 	make_queue(@$queue);
+	# Otherwise a worker searches for foreign keys after each reconnection, and most kills would hit that slow query.
+	sql('UPDATE ruststream_queue SET `cascade` = 1') if $retention eq '0';
 	my @workers = map { start_worker() } 1 .. 2;
 	while (($rounds++ < 40 || $interrupted < 40) && time() < $until)
 	{
