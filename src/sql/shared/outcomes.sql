@@ -49,12 +49,16 @@ CREATE OR REPLACE FUNCTION ruststream.failed(
 	message text, sqlstate text DEFAULT NULL, detail text DEFAULT NULL, delay interval DEFAULT NULL,
 	worker text DEFAULT NULL, duration interval DEFAULT NULL, function text DEFAULT NULL)
 RETURNS ruststream.outcome
-LANGUAGE sql IMMUTABLE PARALLEL SAFE
+LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ROW('failed', delay, message, sqlstate, (
-	SELECT right(detail, n) FROM generate_series(8000, 2000, -100) AS n
-	WHERE detail <> '' AND octet_length(right(detail, n)) <= 8000
-	ORDER BY n DESC LIMIT 1
-), worker, duration, function)::ruststream.outcome
-$$;
+DECLARE
+	kept integer := 8000;
+BEGIN
+	-- The limit is in bytes, so characters of up to 4 bytes need a further cut.  The margin saves most third ones.
+	WHILE octet_length(detail) > 8000 LOOP
+		detail := right(detail, kept);
+		kept := length(detail) - (octet_length(detail) - 8000) / 4 - 100;
+	END LOOP;
+	RETURN ROW('failed', delay, message, sqlstate, nullif(detail, ''), worker, duration, function)::ruststream.outcome;
+END $$;
