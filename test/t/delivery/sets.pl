@@ -140,6 +140,13 @@ SQL
 sql(refill(60, 'CASE WHEN i > 50 THEN i END') . "SELECT pg_stat_statements_reset(); $claim");
 is(sql($statements), '1', 'a claim needs one statement on the queue for 50 rows');
 
+sql(refill(50) . <<"SQL");
+CREATE FUNCTION notify_workers() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY ruststream; RETURN NULL; END';
+CREATE TRIGGER notify_workers AFTER INSERT ON jobs FOR EACH STATEMENT EXECUTE FUNCTION notify_workers();
+SELECT ruststream.claim('jobs', 0), pg_stat_statements_reset(); $claim $ack
+SQL
+is(sql("$statements; DROP TRIGGER notify_workers ON jobs"), '2', 'a trigger for INSERT does not turn the sets off');
+
 sql(refill(50, 'i') . "$claim SELECT pg_stat_statements_reset(); $ack");
 is(sql($statements), '1', 'so does the ack of 50 live leases with keys');
 my $recent = q{SELECT ruststream_internal.session_value('cursor', id) -> 'recent'
