@@ -85,6 +85,23 @@ RETURNS bigint
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_milliseconds_to_due';
 
+-- Return the columns of ruststream.subscriptions that a round of exchange needs.  This function is inlined.
+CREATE OR REPLACE FUNCTION ruststream_internal.round_subscription(subscription text)
+RETURNS TABLE (queue regclass, owner name, queue_settings jsonb, max_attempts integer, workers_per_key integer,
+	lease interval, rate_limit integer, rate_period interval, rate_limit_per_key integer)
+LANGUAGE sql STABLE
+AS $$
+SELECT s.queue, s.owner, s.queue_settings, s.max_attempts, s.workers_per_key, s.lease, s.rate_limit, s.rate_period,
+	s.rate_limit_per_key
+FROM ruststream.subscriptions AS s WHERE s.name OPERATOR(pg_catalog.=) $1;
+$$;
+
+-- Call lost_attempts_of() for a member of the subscription's owner.  Errors: those of claim.
+CREATE OR REPLACE FUNCTION ruststream_internal.lost_attempts(subscription text, ids text[])
+RETURNS jsonb
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_lost_attempts';
+
 -- wait: return when a row may be due, or when the timeout has passed.  Errors: 25001 inside a transaction block.
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c

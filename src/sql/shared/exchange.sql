@@ -33,8 +33,7 @@ BEGIN
 		'is_ordered', s.queue_settings -> 'fifo' = 'true' OR s.queue_settings ? 'partition_key_column'),
 		s.owner
 	INTO settings, owner
-	FROM ruststream.subscriptions AS s
-	WHERE s.name = subscription;
+	FROM ruststream_internal.round_subscription(subscription) AS s;
 	-- These errors concern the whole call.  Let claim raise them now, or each task would seem to have failed.
 	IF pg_has_role(owner, 'USAGE') IS NOT TRUE OR current_setting('transaction_read_only')::boolean
 		OR current_setting('transaction_isolation') <> 'read committed'

@@ -111,8 +111,9 @@ DECLARE
 BEGIN
 	RETURN QUERY
 	WITH loss AS MATERIALIZED (
-		SELECT f.id, f.attempt, f.worker FROM ruststream.failure AS f
-		WHERE f.subscription = $1 AND f.sqlstate = '55R01')
+		SELECT * FROM jsonb_to_recordset(ruststream_internal.lost_attempts($1,
+			ARRAY(SELECT e ->> 'id' FROM jsonb_array_elements(retries) AS e)))
+			AS f (id text, attempt bigint, worker text))
 	SELECT r.place, CASE
 		WHEN r.has_expired AND r.id = ANY (running) THEN 'running'
 		-- A reopened row keeps its attempt and its failures.  The claim that has recorded an expired lease has also
@@ -189,8 +190,9 @@ DECLARE
 BEGIN
 	-- Even planning can run the code of a table's owner, and only claim can protect other roles from that.  A policy
 	-- needs the caller's path.  Partitions and shards are claimed in another order.
-	SELECT s.queue INTO relation FROM ruststream.subscriptions AS s JOIN pg_class AS c ON c.oid = s.queue
-	WHERE s.name = subscription AND s.owner = session_user AND s.owner = current_user
+	SELECT s.queue INTO relation
+	FROM ruststream_internal.round_subscription(subscription) AS s JOIN pg_class AS c ON c.oid = s.queue
+	WHERE s.owner = session_user AND s.owner = current_user
 		AND pg_get_userbyid(c.relowner) = s.owner AND NOT c.relrowsecurity AND c.relkind = 'r'
 		AND to_regclass('pg_catalog.pg_dist_partition') IS NULL;
 	-- Without a retry_after column, the claim passes over a row that has just failed, but this query would not.
@@ -290,12 +292,14 @@ BEGIN
 		BEGIN
 			claim := ruststream_internal.claim_tasks(path, subscription, settings, wanted);
 			-- The claim also revokes an expired lease if another task of the same key or group is more urgent.
-			IF running <> '{}' AND settings -> 'is_ordered' = 'true' AND EXISTS (
-				SELECT FROM ruststream.failure AS f
-				WHERE f.subscription = $2 AND f.at >= started AND f.sqlstate = '55R01' AND f.id = ANY (running))
-			THEN
-				RAISE object_not_in_prerequisite_state USING
-					MESSAGE = 'claims wait until the expired lease of a running task is renewed';
+			-- A query in the same condition would start an executor in each round.
+			IF running <> '{}' AND settings -> 'is_ordered' = 'true' THEN
+				PERFORM FROM jsonb_to_recordset(ruststream_internal.lost_attempts(subscription, running))
+					AS f (at numeric) WHERE f.at >= epoch;
+				IF FOUND THEN
+					RAISE object_not_in_prerequisite_state USING
+						MESSAGE = 'claims wait until the expired lease of a running task is renewed';
+				END IF;
 			END IF;
 			claimed := coalesce(claim.tasks, '{}');
 			fitting := cardinality(claimed);

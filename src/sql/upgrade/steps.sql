@@ -46,3 +46,5 @@ ALTER TABLE ruststream_internal.subscription ADD COLUMN IF NOT EXISTS rate_limit
 ALTER TABLE ruststream_internal.external_worker
 	ADD COLUMN IF NOT EXISTS stuck_slots integer NOT NULL DEFAULT 0,
 	ADD COLUMN IF NOT EXISTS stops_cron boolean NOT NULL DEFAULT false;
+
+CREATE INDEX IF NOT EXISTS failure_history_row ON ruststream_internal.failure_history USING hash (row_id);

@@ -188,7 +188,8 @@ SQL
 # C calls these only as the owner of our tables.
 my %is_owners =
   map { $_ => 1 }
-  qw(check_prunable has_target is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
+  qw(check_prunable failures_of has_target is_from_coordinator pause_schedule send_names single_run_id supervise_node
+  wake_runs);
 
 find(
 	sub {

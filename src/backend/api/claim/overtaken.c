@@ -1,7 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * overtaken.c
- *	  Fail an attempt whose lease was cleared, after ruststream.settle has refused that.
+ *	  Fail an attempt whose lease was cleared, after ruststream.settle has refused that.  Also tell
+ *	  ruststream.exchange which attempts have lost their lease.
  *
  * delivery/settle/cleared.c says why a cleared lease is a failure.
  *
@@ -24,6 +25,7 @@
 #include "access/xact.h"
 #include "utils/builtins.h"
 
+RS_FUNCTION_INFO(rs_sql_lost_attempts);
 RS_FUNCTION_INFO(rs_sql_record_overtaken);
 
 /*
@@ -75,4 +77,15 @@ RS_QUEUE_FUNCTION(rs_sql_record_overtaken)
 	}
 	rs_claim_end_call(&call);
 	PG_RETURN_VOID();
+}
+
+/* ruststream_internal.lost_attempts(subscription text, ids text[]) is strict. */
+RS_QUEUE_FUNCTION(rs_sql_lost_attempts)
+{
+	RsRow *row = rs_claim_find_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	NullableDatum arguments[] = {{.value = rs_row_get(row, RS_SUBSCRIPTION_ID)}, fcinfo->args[1]};
+	NullableDatum result = rs_call_as_extension("lost_attempts_of", 2, arguments);
+
+	fcinfo->isnull = result.isnull;
+	return result.value;
 }

@@ -46,9 +46,8 @@ rs_has_recorded_end(const RsDelivery *delivery)
 	uint64 found;
 
 	PushActiveSnapshot(GetTransactionSnapshot());
-	found = rs_catalog_execute("SELECT FROM ruststream_internal.failure_history "
-							   "WHERE subscription_id = $1 AND row_id = $2 "
-							   "AND (attempt = $3 AND at >= $4 OR worker IS NULL AND at >= $5)",
+	found = rs_catalog_execute("SELECT FROM ruststream_internal.failures_of($1, $2) "
+							   "WHERE attempt = $3 AND at >= $4 OR worker IS NULL AND at >= $5",
 							   lengthof(types), types, values, NULL);
 	PopActiveSnapshot();
 	return found > 0;
@@ -66,8 +65,7 @@ rs_is_newest_failure(const RsDelivery *delivery)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	found =
 		rs_catalog_execute("SELECT WHERE $3 = (SELECT attempt "
-						   "FROM ruststream_internal.failure_history "
-						   "WHERE subscription_id = $1 AND row_id = $2 ORDER BY id DESC LIMIT 1)",
+						   "FROM ruststream_internal.failures_of($1, $2) ORDER BY id DESC LIMIT 1)",
 						   lengthof(types), types, values, NULL);
 	PopActiveSnapshot();
 	return found > 0;

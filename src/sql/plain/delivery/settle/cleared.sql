@@ -22,8 +22,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN d.attempt IS NOT DISTINCT FROM (SELECT f.attempt FROM ruststream_internal.failure_history AS f
-		WHERE f.subscription_id = s.id AND f.row_id = d.id ORDER BY f.id DESC LIMIT 1);
+	RETURN d.attempt IS NOT DISTINCT FROM (
+		SELECT f.attempt FROM ruststream_internal.failures_of(s.id, d.id) AS f ORDER BY f.id DESC LIMIT 1);
 END $$;
 
 /*
@@ -39,9 +39,8 @@ AS $$
 DECLARE
 	written_at pg_catalog.timestamptz := ruststream_internal.lease_written_at(s, d);
 BEGIN
-	RETURN EXISTS (SELECT FROM ruststream_internal.failure_history AS f
-		WHERE f.subscription_id = s.id AND f.row_id = d.id
-			AND (f.attempt = d.attempt AND f.at >= written_at OR f.worker IS NULL AND f.at >= d.lease));
+	RETURN EXISTS (SELECT FROM ruststream_internal.failures_of(s.id, d.id) AS f
+		WHERE f.attempt = d.attempt AND f.at >= written_at OR f.worker IS NULL AND f.at >= d.lease);
 END $$;
 
 -- Return false if a delivery has lost its lease for a known other reason.

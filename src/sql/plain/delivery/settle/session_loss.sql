@@ -307,9 +307,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN EXISTS (SELECT FROM ruststream_internal.failure_history AS f
-		WHERE f.subscription_id = s.id AND f.row_id = d.id
-			AND (f.attempt = d.attempt - 1 OR f.attempt < d.attempt AND f.at >= clock_timestamp() - s.lease)
+	RETURN EXISTS (SELECT FROM ruststream_internal.failures_of(s.id, d.id) AS f
+		WHERE (f.attempt = d.attempt - 1 OR f.attempt < d.attempt AND f.at >= clock_timestamp() - s.lease)
 			AND f.sqlstate = '55R01' AND f.worker IS NOT NULL);
 END $$;
 
