@@ -612,6 +612,74 @@ sub test_session
 	return;
 }
 
+# Return how many entries of one of our tables and of its indexes the code reads.
+sub reads_of
+{
+	my ($table, $code) = @_;
+	my $reads = qq{SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+		WHERE relnamespace = 'ruststream_internal'::regnamespace AND starts_with(relname, '$table')};
+
+	$db->begin_work;
+	my $before = value($reads);
+	$code->();
+	my $count = value($reads) - $before;
+	$db->commit;
+	return $count;
+}
+
+sub test_costs
+{
+	$db = connect_as('app');
+	new_queue(1, 'max_attempts => 9', 'partition_key => true');
+	$node->safe_psql(
+		$edition,
+		q{INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, row_id, sqlstate)
+		SELECT now(), id, name, queue, -i, '55R01'
+		FROM ruststream_internal.subscription, generate_series(1, 1000) AS i});
+	my $round = round([ report(claim(1), 'failed') ], 1);
+	cmp_ok(reads_of(failure_history => sub { $round = round([ report($round->{tasks}[0], 'failed') ], 1, 0, ['7']) }),
+		'<', 200, "$edition: a failure and its retry read little of the history");
+	is(claimed($round), '1#3 needs_slot', "$edition: that round has claimed the retry");
+
+	is($node->safe_psql($edition, <<'SQL'), "t\n1", "$edition: a long traceback is cut once");
+BEGIN;
+SET track_functions = pl;
+ALTER FUNCTION pg_catalog.right RENAME TO cut;
+CREATE FUNCTION pg_catalog.right(text, integer) RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN cut($1, $2); END';
+SELECT (ruststream.failed('no', detail => 'y' || repeat('x', 8000))).detail = repeat('x', 8000);
+SELECT pg_stat_get_xact_function_calls('pg_catalog.right'::regproc);
+ROLLBACK;
+SQL
+	return if $edition ne 'plain';
+
+	new_queue(3, '', 'retention => NULL');
+	$db->do(
+		q{INSERT INTO ruststream_internal.subscription OVERRIDING SYSTEM VALUE
+		SELECT c.* FROM ruststream_internal.subscription AS s, generate_series(1001, 1300) AS i,
+			jsonb_populate_record(s, jsonb_build_object('id', i, 'name', i)) AS c;
+		ANALYZE ruststream_internal.subscription});
+	my ($task) = claim(1);
+	my $reset = 'SELECT ruststream_internal.reset_session(ruststream_internal.save_settings())';
+	$db->do($reset);
+	cmp_ok(
+		reads_of(
+			subscription => sub { ($task) = @{ round([ report($task, 'ack') ], 1, 1)->{tasks} }; $db->do($reset) }),
+		'<', 100,
+		'neither a round nor a reset reads all subscriptions');
+	$db->do('DELETE FROM ruststream_internal.subscription WHERE id > 1000');
+
+	my $remembered = 'SELECT ruststream_internal.remembered_settings()::text';
+	my $before = value($remembered);
+	$db->do($reset);
+	is(value($remembered), $before, 'the reset keeps what the session remembers');
+	like($before, qr/noted_\d+,\d/, 'that includes the settings of its claims');
+
+	$db = connect_as('app');
+	$db->do(q{SELECT ruststream.settle('jobs', ?, lease => ?)}, undef, @$task{qw(id lease)});
+	unlike(value($remembered), qr/session\.\w+_\d/, 'an ack leaves no setting per subscription for the resets');
+	return;
+}
+
 $node->safe_psql(
 	'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE worker LOGIN; CREATE ROLE member LOGIN IN ROLE app;
 	CREATE ROLE watcher LOGIN IN ROLE pg_monitor; CREATE ROLE watching_member LOGIN IN ROLE pg_monitor, app');
@@ -630,6 +698,7 @@ foreach my $name (qw(extension plain))
 	test_atomic();
 	test_errors();
 	test_session();
+	test_costs();
 }
 
 $node->safe_psql('postgres', q{CREATE DATABASE latin OWNER app TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'});

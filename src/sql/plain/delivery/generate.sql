@@ -99,6 +99,9 @@ BEGIN
 		'change_headers', CASE ruststream_internal.column_type(queue.relation, queue.headers_column)
 			WHEN 'jsonb'::regtype THEN 'ruststream_internal.change_jsonb_headers'
 			ELSE 'ruststream_internal.change_headers' END,
+		'has_citus', to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL,
+		'sole_owner', CASE WHEN s.handler_oid = 0 THEN ruststream_internal.sole_owner(queue.relation) END,
+		'one_ack', quote_literal('{"ack": 1}'),
 		'allows_sets', ruststream_internal.allows_sets(queue),
 		'floor', ruststream_internal.floor_scope(s, queue),
 		-- The count stops at the column's largest value, because an overflow would fail the claim.
@@ -160,7 +163,6 @@ BEGIN
 		'input', input,
 		'or_declared', coalesce('OR ' || ruststream_internal.names_declared_relations(), ''),
 		'has_command', s.command IS NOT NULL,
-		'has_citus', to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL,
 		'strict', handler.proisstrict,
 		'takes_delivery', handler.pronargs > 1,
 		'batch', s.batch_size IS NOT NULL,
@@ -275,13 +277,14 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	setting pg_catalog.text := 'ruststream_session.watched_' || s.id;
-	-- Some changes invalidate no plan, for example those of memberships.  So add the current second.
-	watched pg_catalog.text := ruststream_internal.watch(s.id, waits => true)
-		|| floor(date_part('epoch', clock_timestamp()))::text;
+	watched pg_catalog.text := ruststream_internal.watch(s.id, waits => true);
+	this_second pg_catalog.text := floor(date_part('epoch', clock_timestamp()));
+	checks pg_catalog.text;
 BEGIN
-	IF watched = current_setting(setting, true) THEN
-		PERFORM ruststream_internal.check_caller(s.queue, s.handler_oid);
+	IF ruststream_internal.is_watched(s.id, watched) THEN
+		IF NOT starts_with(watched, 'owner') THEN
+			PERFORM ruststream_internal.check_caller(s.queue, s.handler_oid);
+		END IF;
 	ELSIF NOT ruststream_internal.open(s, queue, waits => true) THEN
 		s := ruststream_internal.generate(s.name);
 		PERFORM ruststream_internal.check_caller(NULL, s.handler_oid);
@@ -289,7 +292,10 @@ BEGIN
 	ELSIF s = ruststream_internal.subscription_of(s.name) AND queue = ruststream_internal.queue_of(s.queue)
 		AND current_setting('transaction_isolation') = 'read committed'
 	THEN
-		PERFORM set_config(setting, watched, false);
+		checks := current_setting('ruststream_session.watched', true);
+		PERFORM set_config('ruststream_session.watched',
+			concat('|', s.id, ':', watched, this_second,
+				CASE WHEN checks LIKE '%' || this_second THEN checks END), false);
 	END IF;
 	RETURN s;
 END $$;

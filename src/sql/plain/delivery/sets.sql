@@ -142,11 +142,11 @@ SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz;
 	d ruststream_internal.delivery; -- without an outcome, it stands for an ack
-	own_cursor pg_catalog.text := concat(current_setting('ruststream_session.cursor_{subscription}', true));
+	own_cursor pg_catalog.text := COALESCE(current_setting('ruststream_session.cursor_{subscription}', true), '');
 	watched pg_catalog.text;
 	ignored boolean; -- An assignment is cheaper than PERFORM, which starts an executor.
 BEGIN
-	[[allows_sets:
+	[[lease: [[allows_sets:
 	-- Behind a pooler, each session soon has a cursor, but most acks do not change it.
 	IF own_cursor <> '' THEN
 		IF jsonb_exists(own_cursor::jsonb, 'round')
@@ -157,15 +157,16 @@ BEGIN
 		END IF;
 	END IF;
 	BEGIN
-		watched := ruststream_internal.watch_{subscription}(true) || floor(date_part('epoch', clock_timestamp()))::text;
+		watched := ruststream_internal.watch_{subscription}(true);
 	EXCEPTION
 		WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
 			RETURN NULL; -- An object was renamed or dropped.
 	END;
-	IF (watched = current_setting('ruststream_session.watched_{subscription}', true)) IS NOT TRUE THEN
+	IF ruststream_internal.is_watched({subscription}, watched) IS NOT TRUE THEN
 		RETURN NULL;
+	ELSIF NOT starts_with(watched, 'owner') THEN
+		ignored := ruststream_internal.check_caller({queue}::regclass [[handler: , {handler_oid}]]) IS NULL;
 	END IF;
-	ignored := ruststream_internal.check_caller({queue}::regclass [[handler: , {handler_oid}]]) IS NULL;
 	{use_path}
 	now := clock_timestamp();
 	{end} WHERE q.{id} = id::{id_type} AND ({is_own}
@@ -174,11 +175,17 @@ BEGIN
 			AND EXISTS (SELECT FROM {table} AS o WHERE o.{id} = id::{id_type} {lock_rows}))]]) IS TRUE;
 	IF FOUND THEN
 		SET CONSTRAINTS ALL IMMEDIATE;
-		ignored := ruststream_internal.count({subscription}, NULL, 1) IS NULL;
-		ignored := ruststream_internal.citus_fence() IS NULL;
+		-- Only a merge of the counters is worth the call of count().
+		IF random() < 0.01::pg_catalog.float8 THEN
+			ignored := ruststream_internal.count({subscription}, NULL, 1, merge_chance=>1) IS NULL;
+		ELSE
+			INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
+			VALUES ({subscription}, {one_ack}, clock_timestamp());
+		END IF;
+		[[has_citus: ignored := ruststream_internal.citus_fence() IS NULL;]]
 		SET CONSTRAINTS ALL DEFERRED; -- as in settle_for_caller
 		RETURN true;
-	END IF;]]
+	END IF;]] ]]
 	RETURN false;
 END$template$::pg_catalog.text;
 $$;
@@ -196,7 +203,7 @@ DECLARE
 BEGIN
 	-- Save most claims the query of note_worker().
 	IF current_setting(setting, true) IS DISTINCT FROM this_second THEN
-		PERFORM ruststream_internal.note_worker(s), set_config(setting, this_second, false);
+		PERFORM ruststream_internal.note_worker(s), ruststream_internal.keep(setting, this_second);
 	END IF;
 	-- The lock shows ruststream.why that the session is a worker.
 	PERFORM ruststream_internal.flush_commit(),

@@ -52,28 +52,51 @@ BEGIN
 END $$;
 
 /*
- * Return the settings in which the plain edition remembers subscriptions between transactions, as pairs for
- * restore_settings().  Without them, the session would check each subscription again, and lose its cursors.
+ * Set a parameter ruststream_session.* in which the session remembers a subscription between transactions.  List its
+ * name in ruststream_session.kept, so that it survives the reset after a task.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.remembered_settings()
+CREATE OR REPLACE FUNCTION ruststream_internal.keep(setting text, value text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	kept pg_catalog.text;
+BEGIN
+	IF concat(current_setting(setting, true)) = '' THEN
+		kept := concat(current_setting('ruststream_session.kept', true));
+		IF strpos(kept || ' ', concat(' ', split_part(setting, '.', 2), ' ')) = 0 THEN
+			kept := set_config('ruststream_session.kept', concat(kept, ' ', split_part(setting, '.', 2)), false);
+		END IF;
+	END IF;
+	value := set_config(setting, value, false);
+END $$;
+
+-- Return the settings of keep(), and their list, as pairs.
+CREATE OR REPLACE FUNCTION ruststream_internal.listed_settings()
 RETURNS text[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
-SET plan_cache_mode = force_generic_plan
 AS $$
-DECLARE
-	kinds CONSTANT pg_catalog.text[] :=
-		'{check_after,cursor,fingerprint,has_floor,look_after,noted,pruned,rest,returns,watched}';
 BEGIN
-	-- A session has one of these two settings as soon as it has checked or polled a subscription.
-	RETURN ARRAY(
-		SELECT ARRAY[n.name, current_setting(n.name, true)]
-		FROM ruststream_internal.subscription AS s
-			CROSS JOIN LATERAL (SELECT concat('ruststream_session.', unnest(kinds), '_', s.id)) AS n (name)
-		WHERE concat(current_setting('ruststream_session.fingerprint_' || s.id, true),
-				current_setting('ruststream_session.look_after_' || s.id, true)) <> ''
-			AND current_setting(n.name, true) <> '');
+	RETURN ARRAY(SELECT ARRAY[n.name, current_setting(n.name, true)] FROM (SELECT 'ruststream_session.'
+		|| unnest(string_to_array('kept' || current_setting('ruststream_session.kept'), ' '))) AS n (name));
 END $$;
+
+/*
+ * Return the settings in which the plain edition remembers subscriptions between transactions, as pairs for
+ * restore_settings().  Without them, the session would check each subscription again, and lose its cursors.
+ *
+ * Each pair makes each task more expensive, so all subscriptions share the two settings that an ack needs.  This
+ * function is inlined.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.remembered_settings()
+RETURNS text[]
+LANGUAGE sql STABLE
+RETURN CASE WHEN current_setting('ruststream_session.kept', true) <> '' THEN ruststream_internal.listed_settings() END
+	|| ARRAY[
+		['ruststream_session.fingerprints', current_setting('ruststream_session.fingerprints', true)],
+		['ruststream_session.watched', current_setting('ruststream_session.watched', true)]];
 
 /*
  * Remove all state that a worker's task has left in a session, and restore a result of save_settings().  DISCARD ALL
@@ -89,7 +112,7 @@ DECLARE
 	name pg_catalog.text;
 	ignored pg_catalog.text; -- an assignment costs less than PERFORM
 BEGIN
-	FOR name IN SELECT p.name FROM pg_prepared_statement() AS p WHERE p.from_sql LOOP
+	FOREACH name IN ARRAY ARRAY(SELECT p.name FROM pg_prepared_statement() AS p WHERE p.from_sql) LOOP
 		EXECUTE format('DEALLOCATE %I', name);
 	END LOOP;
 	-- PL/pgSQL has a CLOSE of its own.
@@ -99,8 +122,6 @@ BEGIN
 	DISCARD TEMP;
 	ignored := pg_advisory_unlock_all();
 	-- Between the tasks of a group (shared/group.sql), keeping these would cost more than finding them again once.
-	IF coalesce(current_setting('ruststream_session.group', true), '') = '' THEN
-		saved := saved || ruststream_internal.remembered_settings();
-	END IF;
-	ignored := ruststream_internal.restore_settings(saved);
+	ignored := ruststream_internal.restore_settings(CASE WHEN current_setting('ruststream_session.group', true) <> ''
+		THEN saved ELSE saved || ruststream_internal.remembered_settings() END);
 END $$;

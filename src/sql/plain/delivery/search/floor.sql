@@ -462,7 +462,7 @@ BEGIN
 	ELSE
 		pause := '250 ms';
 	END IF;
-	PERFORM set_config(has_floor, (pause IS NOT NULL)::text, false),
-		set_config('ruststream_session.look_after_' || subscription_id,
-			floor(1000 * extract(epoch FROM clock_timestamp() + coalesce(pause, '2 s')))::text, false);
+	PERFORM ruststream_internal.keep(has_floor, (pause IS NOT NULL)::text),
+		ruststream_internal.keep('ruststream_session.look_after_' || subscription_id,
+			floor(1000 * extract(epoch FROM clock_timestamp() + coalesce(pause, '2 s')))::text);
 END $$;
