@@ -82,6 +82,15 @@ copy_standard_input(const request *asked)
 	return copy;
 }
 
+void
+rewind_lines(line_reader *me)
+{
+	if (fseeko(me->file, me->start, SEEK_SET) != 0)
+		complain(me->asked, "standard input cannot be read");
+	me->lines_read = 0;
+	me->total = 0;
+}
+
 /*
  * Read all lines once, so that a bad one ends the program before its transaction begins.  A later
  * exit would leave SQLite's journal behind, and read-only connections cannot roll that back.
@@ -89,14 +98,10 @@ copy_standard_input(const request *asked)
 static void
 check_lines(line_reader *me)
 {
-	off_t start = ftello(me->file);
-
+	me->start = ftello(me->file);
 	while (read_chunk(me))
 		continue;
-	if (fseeko(me->file, start, SEEK_SET) != 0)
-		complain(me->asked, "standard input cannot be read");
-	me->lines_read = 0;
-	me->total = 0;
+	rewind_lines(me);
 }
 
 void

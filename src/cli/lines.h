@@ -19,6 +19,7 @@ typedef struct line_reader
 {
 	const request *asked;
 	FILE *file;
+	off_t start;        /* the position of the first line in the file */
 	int64_t lines_read; /* includes blank ones */
 	int64_t total;      /* of the lines in all chunks so far */
 
@@ -38,6 +39,7 @@ typedef struct line_reader
  */
 extern void open_lines(line_reader *me, const request *asked);
 extern bool read_chunk(line_reader *me);
+extern void rewind_lines(line_reader *me);
 extern int finish_lines(line_reader *me, int code);
 /* Print an error that the line with this number has caused.  hint and state may be empty. */
 extern void print_line_error(const request *asked, int64_t number, int code, const char *message,

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { apply, defineJob } from "../../src/node/src/index.ts";
 import { checkEnqueue, job } from "./enqueue_cases.ts";
-import { column, testEditions } from "./harness.ts";
+import { column, pg, testEditions } from "./harness.ts";
 
 testEditions("enqueue", async (t, pool) => {
     await apply(pool, [job]);
@@ -32,6 +32,17 @@ testEditions("enqueue", async (t, pool) => {
         const options = (payload) => ({ uniqueKey: "k".repeat(payload) });
         await assert.rejects(job.enqueueMany(pool, [1234, 3000], options), { code: "54000" });
         assert.deepEqual(await column(pool, `SELECT id FROM ${job.table} WHERE payload = '1234'`), []);
+    });
+
+    await t.test("enqueueMany works before an update has added publish_many", async () => {
+        const admin = new pg.Client({ database: pool.options.database });
+        await admin.connect();
+        try {
+            await admin.query("BEGIN; ALTER FUNCTION ruststream.publish_many RENAME TO later");
+            assert.equal(new Set(await job.enqueueMany(admin, Array(30).fill(1))).size, 30);
+        } finally {
+            await admin.end();
+        }
     });
 
     await t.test("a job that was not applied gets an error with the remedy", async () => {

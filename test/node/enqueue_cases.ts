@@ -51,6 +51,20 @@ export async function checkEnqueue(t, pool, db, inTransaction) {
         assert.equal(Math.round((delayed.retry_after - delayed.published_at) / 3_600_000), 40 * 24);
     });
 
+    await t.test("a long list needs only two INSERTs", async () => {
+        const payloads = Array.from({ length: 30 }, (_, n) => [null, [[n], [n]], `"${n}`][n % 3]);
+        const options = (_, n) => ({ uniqueKey: `long ${n % 28}`, priority: n, delay: 1000, headers: { n: `${n}` } });
+        const ids = await job.enqueueMany(db, payloads, options);
+        const { rows } = await pool.query(`SELECT id::text, payload, priority, headers, cmin::text FROM ${job.table}
+            WHERE unique_key ^@ 'long' ORDER BY priority`);
+        assert.deepEqual(ids, [...rows.map((row) => row.id), null, null]);
+        assert.deepEqual(
+            rows.map((row) => [row.payload, row.priority, row.headers]),
+            payloads.slice(0, 28).map((payload, n) => [payload, n, { n: `${n}` }]),
+        );
+        assert.equal(new Set(rows.map((row) => row.cmin)).size, 2);
+    });
+
     await t.test("enqueueMany gives each task its options, and null for a duplicate", async () => {
         const ids = await job.enqueueMany(db, ["a", "b", "a", "c"], (key, priority) => ({ uniqueKey: key, priority }));
         const rows = await Promise.all(ids.map(read));

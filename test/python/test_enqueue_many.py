@@ -10,12 +10,12 @@ import pytest
 from test_enqueue import async_transaction, transaction
 
 import pg_ruststream
-from pg_ruststream.api import bulk, hooks, limits
+from pg_ruststream.api import hooks, tasks
 
 pytestmark = pytest.mark.long
 
 TABLE = "ruststream_tasks.task"
-ITEMS = [(n,) for n in range(bulk.MIN_TASKS)]
+ITEMS = [(n,) for n in range(tasks.MANY)]
 
 
 @pytest.fixture
@@ -120,14 +120,11 @@ def test_headers(db: Any, job: Any) -> None:
     assert (db.tasks("headers"), inserts(db)) == ([headers] * len(ITEMS), 2)
 
 
-def test_the_server_checks_a_payload_that_can_outgrow_the_limit(
-    db: Any, job: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "PAYLOAD", limits.Limit("the payload", 10_000, ""))
-    job.enqueue_many(db.connection, ITEMS)
-    assert inserts(db) == 2
-    job.enqueue_many(db.connection, [*ITEMS[1:], ([1e308] * 40,)])
-    assert inserts(db) == 2 + len(ITEMS)
+def test_a_schema_without_publish_many(db: Any, job: Any, admin: Any) -> None:
+    admin.execute("ALTER FUNCTION ruststream.publish_many RENAME TO later")
+    with db.connection.transaction():
+        ids = job.enqueue_many(db.connection, ITEMS)
+    assert (ids, inserts(db)) == (db.tasks("id::text AS text"), len(ITEMS))
 
 
 def test_a_trigger_that_skips_a_task(db: Any, job: Any) -> None:

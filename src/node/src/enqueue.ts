@@ -1,4 +1,4 @@
-// Turn payloads and options into one call of ruststream.publish for each task.
+// Turn payloads and options into a call of ruststream.publish or ruststream.publish_many.
 import { inspect, types } from "node:util";
 import type { Job } from "./job.ts";
 import { checkOptions, integer, interval, isRecord, isText, milliseconds, type Rule, TEXT } from "./options.ts";
@@ -30,16 +30,30 @@ const RULES: Record<keyof EnqueueOptions, Rule> = {
     uniqueKey: TEXT,
 };
 
-// The only parameter is text, because each ORM converts other types in its own way.  The payload is a string inside
-// that JSON, so that a payload of null stays distinct from an omitted field.
-const BEFORE_TASKS = `
-    SELECT ruststream.publish(t.queue::pg_catalog.regclass, t.payload::pg_catalog.jsonb, priority => t.priority,
-        delay => t.delay, run_at => t."runAt", headers => t.headers, partition_key => t."partitionKey",
-        unique_key => t."uniqueKey") AS id
-    FROM pg_catalog.json_to_recordset(`;
-const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json) AS t (queue pg_catalog.text, payload pg_catalog.text,
-        priority integer, delay interval, "runAt" pg_catalog.timestamptz, headers pg_catalog.jsonb,
-        "partitionKey" pg_catalog.text, "uniqueKey" pg_catalog.text)`;
+// The only parameter is text, because each ORM converts other types in its own way.  Each payload is a string
+// inside that JSON, because the server would take null for no payload, and an array for a further dimension.
+const BEFORE_TASKS = "WITH t AS (SELECT * FROM pg_catalog.json_to_record(";
+const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json)
+    AS t (queue pg_catalog.text, payloads pg_catalog.text[], options pg_catalog.jsonb[])) `;
+const PUBLISH = `
+    SELECT ruststream.publish(t.queue::pg_catalog.regclass, u.payload::pg_catalog.jsonb, NULL, o.priority, o.delay,
+        o.headers, o.partition_key, o.run_at, o.unique_key) AS id
+    FROM t, ROWS FROM (pg_catalog.unnest(t.payloads), pg_catalog.unnest(t.options)) AS u (payload, options),
+        pg_catalog.jsonb_to_record(u.options) AS o (priority integer, delay interval, headers pg_catalog.jsonb,
+            partition_key pg_catalog.text, run_at pg_catalog.timestamptz, unique_key pg_catalog.text)`;
+const PUBLISH_MANY = `
+    SELECT pg_catalog.unnest(ruststream.publish_many(t.queue::pg_catalog.regclass, t.payloads::pg_catalog.jsonb[],
+        options => t.options)) AS id FROM t`;
+
+/** Fewer tasks would not make up for the round trip of hasPublishMany. */
+const MANY = 20;
+
+/** Enqueueing must work before the schema is updated, and an error would abort the caller's transaction. */
+async function hasPublishMany(db: Database): Promise<boolean> {
+    const before = "SELECT '' AS id WHERE pg_catalog.has_function_privilege(pg_catalog.to_regproc(";
+    const after = "::pg_catalog.text)::pg_catalog.oid, 'EXECUTE')";
+    return (await selectIds(db, before, "ruststream.publish_many", after)).length > 0;
+}
 
 // TypeScript 6 does not declare this function.
 const { isRawJSON } = JSON as unknown as { isRawJSON(value: unknown): boolean };
@@ -84,16 +98,20 @@ export async function publish<Payload>(
         );
     }
 
-    const tasks = Array.from(payloads, (payload: Payload, index) => {
+    const ownOptions = Array.from(payloads, (payload: Payload, index) => {
         const own = typeof options === "function" ? options(payload, index) : options;
         checkOptions(subject, own, RULES);
         if (own.delay !== undefined && own.runAt) throw new TypeError(`${subject}: pass delay or runAt, but not both`);
         if (own.partitionKey !== undefined && !job.partitioned) {
             throw new TypeError(`${subject}: partitionKey needs "partitioned: true" in the job's definition`);
         }
-        return { ...own, delay: interval(own.delay), queue: job.table, payload: toJson(job.name, payload) };
+        const { priority, delay, runAt: run_at, headers, partitionKey: partition_key, uniqueKey: unique_key } = own;
+        return { priority, delay: interval(delay), run_at, headers, partition_key, unique_key };
     });
-    return selectIds(db, BEFORE_TASKS, JSON.stringify(tasks), AFTER_TASKS).catch((error) => {
+    const texts = Array.from(payloads, (payload) => toJson(job.name, payload));
+    const tasks = JSON.stringify({ queue: job.table, payloads: texts, options: ownOptions });
+    const query = texts.length >= MANY && (await hasPublishMany(db)) ? PUBLISH_MANY : PUBLISH;
+    return selectIds(db, BEFORE_TASKS, tasks, AFTER_TASKS + query).catch((error) => {
         // Drizzle wraps the server's error.  These codes mean that a schema or a table does not exist.
         if (!["3F000", "42P01"].includes(error?.cause?.code ?? error?.code)) throw error;
         throw new Error(`${subject} is not in this database. Pass it to apply first.`, { cause: error });

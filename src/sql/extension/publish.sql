@@ -34,3 +34,9 @@ CREATE OR REPLACE FUNCTION ruststream.publish(
 RETURNS text
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_publish';
+
+-- For publish_many: execute the statement of insertion() as the same role as publish.  Return NULL if there is none.
+CREATE OR REPLACE FUNCTION ruststream_internal.insert_tasks(queue regclass, tasks ruststream_internal.new_task[])
+RETURNS text[]
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_insert_tasks';

@@ -122,6 +122,12 @@ subtest 'SQLite without WAL' => sub {
 subtest 'PostgreSQL' => sub {
 	($url, $sql) = (server()->url =~ s/postgres@/app@/r, \&app);
 	test_lines();
+
+	my $many = "1\n" x 600;
+	my $inserts = 'SELECT count(DISTINCT cmin::text) FROM jobs';
+	is(lines($many) . app($inserts), "0 600\n4", 'a chunk needs two INSERTs');
+	server()->sql('dbname=postgres', 'ALTER FUNCTION ruststream.publish_many RENAME TO later');
+	is(lines($many) . app($inserts), "0 600\n600", 'a schema without publish_many gets one for each line');
 };
 
 done_testing();

@@ -20,7 +20,6 @@ from ..database.adapters import execute, sqlstate
 from ..logs import printable
 from . import (
     arguments,
-    bulk,
     debouncing,
     definitions,
     hooks,
@@ -53,6 +52,23 @@ PUBLISH = f"""SELECT CASE WHEN NOT q.coalescing THEN ruststream.publish(
     FROM {QUEUES} AS q, pg_catalog.jsonb_array_elements({{}}::pg_catalog.jsonb)
         WITH ORDINALITY AS t (payload, number)
     WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
+
+# This has the same values and rows.
+PUBLISH_MANY = f"""SELECT pg_catalog.unnest(CASE WHEN q.coalescing THEN ARRAY[NULL]
+        ELSE ruststream.publish_many('{TABLE}'::pg_catalog.regclass,
+            ARRAY(SELECT pg_catalog.jsonb_array_elements(o.payloads)), q.name,
+            o.priority, o.delay, o.headers, o.partition_key, o.run_at) END), q.coalescing
+    FROM {QUEUES} AS q,
+        (VALUES ({{}}::integer, {{}}::interval, {{}}::pg_catalog.timestamptz, {{}}, {{}},
+            {{}}::pg_catalog.jsonb, {{}}::pg_catalog.jsonb))
+            AS o (priority, delay, run_at, partition_key, unique_key, headers, payloads)
+    WHERE q.name OPERATOR(pg_catalog.=) {{}}"""
+
+# Enqueueing must work before the schema is updated, and an error would abort the caller's
+# transaction.  Fewer tasks than MANY would not make up for this round trip.
+HAS_PUBLISH_MANY = """SELECT true WHERE pg_catalog.has_function_privilege(
+    pg_catalog.to_regproc('ruststream.publish_many')::pg_catalog.oid, 'EXECUTE')"""
+MANY = 20
 
 CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
 
@@ -372,9 +388,9 @@ class Task[**P](Handler):
         with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
             statement = self._statement()
-            if self.debounce is None and bulk.suits(payloads, values):
-                if callers.query(connection, bulk.MAY_INSERT, []):
-                    statement = bulk.statement(values)
+            if self.debounce is None and len(payloads) >= MANY:
+                if callers.query(connection, HAS_PUBLISH_MANY, []):
+                    statement = PUBLISH_MANY
             rows = callers.query(connection, statement, values)
             return self._ids(payloads, rows)
 
@@ -383,9 +399,9 @@ class Task[**P](Handler):
         with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
             statement = self._statement()
-            if self.debounce is None and bulk.suits(payloads, values):
-                if await callers.query_async(connection, bulk.MAY_INSERT, []):
-                    statement = bulk.statement(values)
+            if self.debounce is None and len(payloads) >= MANY:
+                if await callers.query_async(connection, HAS_PUBLISH_MANY, []):
+                    statement = PUBLISH_MANY
             rows = await callers.query_async(connection, statement, values)
             return self._ids(payloads, rows)
 

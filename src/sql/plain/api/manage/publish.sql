@@ -182,3 +182,18 @@ BEGIN
 	PERFORM ruststream_internal.citus_fence();
 	RETURN id;
 END $$;
+
+-- For publish_many: execute the statement of insertion().  Return NULL if there is none.
+CREATE OR REPLACE FUNCTION ruststream_internal.insert_tasks(queue regclass, tasks ruststream_internal.new_task[])
+RETURNS text[]
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	command pg_catalog.text := ruststream_internal.insertion(queue, tasks);
+	ids pg_catalog.text[];
+BEGIN
+	IF command IS NOT NULL THEN
+		EXECUTE command INTO ids USING tasks;
+	END IF;
+	RETURN ids;
+END $$;
