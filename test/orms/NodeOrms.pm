@@ -44,8 +44,9 @@ sub check_transaction
 
 	if ($db->{name} eq 'mariadb' && $code =~ /strftime/)
 	{
-		my $time = ClientTest::documented('editions/orms.md', qr/^## $heading\n.*?`strftime` with `(.*?)`/ms);
-		$code =~ s/strftime\(.*?\)/$time/;
+		my @placeholders = $code =~ /\$\{.*?\}|\$\d/g;
+
+		$code = for_database($db, $code, @placeholders);
 	}
 	if ($db->{name} eq 'postgres')
 	{
