@@ -137,7 +137,7 @@ BEGIN
 	END IF;
 	/*
 	 * The result is empty if another table has taken the name.  ON CONFLICT alone would wait for a worker that has
-	 * changed the row with the key.  OFFSET 0 and FULL JOIN keep old statistics from causing a quadratic plan.
+	 * changed the row with the key.  An anti join or a LEFT JOIN could get a quadratic plan from old statistics.
 	 */
 	RETURN format(CASE WHEN task.unique_key IS NULL THEN $sql$
 		WITH added (id) AS (
@@ -149,7 +149,7 @@ BEGIN
 		WITH keyed AS (
 			SELECT t.n, t.unique_key, t.group_name, t.partition_key, t.n OPERATOR(pg_catalog.>) 1
 				AND t.n OPERATOR(pg_catalog.=) pg_catalog.min(t.n) OVER (PARTITION BY %7$s)
-				AND NOT EXISTS (SELECT FROM %9$s AS q WHERE %8$s OFFSET 0) AS is_new
+				AND NOT EXISTS (SELECT FROM %9$s AS q WHERE %8$s) AS is_new
 			FROM (SELECT (u.task).*, u.n
 				FROM (SELECT pg_catalog.unnest($1), pg_catalog.generate_subscripts($1, 1)) AS u (task, n)) AS t),
 		added AS (

@@ -66,6 +66,17 @@ CREATE FUNCTION tasks() RETURNS bigint LANGUAGE plpgsql STABLE SECURITY DEFINER
 	AS 'BEGIN RETURN (SELECT count(*) FROM job); END';
 SQL
 
+my $traps = <<'SQL';
+CREATE SCHEMA trap;
+CREATE DOMAIN trap.text AS pg_catalog.text CHECK (false);
+CREATE FUNCTION trap.unnest(anyarray) RETURNS int LANGUAGE sql AS 'SELECT 1 / 0';
+CREATE FUNCTION trap.fail(text, text) RETURNS boolean RETURN 1 / 0 = 1;
+CREATE FUNCTION trap.fail(int, int) RETURNS boolean RETURN 1 / 0 = 1;
+CREATE OPERATOR trap.= (FUNCTION = trap.fail, LEFTARG = text, RIGHTARG = text);
+CREATE OPERATOR trap.= (FUNCTION = trap.fail, LEFTARG = int, RIGHTARG = int);
+CREATE OPERATOR trap.> (FUNCTION = trap.fail, LEFTARG = int, RIGHTARG = int);
+SQL
+
 my $created = q{SELECT ruststream.create_queue('job', groups => true, partition_key => true, unique_key => true);
 	GRANT INSERT, SELECT (id, unique_key) ON job TO publisher;};
 
@@ -218,7 +229,28 @@ for my $database ('postgres', 'plain')
 		qr/one object of options per payload/,
 		"$database: these options are refused: $_"
 	) for q{'{}'}, q{'{NULL, NULL}'}, q{'{1}'}, q{ARRAY[jsonb '{"key": "k"}']}, q{ARRAY[jsonb '{"payload": 1}']};
+
+	# Neither a running delivery of the key's task nor the caller's search path may matter.
+	my $worker = $node->open_session($database);
+	ask(q{SELECT ruststream.publish('job', '0', 'g', unique_key => '2')}, $traps);
+	$worker->do($_) for 'BEGIN', q{UPDATE job SET attempt = 2 WHERE unique_key = '2'};
+	is(ask(<<'SQL'), '{2}', "$database: a duplicate waits for no worker");
+SET LOCAL lock_timeout = '1 s';
+SET LOCAL search_path = trap, pg_catalog, public;
+SELECT array_positions(ruststream.publish_many('job', array_agg(to_jsonb(n)), 'g', delay => '1 h',
+	options => array_agg(jsonb_build_object('unique_key', n))), NULL) FROM generate_series(1, 30) AS n
+SQL
+	$worker->do('ROLLBACK');
 }
+
+# The extension's publish leaves such numbers to the claim.
+like(
+	eval {
+		ask(q{SELECT ruststream.publish_many('job', array_fill(jsonb '1', '{20}')
+			|| to_jsonb(array_fill(1e131071, '{800}')), 'g')});
+	} // $@,
+	qr/the payload must not exceed/,
+	'plain: the limit applies to the text of a later payload');
 
 # The worker polls less often than the test waits.
 $session = $node->open_session('postgres', 'app');
