@@ -11,6 +11,7 @@ BEGIN
 	FOR command IN SELECT format('ALTER %s %s OWNER TO %I', o.type, o.identity, owner)
 		FROM pg_extension AS e JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid)
 			JOIN (SELECT tableoid, oid, relowner FROM pg_class UNION ALL SELECT tableoid, oid, proowner FROM pg_proc
+				UNION ALL SELECT 'pg_type'::regclass, reltype, relowner FROM pg_class WHERE relkind = 'c'
 				UNION ALL SELECT tableoid, oid, evtowner FROM pg_event_trigger) AS m (class, id, role)
 				ON (m.class, m.id) = (d.classid, d.objid),
 			pg_identify_object(d.classid, d.objid, 0) AS o
