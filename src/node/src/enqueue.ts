@@ -32,18 +32,19 @@ const RULES: Record<keyof EnqueueOptions, Rule> = {
 
 // The only parameter is text, because each ORM converts other types in its own way.  Each payload is a string
 // inside that JSON, because the server would take null for no payload, and an array for a further dimension.
-const BEFORE_TASKS = "WITH t AS (SELECT * FROM pg_catalog.json_to_record(";
-const AFTER_TASKS = `::pg_catalog.text::pg_catalog.json)
-    AS t (queue pg_catalog.text, payloads pg_catalog.text[], options pg_catalog.jsonb[])) `;
 const PUBLISH = `
-    SELECT ruststream.publish(t.queue::pg_catalog.regclass, u.payload::pg_catalog.jsonb, NULL, o.priority, o.delay,
-        o.headers, o.partition_key, o.run_at, o.unique_key) AS id
-    FROM t, ROWS FROM (pg_catalog.unnest(t.payloads), pg_catalog.unnest(t.options)) AS u (payload, options),
-        pg_catalog.jsonb_to_record(u.options) AS o (priority integer, delay interval, headers pg_catalog.jsonb,
-            partition_key pg_catalog.text, run_at pg_catalog.timestamptz, unique_key pg_catalog.text)`;
+    SELECT ruststream.publish(t.queue::pg_catalog.regclass, t.payload::pg_catalog.jsonb, NULL, t.priority, t.delay,
+        t.headers, t.partition_key, t.run_at, t.unique_key) AS id
+    FROM pg_catalog.json_to_recordset(`;
+const AFTER_PUBLISH = `::pg_catalog.text::pg_catalog.json) AS t (queue pg_catalog.text, payload pg_catalog.text,
+        priority integer, delay interval, headers pg_catalog.jsonb, partition_key pg_catalog.text,
+        run_at pg_catalog.timestamptz, unique_key pg_catalog.text)`;
 const PUBLISH_MANY = `
     SELECT pg_catalog.unnest(ruststream.publish_many(t.queue::pg_catalog.regclass, t.payloads::pg_catalog.jsonb[],
-        options => t.options)) AS id FROM t`;
+        options => t.options)) AS id
+    FROM pg_catalog.json_to_record(`;
+const AFTER_PUBLISH_MANY = `::pg_catalog.text::pg_catalog.json)
+    AS t (queue pg_catalog.text, payloads pg_catalog.text[], options pg_catalog.jsonb[])`;
 
 /** Fewer tasks would not make up for the round trip of hasPublishMany. */
 const MANY = 20;
@@ -109,9 +110,12 @@ export async function publish<Payload>(
         return { priority, delay: interval(delay), run_at, headers, partition_key, unique_key };
     });
     const texts = Array.from(payloads, (payload) => toJson(job.name, payload));
-    const tasks = JSON.stringify({ queue: job.table, payloads: texts, options: ownOptions });
-    const query = texts.length >= MANY && (await hasPublishMany(db)) ? PUBLISH_MANY : PUBLISH;
-    return selectIds(db, BEFORE_TASKS, tasks, AFTER_TASKS + query).catch((error) => {
+    const queue = job.table;
+    const [before, tasks, after] =
+        texts.length >= MANY && (await hasPublishMany(db))
+            ? [PUBLISH_MANY, { queue, payloads: texts, options: ownOptions }, AFTER_PUBLISH_MANY]
+            : [PUBLISH, texts.map((payload, index) => ({ queue, payload, ...ownOptions[index] })), AFTER_PUBLISH];
+    return selectIds(db, before, JSON.stringify(tasks), after).catch((error) => {
         // Drizzle wraps the server's error.  These codes mean that a schema or a table does not exist.
         if (!["3F000", "42P01"].includes(error?.cause?.code ?? error?.code)) throw error;
         throw new Error(`${subject} is not in this database. Pass it to apply first.`, { cause: error });
