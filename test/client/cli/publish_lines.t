@@ -126,6 +126,8 @@ subtest 'PostgreSQL' => sub {
 	my $many = "1\n" x 600;
 	my $inserts = 'SELECT count(DISTINCT cmin::text) FROM jobs';
 	is(lines($many) . app($inserts), "0 600\n4", 'a chunk needs two INSERTs');
+	server()->sql('dbname=postgres', 'REVOKE EXECUTE ON FUNCTION ruststream.publish_many FROM PUBLIC, app');
+	is(lines($many) . app($inserts), "0 600\n600", 'a role that may only call publish needs one for each line');
 	server()->sql('dbname=postgres', 'ALTER FUNCTION ruststream.publish_many RENAME TO later');
 	is(lines($many) . app($inserts), "0 600\n600", 'a schema without publish_many gets one for each line');
 };
