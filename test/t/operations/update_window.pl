@@ -75,6 +75,7 @@ rs_sql_derived_fingerprint(integer) bigint
 rs_sql_drop_trigger(regclass, oid) void
 rs_sql_flush_changes() void
 rs_sql_hidden_ddl(text) void
+rs_sql_insert_tasks(regclass, ruststream_internal.new_task[]) text[]
 rs_sql_is_here(oid, oid, bigint) boolean
 rs_sql_is_preloaded() boolean
 rs_sql_lock_tree(regclass, text, integer) void
@@ -131,6 +132,8 @@ SELECT ruststream.publish('jobs', '1');
 SELECT ruststream.publish('jobs'::regclass, '2'::jsonb, delay => '1 ms', priority => 1, headers => '{"a": "b"}');
 SELECT ruststream.publish('jobs'::text, '3'::json, run_at => now());
 SELECT ruststream.publish('jobs'::text, '4'::jsonb, unique_key => 'once') FROM generate_series(1, 2);
+SELECT ruststream.publish_many('jobs', array_fill(jsonb '4', '{20}'),
+	options => array_fill(jsonb '{"unique_key": "once"}', '{20}'));
 INSERT INTO jobs (payload) VALUES ('5');
 SQL
 is(app('SELECT ruststream.attempt() IS NULL, ruststream.delivery() IS NULL'),
