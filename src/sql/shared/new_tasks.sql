@@ -13,7 +13,10 @@ BEGIN
 	END IF;
 END $$;
 
--- Combine the arguments of publish_many.  Errors: 22023 the options do not fit the payloads, or have an unknown name.
+/*
+ * Combine the arguments of publish_many.  Errors: 22023 the options do not fit the payloads, or have an unknown name.
+ * 54000 the result would be too large.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.new_tasks(
 	payloads jsonb[], common ruststream_internal.new_task, options jsonb[])
 RETURNS ruststream_internal.new_task[]
@@ -31,6 +34,10 @@ BEGIN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'options must have one object of options per payload',
 			HINT = format('Use only these names in each object: %s.', array_to_string(names, ', '));
+	-- Each task copies the common arguments, and the server checks an array's size only after making all copies.
+	ELSIF pg_column_size(common)::bigint * cardinality(payloads) > 1000000000 THEN
+		RAISE program_limit_exceeded USING
+			MESSAGE = 'the tasks of one call must not exceed 1000000000 bytes', HINT = 'Publish fewer tasks per call.';
 	END IF;
 	RETURN ARRAY(
 		SELECT jsonb_populate_record(ROW(t.payload, common.group_name, common.priority, common.delay, common.headers,
@@ -64,8 +71,9 @@ END $$;
 
 /*
  * Return true if one INSERT into this table has the effect of many.  A rule or a BEFORE INSERT trigger (type 7) can
- * skip a row, and the ids would then not fit the tasks.  A policy that limits the rows of a tenant would not see the
- * rows of its own statement.  Citus restricts INSERT .. SELECT.
+ * skip a row, and the ids would then not fit the tasks.  A policy with a subquery or a user's function, whose OID has
+ * at least five digits, may limit the rows of a tenant, but would not see the rows of its own statement.  Citus
+ * restricts INSERT .. SELECT.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.takes_many_rows(queue regclass)
 RETURNS boolean
@@ -76,7 +84,9 @@ BEGIN
 	RETURN to_regclass('pg_catalog.pg_dist_partition') IS NULL AND NOT EXISTS (
 		SELECT FROM pg_class AS c
 		WHERE c.oid = ANY (queue::oid || ARRAY(SELECT p.relid::oid FROM pg_partition_tree(queue) AS p))
-			AND (c.relkind NOT IN ('r', 'p') OR c.relhasrules OR c.relrowsecurity
+			AND (c.relkind NOT IN ('r', 'p') OR c.relhasrules
+				OR EXISTS (SELECT FROM pg_policy AS p WHERE p.polrelid = c.oid
+					AND concat(p.polqual, p.polwithcheck) ~ 'SUBLINK|funcid [0-9]{5}')
 				OR EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = c.oid AND t.tgtype & 7 = 7)));
 END $$;
 

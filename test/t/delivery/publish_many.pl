@@ -102,6 +102,7 @@ my $uuid = q{uuid DEFAULT md5(nextval('number')::text)::uuid};
 my $partitions = join '',
   map { "CREATE TABLE job_$_ PARTITION OF job FOR VALUES WITH (MODULUS 2, REMAINDER $_);" } 0, 1;
 my $skip = 'CREATE TRIGGER skip BEFORE INSERT ON %s FOR EACH ROW EXECUTE FUNCTION skip()';
+my $secured = "$created ALTER TABLE job ENABLE ROW LEVEL SECURITY; CREATE POLICY only_one ON job";
 
 # Each table says for which tasks one INSERT must suffice.
 my @tables = (
@@ -115,10 +116,13 @@ my @tables = (
 		'such a trigger on a partition',
 		'none', attached($serial, 'jsonb', 'text', $partitions) . sprintf($skip, 'job_1')
 	],
+	[ 'a policy for tenants', 'all', "$secured USING (priority > -9 OR group_name = current_setting('role'))" ],
+	[ 'a policy that hides a key', 'all', "$secured USING (payload <> '0')" ],
+	[ 'a policy with a quota', 'none', "$secured USING (true) WITH CHECK (tasks() < 12)" ],
 	[
-		'a policy with a quota',
+		'a quota in a subquery',
 		'none',
-		"$created ALTER TABLE job ENABLE ROW LEVEL SECURITY; CREATE POLICY quota ON job USING (true) WITH CHECK (tasks() < 12)"
+		"$secured FOR INSERT WITH CHECK ((SELECT count(id) FROM job) < 12); CREATE POLICY reader ON job FOR SELECT USING (true)"
 	]);
 
 my %values = (
@@ -229,6 +233,13 @@ for my $database ('postgres', 'plain')
 		qr/one object of options per payload/,
 		"$database: these options are refused: $_"
 	) for q{'{}'}, q{'{NULL, NULL}'}, q{'{1}'}, q{ARRAY[jsonb '{"key": "k"}']}, q{ARRAY[jsonb '{"payload": 1}']};
+	like(
+		eval {
+			ask(q{SELECT ruststream.publish_many('job', array_fill(jsonb '1', '{20000}'), 'g',
+				headers => jsonb_build_object('a', repeat('h', 60000)))});
+		} // $@,
+		qr/tasks of one call must not exceed/,
+		"$database: too many copies of the headers are refused");
 
 	# Neither a running delivery of the key's task nor the caller's search path may matter.
 	my $worker = $node->open_session($database);
