@@ -205,6 +205,27 @@ for my $statement (
 		"a superuser is refused: $statement");
 }
 
+# A session that has checked a subscription omits this test for the owner.  That must not last when the roles change.
+run_as(
+	$superuser,
+	q{CREATE FUNCTION claim_as_superuser() RETURNS void SECURITY DEFINER LANGUAGE plpgsql AS
+		$$BEGIN PERFORM ruststream.claim('warm'); END$$},
+	q{CREATE FUNCTION ack_as_superuser() RETURNS boolean SECURITY DEFINER LANGUAGE sql AS
+		$$SELECT ruststream.settle('warm', '1', lease => '1')$$});
+for my $function (qw(claim_as_superuser ack_as_superuser))
+{
+	is( run_as(
+			'app',
+			'BEGIN',
+			q{SELECT FROM ruststream.subscribe('warm', ruststream.create_queue('warm', 'lease'), NULL)},
+			(q{SELECT FROM ruststream.claim('warm')}) x 3,
+			q{SELECT current_setting('ruststream_session.watched') LIKE '%:owner%'},
+			"SELECT $function()"),
+		"t\n$refused",
+		"$function is refused in the owner's session");
+}
+run_as($superuser, 'DROP FUNCTION claim_as_superuser, ack_as_superuser');
+
 is(run_as('app', <<'SQL'), '', 'no name is resolved through pg_temp');
 SELECT format('CREATE DOMAIN pg_temp.%I AS pg_catalog.point', typname) FROM pg_type
 WHERE typname IN ('text', 'jsonb', 'json', 'name', 'oid', 'regclass', 'timestamptz', 'int8', 'int4', 'bool', 'tid', 'record') \gexec
