@@ -85,6 +85,14 @@ RETURNS bigint
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_milliseconds_to_due';
 
+-- The caller's subscriptions.  Unlike ruststream.subscriptions, this view lets a search by name use the index.
+CREATE OR REPLACE VIEW ruststream_internal.visible_round WITH (security_barrier) AS
+SELECT s.name, s.queue, pg_get_userbyid(s.owner) AS owner,
+	jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as' - 'column_numbers') AS queue_settings,
+	s.max_attempts, s.workers_per_key, s.lease, s.rate_limit, s.rate_period, s.rate_limit_per_key
+FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
+WHERE pg_has_role(s.owner, 'USAGE');
+
 -- Return the columns of ruststream.subscriptions that a round of exchange needs.  This function is inlined.
 CREATE OR REPLACE FUNCTION ruststream_internal.round_subscription(subscription text)
 RETURNS TABLE (queue regclass, owner name, queue_settings jsonb, max_attempts integer, workers_per_key integer,
@@ -93,7 +101,7 @@ LANGUAGE sql STABLE
 AS $$
 SELECT s.queue, s.owner, s.queue_settings, s.max_attempts, s.workers_per_key, s.lease, s.rate_limit, s.rate_period,
 	s.rate_limit_per_key
-FROM ruststream.subscriptions AS s WHERE s.name OPERATOR(pg_catalog.=) $1;
+FROM ruststream_internal.visible_round AS s WHERE s.name OPERATOR(pg_catalog.=) $1;
 $$;
 
 -- Call lost_attempts_of() for a member of the subscription's owner.  Errors: those of claim.

@@ -650,10 +650,15 @@ SELECT (ruststream.failed('no', detail => 'y' || repeat('x', 8000))).detail = re
 SELECT pg_stat_get_xact_function_calls('pg_catalog.right'::regproc);
 ROLLBACK;
 SQL
-	return if $edition ne 'plain';
+	ok( value(
+			q{SELECT bool_and(octet_length(f.detail) BETWEEN 7500 AND 8000 AND f.detail = right(d, length(f.detail)))
+			FROM unnest('{233,8364,128512}'::int[]) AS c, concat(repeat('x', 5000), repeat(chr(c), 5000), 'end') AS d,
+				ruststream.failed('no', detail => d) AS f}),
+		"$edition: a traceback with multibyte characters keeps nearly 8,000 bytes of its end");
 
 	new_queue(3, '', 'retention => NULL');
-	$db->do(
+	$node->safe_psql(
+		$edition,
 		q{INSERT INTO ruststream_internal.subscription OVERRIDING SYSTEM VALUE
 		SELECT c.* FROM ruststream_internal.subscription AS s, generate_series(1001, 1300) AS i,
 			jsonb_populate_record(s, jsonb_build_object('id', i, 'name', i)) AS c;
@@ -665,8 +670,9 @@ SQL
 		reads_of(
 			subscription => sub { ($task) = @{ round([ report($task, 'ack') ], 1, 1)->{tasks} }; $db->do($reset) }),
 		'<', 100,
-		'neither a round nor a reset reads all subscriptions');
-	$db->do('DELETE FROM ruststream_internal.subscription WHERE id > 1000');
+		"$edition: neither a round nor a reset reads all subscriptions");
+	$node->safe_psql($edition, 'DELETE FROM ruststream_internal.subscription WHERE id > 1000');
+	return if $edition ne 'plain';
 
 	my $remembered = 'SELECT ruststream_internal.remembered_settings()::text';
 	my $before = value($remembered);
