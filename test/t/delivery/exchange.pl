@@ -562,6 +562,14 @@ sub test_errors
 	$db = connect_as('watcher');
 	is(error_of("SELECT ruststream.exchange('jobs', '$snooze')"), '42501', "$edition: a monitoring role is refused");
 	$db = connect_as('app');
+	return if $edition ne 'plain';
+
+	# The extension deletes the subscription with its table.
+	$db->do('BEGIN; CREATE TABLE successor (LIKE jobs); DROP TABLE jobs; ALTER TABLE successor RENAME TO jobs');
+	is(round([], 1)->{error}{sqlstate}, '42P01', 'a replaced table fails only the claim');
+	$db->do('DROP TABLE jobs');
+	is(error_of(q{SELECT ruststream.exchange('jobs')}), '42P01', 'a dropped table fails the call');
+	$db->do('ROLLBACK');
 	return;
 }
 
