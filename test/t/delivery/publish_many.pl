@@ -123,7 +123,8 @@ my @tables = (
 		'a quota in a subquery',
 		'none',
 		"$secured FOR INSERT WITH CHECK ((SELECT count(id) FROM job) < 12); CREATE POLICY reader ON job FOR SELECT USING (true)"
-	]);
+	],
+	[ 'a policy that refuses the fifth row', 'none', "$secured USING (true) WITH CHECK (id <> 105)" ]);
 
 my %values = (
 	payload => [ 1, undef, 'it\'s \\', [ [1], [2] ], { a => 1.5 } ],
